@@ -2,7 +2,7 @@
 
     offset  size  field
          0     1  kind                1 noop, 2 membership, 3 records
-         1     1  format              1
+         1     1  format              1, or 2 if compacted
          2     2  reserved            0
          4     4  context             number of the context, 0 for none
          8     8  term
@@ -11,14 +11,22 @@
         32     4  event count
         36     4  body length         bytes
         40     8  timestamp           of the first event
-        48    16  body digest         XXH3-128 of the body as it was first written
-        64    16  previous digest     XXH3-128 of the previous entry's header, its first 80 bytes
-        80     4  body checksum       the first 4 bytes of the XXH3-128 of the body as it is stored
+        48    16  body digest         XXH3-128 of the body
+        64    16  previous digest     XXH3-128 of the previous entry's original header, its first 80 bytes
+        80     4  body checksum       the first 4 bytes of the body digest
         84     4  header checksum     CRC-32 of the 84 bytes before
         88        body
 
-Integers are big-endian. The digest chain covers only headers, so a body could be rewritten without breaking it. The
-header has its own checksum, so that a read of one record can verify exactly the bytes that it uses.
+Integers are big-endian. The header has its own checksum, so that a read of one record can verify exactly the bytes that
+it uses.
+
+A *compacted* entry replaces committed entries from which data was removed. Its body begins with the first index that it
+covers (8 bytes), its horizon (8), and the digest of the original entry (16), which keeps the digest chain intact. The
+*horizon* is the index of the snapshot that has the state which the removed records had set. There are two kinds:
+
+- A *partial entry* has lost some events. It keeps its positions, its event count and its timestamp.
+- A *gap* replaces adjacent entries of one term, and has no events. It has the index, the digest and the last timestamp
+  of the last of them.
 
 The digests detect corruption by disks, memory and networks, at the speed of a memory copy. They do not protect against
 deliberate forgery: anyone who can write to a log is trusted.
@@ -40,6 +48,9 @@ SEALED_BYTES = HEADER.size + CHECKSUM.size  # The header checksum covers this ma
 HEADER_BYTES = SEALED_BYTES + CHECKSUM.size
 _CHECKED_HEADER = Struct(HEADER.format + "4sI")  # The header, followed by both checksums.
 ENTRY_FORMAT = 1
+COMPACTED_FORMAT = 2
+COMPACTED_PREFIX = Struct(">QQ16s")  # The first index, the horizon, and the original entry's digest.
+COMPACTED_BODY_AT = HEADER_BYTES + COMPACTED_PREFIX.size
 DIGEST_BYTES = 16
 NO_DIGEST = bytes(DIGEST_BYTES)  # The first entry's `previous_digest`.
 
@@ -57,7 +68,11 @@ MEMBERSHIP, RECORDS = EntryKind.MEMBERSHIP, EntryKind.RECORDS
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One log entry. `data` is its complete encoding, and `digest` is the digest of its header."""
+    """One log entry. `data` is its complete encoding, and `digest` is the digest of its original header.
+
+    It covers the indexes from `first_index` to `index`, which differ only in a gap. `horizon` is 0 unless it is
+    compacted.
+    """
 
     kind: EntryKind
     context: int
@@ -69,11 +84,23 @@ class Entry(msgspec.Struct, frozen=True):
     previous_digest: bytes
     digest: bytes
     data: bytes
+    first_index: int
+    horizon: int
 
     @property
     def body(self) -> memoryview:
-        """The body's bytes, not copied."""
-        return memoryview(self.data)[HEADER_BYTES:]
+        """The body's bytes, without the prefix of a compacted entry, not copied."""
+        return memoryview(self.data)[COMPACTED_BODY_AT if self.horizon else HEADER_BYTES :]
+
+    @property
+    def is_gap(self) -> bool:
+        """Whether this is a compacted entry without events."""
+        return self.horizon > 0 and not self.event_count
+
+    @property
+    def is_trimmed(self) -> bool:
+        """Whether this is the rest of a gap whose sender could not know the previous digest; see `trimmed`."""
+        return self.previous_digest == NO_DIGEST and self.first_index > 1 and self.is_gap
 
     @property
     def last_timestamp(self) -> int:
@@ -112,9 +139,39 @@ class Entry(msgspec.Struct, frozen=True):
         )
         sealed = header + body_digest[: CHECKSUM.size]
         data = b"".join((sealed, CHECKSUM.pack(crc32(sealed)), body))
+        own = digest(header)
         return cls(
-            kind, context, term, index, first_position, event_count, timestamp, previous_digest, digest(header), data
+            kind, context, term, index, first_position, event_count, timestamp, previous_digest, own, data, index, 0
         )
+
+    def as_partial(self, body: bytes, horizon: int) -> "Entry":
+        """Return the partial entry that replaces this one. `body` has the remaining records."""
+        assert self.event_count
+        return self._compacted(self.index, self.previous_digest, horizon, body, has_events=True)
+
+    def as_gap(self, first_index: int, previous_digest: bytes, horizon: int, body: bytes = b"") -> "Entry":
+        """Return the gap that replaces the entries from `first_index` to this one. `body` has the records to keep."""
+        return self._compacted(first_index, previous_digest, horizon, body, has_events=False)
+
+    def trimmed(self, first_index: int, previous_digest: bytes = NO_DIGEST) -> "Entry":
+        """Return the rest of this gap, from `first_index` on.
+
+        A gap does not have the digests of the entries inside it. So a sender leaves `previous_digest` out, and the
+        receiver fills in that of its own entry. That is the right entry only if it has the gap's term.
+        """
+        assert self.is_gap
+        assert self.first_index <= first_index <= self.index
+        return self.as_gap(first_index, previous_digest, self.horizon, bytes(self.body))
+
+    def _compacted(self, first_index: int, previous: bytes, horizon: int, body: bytes, *, has_events: bool) -> "Entry":
+        assert self.kind is not MEMBERSHIP, "every replica needs the memberships"
+        body = COMPACTED_PREFIX.pack(first_index, max(horizon, self.horizon), self.digest) + body
+        context, position, count = (self.context, self.first_position, self.event_count) if has_events else (0, 0, 0)
+        timestamp = self.timestamp if has_events else self.last_timestamp
+        body_digest = digest(body)
+        fields = (context, self.term, self.index, position, count, len(body), timestamp, body_digest, previous)
+        sealed = HEADER.pack(RECORDS, COMPACTED_FORMAT, 0, *fields) + body_digest[: CHECKSUM.size]
+        return self.decode(b"".join((sealed, CHECKSUM.pack(crc32(sealed)), body)))
 
     @classmethod
     def decode(cls, data: bytes) -> "Entry":
@@ -144,11 +201,34 @@ class Entry(msgspec.Struct, frozen=True):
         if stored_digest != body_digest:
             raise DamagedError(f"the body of entry {index} fails its digest")
         if entry_format != ENTRY_FORMAT or kind not in _KINDS:
+            if entry_format == COMPACTED_FORMAT and kind == RECORDS:
+                fields = (context, term, index, first_position, event_count, timestamp, previous)
+                first_index, horizon, original_digest = _unpack_prefix(body, index, event_count)
+                return cls(RECORDS, *fields, original_digest, data, first_index, horizon)
             raise DamagedError(f"entry {index} has unknown kind {kind} or format {entry_format}; upgrade this node")
-        own_digest = digest(data[: HEADER.size])
+        own = digest(data[: HEADER.size])
         return cls(
-            _KINDS[kind], context, term, index, first_position, event_count, timestamp, previous, own_digest, data
+            _KINDS[kind], context, term, index, first_position, event_count, timestamp, previous, own, data, index, 0
         )
+
+
+def _unpack_prefix(body: memoryview, index: int, event_count: int) -> tuple[int, int, bytes]:
+    if len(body) < COMPACTED_PREFIX.size:
+        raise DamagedError(f"the compacted entry {index} is too short")
+    first_index, horizon, original_digest = COMPACTED_PREFIX.unpack_from(body)
+    if not 1 <= first_index <= index < horizon or (event_count and first_index != index):
+        raise DamagedError(f"the compacted entry {index} cannot begin at {first_index} and have the horizon {horizon}")
+    return first_index, horizon, original_digest
+
+
+def is_compacted(data: bytes) -> bool:
+    """Return whether the bytes of an entry, which are not verified, are those of a compacted one."""
+    return len(data) >= COMPACTED_BODY_AT and data[1] == COMPACTED_FORMAT
+
+
+def read_first_index(data: bytes, index: int) -> int:
+    """Return the first index that entry `index` covers, without verifying it. `data` may be only its beginning."""
+    return COMPACTED_PREFIX.unpack_from(data, HEADER_BYTES)[0] if is_compacted(data) else index
 
 
 def read_position_and_timestamp(data: bytes | memoryview) -> tuple[int, int]:

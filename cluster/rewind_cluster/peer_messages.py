@@ -206,12 +206,16 @@ class FetchEntries:
 
 @message(PEER_CODEC, 31)
 class EntriesAre:
-    """Committed entries from `first` on; the frames after it hold them."""
+    """Committed entries from `first` on; the frames after it hold them.
+
+    The sender's log holds nothing that was deleted before index `compacted`.
+    """
 
     cluster_id: str
     partition: int
     replica: int
     first: int
+    compacted: int = 0
 
 
 @message(PEER_CODEC, 40)

@@ -3,6 +3,8 @@
 An append is accepted if our log has the entry before it. Entries that we have are skipped, so reordered and duplicated
 messages are harmless; an entry whose term conflicts with ours truncates the log from there; the rest is appended. The
 reply must be sent only when all of it is durable.
+
+A gap covers several indexes of one term. Where we have the first of them already, only the rest is appended.
 """
 
 from collections.abc import Sequence
@@ -25,12 +27,27 @@ def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bo
     continues = append.prev_index == log.last_index  # In this common case, all the entries are new.
     unknown = append.entries if continues else _unknown(log, append.entries)
     accepted = _without_events(unknown) if full else unknown
-    if accepted and accepted[0].index <= log.last_index:
-        log.truncate(accepted[0].index)
-        history.truncate(accepted[0].index)
+    if not accepted:
+        known = append.entries[: len(append.entries) - len(unknown)]
+        return AppendReply(append.term, known[-1].index if known else append.prev_index, False, 0, 0, full)
+    if accepted[0].horizon and accepted[0].is_gap:
+        accepted = (_missing_part(log, accepted[0]), *accepted[1:])
+    first = accepted[0].first_index
+    if first <= log.last_index:
+        log.truncate(first)
+        history.truncate(first)
     append_entries(log, history, accepted)
-    match_index = append.prev_index + len(append.entries) - len(unknown) + len(accepted)
-    return AppendReply(append.term, match_index, False, 0, 0, full)
+    return AppendReply(append.term, log.last_index, False, 0, 0, full)
+
+
+def _missing_part(log: RaftLog, gap: Entry) -> Entry:
+    """Return the part of a gap that the log lacks or contradicts. The log matches up to the index before the gap."""
+    first = gap.first_index
+    if log.term_at(first) == gap.term:
+        first = log.last_index_of_terms_to(gap.term, gap.index) + 1
+    elif not gap.is_trimmed:
+        return gap
+    return gap.trimmed(first, log.entry(first - 1).digest)
 
 
 def append_entries(log: RaftLog, history: MembershipHistory, entries: Sequence[Entry]) -> None:

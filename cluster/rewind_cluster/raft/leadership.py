@@ -256,7 +256,7 @@ class Leadership:
             from_disk = progress.next < self._log.first_cached
             append, size = self._append_from(progress.next, self._options.append_bytes_max, commit)
             self._send(progress, append)
-            progress.sent(append.prev_index + len(append.entries), size)
+            progress.sent(append.entries[-1].index, size)
             sent = True
             if from_disk:
                 break  # Limit each follower to one disk read per iteration. Its reply triggers the next.
@@ -291,7 +291,7 @@ class Leadership:
                 progress.next, options.catch_up_bytes_max, commit, options.catch_up_entries_max
             )
             self._send(progress, append)
-            progress.sent(append.prev_index + len(append.entries), size)
+            progress.sent(append.entries[-1].index, size)
             progress.covered_growth_bytes = min(grown, progress.covered_growth_bytes + size // CATCH_UP_GAIN)
             is_slice_allowed = False
         return progress.next > first
@@ -312,7 +312,7 @@ class Leadership:
         return True
 
     def _send(self, progress: Progress, append: Append) -> None:
-        commit_sent = min(append.commit, append.prev_index + len(append.entries))
+        commit_sent = min(append.commit, append.entries[-1].index if append.entries else append.prev_index)
         if commit_sent > progress.commit_sent:
             progress.commit_sent = commit_sent
         self._outbox.send_early(progress.replica, append)

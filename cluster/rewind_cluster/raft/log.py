@@ -1,6 +1,7 @@
 """A partition's Raft log: all entries on disk, the newest cached in memory, and the terms of all in memory.
 
-The log starts at index 1 and is never compacted. Its invariants:
+The log starts at index 1 and covers every index up to its last. The driver may replace committed entries in the store
+with compacted ones, see `rewind_cluster.entry`; that changes neither terms nor digests. The invariants:
 
 - Entries appended by this process stay in memory until they are both durable and committed.
 - An entry is appended only if its index, digest chain and timestamp continue the previous entry.
@@ -27,21 +28,23 @@ class LogStore(Protocol):
         """Return the index of the last stored entry, 0 for none, or raise `DamagedError` if that is not certain."""
 
     def entry(self, index: int) -> bytes:
-        """Return the stored entry, or raise `DamagedError` if it is missing."""
+        """Return the stored entry that covers an index, or raise `DamagedError` if it is missing."""
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:
-        """Return stored entries from `first` to `last`: at least one, and no more once `bytes_max` is reached."""
+        """Return the entries that cover `first` to `last`: at least one, and no more once `bytes_max` is reached."""
 
 
 class RaftLog:
     """The log of one replica. `persisted` is the last index known durable, `first_cached` the first one in memory.
 
     `last_index`, `last_term`, `last_digest` and `last_timestamp` are those of the last entry, all 0 in an empty log.
+    `horizon` is the highest horizon of the entries that this process has appended.
     """
 
     def __init__(self, store: LogStore, cache_bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._store = store
-        self._cache: dict[int, Entry] = {}
+        self._cache: dict[int, Entry] = {}  # The key is the entry's first index.
+        self.horizon = 0
         self._cache_bytes = 0
         self.appended_bytes = 0  # The total since this process started, including entries truncated later.
         self._cache_bytes_max = cache_bytes_max
@@ -76,34 +79,44 @@ class RaftLog:
         return min(index, end)
 
     def entry(self, index: int) -> Entry:
-        """Return one entry, or raise `DamagedError`."""
-        cached = self._cache.get(index)
-        return cached if cached is not None else self._check_term(self._load(index))
+        """Return the entry that covers an index, or raise `DamagedError`."""
+        if self.first_cached <= index <= self.last_index:
+            return self._cache.get(index) or self._cached_gap(index)
+        return self._check_term(self._load(index))
 
     def slice(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return entries from `first` to at most `last`: at least one, at most `bytes_max` unless one is larger.
 
-        A result never mixes stored and cached entries, so it may end early where the cache begins.
+        A result never mixes stored and cached entries, so it may end early where the cache begins. A gap that begins
+        before `first` is trimmed. A gap that covers `last` is returned whole, so the result may end after `last`.
         """
         assert 1 <= first <= last <= self.last_index
         if first < self.first_cached:
             return self._slice_stored(first, min(last, self.first_cached - 1), bytes_max)
+        try:
+            entry = self._cache[first]
+        except KeyError:
+            entry = self._cached_gap(first).trimmed(first)
+        entries = [entry]
         if first == last:
-            return [self._cache[first]]
-        entries: list[Entry] = []
-        size = 0
-        for index in range(first, last + 1):
-            entry = self._cache[index]
+            return entries
+        size = len(entry.data)
+        while entry.index < last:
+            entry = self._cache[entry.index + 1]
             size += len(entry.data)
-            if size > bytes_max and entries:
+            if size > bytes_max:
                 break
             entries.append(entry)
         return entries
 
+    def _cached_gap(self, index: int) -> Entry:
+        """Return the cached gap that an index lies inside. That is rare, so it takes a linear search."""
+        return next(entry for entry in self._cache.values() if entry.index >= index)
+
     def append(self, entry: Entry) -> None:
         """Add an entry to the end, or raise `DamagedError` if it does not continue the log."""
-        index, size = entry.index, len(entry.data)
-        if index != self.last_index + 1 or entry.term < self.last_term:
+        first, size = entry.first_index, len(entry.data)
+        if first != self.last_index + 1 or entry.term < self.last_term:
             raise DamagedError(
                 f"entry {entry.index} of term {entry.term} cannot follow "
                 f"entry {self.last_index} of term {self.last_term}"
@@ -114,13 +127,15 @@ class RaftLog:
             raise DamagedError(f"entry {entry.index} has timestamp {entry.timestamp}, not after {self.last_timestamp}")
         if entry.term != self.last_term:
             self._terms.append(entry.term)
-            self._term_starts.append(index)
+            self._term_starts.append(first)
             self.last_term = entry.term
-        self._cache[index] = entry
+        if entry.horizon:
+            self.horizon = max(self.horizon, entry.horizon)
+        self._cache[first] = entry
         self._unwritten.append(entry)
         self._cache_bytes += size
         self.appended_bytes += size
-        self.last_index = index
+        self.last_index = entry.index
         self.last_digest = entry.digest
         self.last_timestamp = entry.last_timestamp
 
@@ -130,8 +145,9 @@ class RaftLog:
             raise DamagedError(f"entry {first} is committed, yet a leader's log differs there")
         assert first <= self.last_index
         self.last_digest, self.last_timestamp = self._chain_state(first - 1)
-        for index in range(max(first, self.first_cached), self.last_index + 1):
-            self._cache_bytes -= len(self._cache.pop(index).data)
+        index = max(first, self.first_cached)
+        while index <= self.last_index:
+            index = self._uncache(index)
         while self._term_starts and self._term_starts[-1] >= first:
             self._term_starts.pop()
             self._terms.pop()
@@ -142,7 +158,7 @@ class RaftLog:
         if first <= self._last_taken:
             self._last_taken = first - 1
             self._truncated_from = first
-        del self._unwritten[first - 1 - self._last_taken :]
+        self._unwritten = [entry for entry in self._unwritten if entry.index < first]
 
     def take_unwritten(self) -> tuple[int | None, list[Entry]]:
         """Return the pending writes and forget them: the index to truncate from, if any, and the entries to append."""
@@ -170,8 +186,18 @@ class RaftLog:
     def _evict(self) -> None:
         evictable = min(self._commit, self.persisted)
         while self._cache_bytes > self._cache_bytes_max and self.first_cached <= evictable:
-            self._cache_bytes -= len(self._cache.pop(self.first_cached).data)
-            self.first_cached += 1
+            self.first_cached = self._uncache(self.first_cached)
+
+    def evict_through(self, index: int) -> None:
+        """Read the committed, stored entries up to `index` from the store from now on, because they get compacted."""
+        while self.first_cached <= index:
+            self.first_cached = self._uncache(self.first_cached)
+
+    def _uncache(self, first_index: int) -> int:
+        """Remove an entry from the cache, and return the index after it."""
+        entry = self._cache.pop(first_index)
+        self._cache_bytes -= len(entry.data)
+        return entry.index + 1
 
     def _chain_state(self, index: int) -> tuple[bytes, int]:
         """Return the digest and last timestamp of an entry, which the next entry must continue."""
@@ -198,7 +224,7 @@ class RaftLog:
 
     def _load(self, index: int) -> Entry:
         entry = Entry.decode(self._store.entry(index))
-        if entry.index != index:
+        if not entry.first_index <= index <= entry.index:
             raise DamagedError(f"entry {entry.index} is stored in the place of {index}")
         return entry
 
@@ -209,11 +235,15 @@ class RaftLog:
 
     def _slice_stored(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         entries: list[Entry] = []
-        for index, data in enumerate(self._store.entries(first, last, bytes_max), start=first):
+        index = first
+        for data in self._store.entries(first, last, bytes_max):
             entry = self._check_term(Entry.decode(data))
-            if entry.index != index or (entries and entry.previous_digest != entries[-1].digest):
+            if not entries and entry.first_index < first <= entry.index:
+                entry = entry.trimmed(first)
+            if entry.first_index != index or (entries and entry.previous_digest != entries[-1].digest):
                 raise DamagedError(f"stored entry {entry.index} does not continue the log at {index}")
             entries.append(entry)
+            index = entry.index + 1
         if not entries:
             raise DamagedError(f"entry {first} is missing")
         return entries

@@ -165,8 +165,8 @@ def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, 
     if head.prev_term > head.term or head.prev_index + head.count > UINT_MAX:
         raise ProtocolError("an Append message contradicts itself")
     entries: list[Entry] = []
-    term, digest = head.prev_term, None
-    for index in range(head.prev_index + 1, head.prev_index + head.count + 1):
+    term, digest, index = head.prev_term, None, head.prev_index + 1
+    for _ in range(head.count):
         frame = next(frames, None)
         if type(frame) is not bytes:
             raise ProtocolError("an Append message has fewer frames than entries")
@@ -174,14 +174,16 @@ def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, 
             entry = Entry.decode(frame)
         except DamagedError as error:
             raise ProtocolError(f"an entry was damaged on its way: {error}") from error
-        if entry.index != index or not term <= entry.term <= head.term:
+        if entry.first_index != index or not term <= entry.term <= head.term:
             raise ProtocolError(
                 f"entry {entry.index} of term {entry.term} is out of place at {index} after term {term}"
             )
         if digest is not None and entry.previous_digest != digest:
             raise ProtocolError(f"entry {index} does not continue the chain of digests")
+        if entry.horizon and entry.is_trimmed and entry.term != term:
+            raise ProtocolError(f"entry {index} continues a gap of term {entry.term} after term {term}")
         if entry.timestamp + entry.event_count > TIMESTAMP_MAX:
             raise ProtocolError(f"entry {index} has timestamp {entry.timestamp}, after which none could follow")
-        term, digest = entry.term, entry.digest
+        term, digest, index = entry.term, entry.digest, entry.index + 1
         entries.append(entry)
     return tuple(entries)

@@ -108,7 +108,7 @@ class DamagedReplicas:
         if repair is None or message.replica != repair.replica:
             return
         if not repair.unrepairable:
-            repair.received(message.first, frames)
+            repair.received(message.first, frames, message.compacted)
         elif message.partition == CONTROL:
             self._apply_to_map(message.first, frames)
 

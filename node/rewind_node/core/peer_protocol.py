@@ -480,7 +480,7 @@ class PeerProtocol:
         if not replica.guard(lambda: entries.extend(replica.committed_entries(first, message.last))):
             state.touch(replica)
             return
-        answer = EntriesAre(state.cluster_id, message.partition, message.replica, first)
+        answer = EntriesAre(state.cluster_id, message.partition, message.replica, first, replica.compacted)
         state.peers.reply(route, answer, *entries)
 
     def _entries(self, _link: Link, message: EntriesAre, frames: Iterator[bytes]) -> None:

@@ -7,6 +7,9 @@ acknowledged. The exception is a suffix that conflicts with a committed entry an
 committed: it is truncated, as on any follower, because the repair would wait for it forever. Finally the indexes are
 dropped, to be rebuilt, and the replica is loaded as after a restart.
 
+A leader that has compacted less than this replica could bring deleted data back, so the repair waits for it to catch
+up. A received gap replaces all that it covers.
+
 The log is scanned sequentially, as readers scan it. A row with a corrupt key cannot be looked up and hides later rows
 from a scan, so the rows around it are reordered by their own contents.
 
@@ -22,6 +25,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_node.storage.layout import LEVEL_5_RECORDS
 from rewind_node.storage.store import ReplicaState, Store
 
 SLICE_BYTES = 512 * 1024  # log bytes verified in one slice: about 2 ms
@@ -32,7 +36,10 @@ REPLACED = "must be replaced under a new ID"
 
 
 class LogCheck:
-    """A scan of a stored log that verifies entries and their chain. `next_index` is the first not yet verified."""
+    """A scan of a stored log that verifies entries and their chain. `next_index` is the first not yet verified.
+
+    `covered` counts the indexes so far that gaps cover besides their own.
+    """
 
     def __init__(self, store: Store, partition: int) -> None:
         self._store = store
@@ -40,6 +47,7 @@ class LogCheck:
         self.next_index = 1
         self.digest = NO_DIGEST
         self.term = 0
+        self.covered = 0
 
     def walk(self, last_index: int, bytes_max: int) -> bool:
         """Verify about `bytes_max` bytes of entries up to `last_index`; return whether the walk is over.
@@ -48,7 +56,11 @@ class LogCheck:
         """
         size = 0
         for data in self._store.scan_entries(self._partition, self.next_index, last_index):
-            self.advance(Entry.decode(data))
+            entry = Entry.decode(data)
+            # Compaction may have merged the last verified entry into a gap since the previous slice.
+            if not size and entry.first_index < self.next_index <= entry.index and entry.term == self.term:
+                entry = entry.trimmed(self.next_index, self.digest)
+            self.advance(entry)
             size += len(data)
             if size >= bytes_max:
                 break
@@ -56,9 +68,10 @@ class LogCheck:
 
     def advance(self, entry: Entry) -> None:
         """Verify that an entry continues the chain, and advance past it."""
-        if entry.index != self.next_index or entry.previous_digest != self.digest or entry.term < self.term:
+        if entry.first_index != self.next_index or entry.previous_digest != self.digest or entry.term < self.term:
             raise DamagedError(f"entry {self.next_index} of partition {self._partition} breaks the chain of its log")
         self.next_index, self.digest, self.term = entry.index + 1, entry.digest, entry.term
+        self.covered += entry.index - entry.first_index
 
 
 class Repair:
@@ -131,6 +144,7 @@ class Repair:
         try:
             end = max(self._end, self._store.farthest_index(self.partition))
             if self._check.walk(end, SLICE_BYTES):
+                self._store.put_covered(self.partition, self._check.covered)
                 self._store.last_index(self.partition)  # raises unless the end of the log is now certain
                 self._verified = True
         except DamagedError:
@@ -149,7 +163,7 @@ class Repair:
 
     def _is_intact(self, index: int) -> bool:
         entry = self._stored(index)
-        return entry is not None and entry.index == index and entry.previous_digest == self._check.digest
+        return entry is not None and entry.first_index == index and entry.previous_digest == self._check.digest
 
     def _stored(self, index: int) -> Entry | None:
         try:
@@ -157,18 +171,22 @@ class Repair:
         except DamagedError:
             return None
 
-    def received(self, first: int, frames: Sequence[bytes]) -> None:
+    def received(self, first: int, frames: Sequence[bytes], compacted: int = 0) -> None:
         """Handle the leader's committed entries: from `wanted` on, or its last one if `wanted` is not committed yet.
 
-        They replace corrupt entries or extend the log. Raises `ProtocolError` if they do not fit.
+        They replace corrupt entries or extend the log. `compacted` is how far the leader has compacted its log. Raises
+        `ProtocolError` if they do not fit.
         """
         if self.wanted is None or first > self.wanted or not frames:
+            return
+        assert self._state is not None
+        if compacted < self._state.compacted:
             return
         try:
             entries = [Entry.decode(data) for data in frames]
         except DamagedError as error:
             raise ProtocolError(f"what the leader sent does not fit: {error}") from error
-        if entries[0].index != first:
+        if entries[0].first_index != first:
             raise ProtocolError(f"the leader sent entry {entries[0].index} as {first}")
         try:
             if self._is_contradicted_by(entries[0]):
@@ -180,10 +198,12 @@ class Repair:
 
     def _is_contradicted_by(self, entry: Entry) -> bool:
         """Return whether the local entries before the wanted one differ from those that precede a committed entry."""
-        if entry.index == self._check.next_index:
-            return entry.index > 1 and entry.previous_digest != self._check.digest
+        if entry.first_index == self._check.next_index:
+            if entry.is_trimmed:
+                return entry.term != self._check.term
+            return entry.first_index > 1 and entry.previous_digest != self._check.digest
         ours = self._stored(entry.index)
-        return ours is not None and ours.digest != entry.digest
+        return ours is not None and ours.index == entry.index and ours.digest != entry.digest
 
     def _resolve_conflict(self, index: int, committed: Sequence[Entry]) -> None:
         """Truncate from `index`, where another entry was committed, if no leader can ever commit the dropped entries.
@@ -213,6 +233,10 @@ class Repair:
         self.wanted = None
 
     def _restore_entries(self, entries: Sequence[Entry]) -> None:
+        if entries[0].is_trimmed:
+            entries = [entries[0].trimmed(entries[0].first_index, self._check.digest), *entries[1:]]
+        if any(entry.horizon for entry in entries):
+            self._store.begin_pieces(LEVEL_5_RECORDS)
         for entry in entries:
             try:
                 self._check.advance(entry)
@@ -223,7 +247,7 @@ class Repair:
         self.wanted = None
 
     def _put(self, entry: Entry) -> None:
-        if entry.index > self._store.farthest_index(self.partition):
+        if entry.first_index > self._store.farthest_index(self.partition):
             self._store.append_entries(self.partition, [entry])
         elif self._stored(entry.index) != entry:
             self._store.replace_entry(self.partition, entry)
@@ -249,7 +273,7 @@ class Repair:
             elif entry.index > state.previous_index:
                 state = replace(state, previous_membership=body, previous_index=entry.index)
         # That membership was never committed, and another leader's entry has replaced it.
-        elif entry.index == state.membership_index:
+        elif entry.first_index <= state.membership_index <= entry.index:
             state = _with_former_membership(state)
         if state != self._state:
             self._save_state(state)

@@ -21,6 +21,7 @@ from rewind_cluster.raft.messages import Envelope, ReplicaId
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
+from rewind_node.storage.layout import LEVEL_5_RECORDS
 from rewind_node.storage.store import ReplicaState, Store
 
 # A follower without readers applies entries in batches of this many, because with cold caches one entry costs as much
@@ -66,6 +67,8 @@ class Replica(ABC):
         self.partition = partition
         self.store = store
         self.applied = state.applied
+        self.compacted = state.compacted  # The log holds nothing that was deleted before this index.
+        self.freed_bytes = 0  # Compaction has removed this much from the log since this replica was loaded.
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
         self.led_term = 0  # the term in which this replica serves as leader, or 0; set by `follow_role`
@@ -110,6 +113,11 @@ class Replica(ABC):
     def answers_full(self) -> bool:
         """Whether this turn's read responses have reached their byte limit."""
         return False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the applied state is the one that an uncompacted log gives. Only then may it be served."""
+        return True
 
     @property
     def wants_turn(self) -> bool:
@@ -165,7 +173,12 @@ class Replica(ABC):
         A follower's tail in memory holds only the entries that its leader had in flight. A restarted or repaired
         replica may hold many more that it does not yet know to be committed; it finds out by committing an entry of its
         own term.
+
+        Compacted entries lack the sessions and marks that new appends are validated against. So if the log has any,
+        applied or not, the snapshot at their horizon must be applied too.
         """
+        if not self.is_complete or self.applied < self.raft.log.horizon:
+            return False
         tail_in_memory = self.raft.log.first_cached <= self.applied + 1
         return self.applied >= self.raft.commit and (tail_in_memory or self.raft.committed_in_term)
 
@@ -277,6 +290,9 @@ class Replica(ABC):
 
     def _put_log(self) -> None:
         try:
+            if self.raft.log.horizon:
+                # This commits the store, so it precedes the writes. The node's map may not have the level yet.
+                self.store.begin_pieces(LEVEL_5_RECORDS)
             for output in self.awaiting_sync:
                 if output.truncate_from is not None:
                     assert output.truncate_from > self.applied
@@ -313,6 +329,7 @@ class Replica(ABC):
             membership_index=raft.membership_index,
             previous_membership=b"" if previous is None else previous.pack(),
             previous_index=raft.previous_index,
+            compacted=self.compacted,
         )
         self.store.put_replica_state(self.partition, state)
         self._stored_applied, self._state_changed = state.applied, False
@@ -320,7 +337,7 @@ class Replica(ABC):
     # Applying.
 
     def _apply(self) -> None:
-        """Apply committed entries, a bounded number of bytes."""
+        """Apply committed entries, a bounded number of bytes. A gap is committed even beyond the commit index."""
         size = 0
         while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
             for entry in self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX):

@@ -6,10 +6,11 @@
 
 `version` is that of the append's first event, `context` is the context's number, and `digest` is the header's, in hex.
 The dump changes nothing, refuses a directory in use, and continues past corruption, which it reports in a `damage` line
-with the location. It verifies every checksum, that the log has no gap, that terms never decrease, and that each entry
-names the digest of the previous one.
+with the location. It verifies every checksum, that the log lacks no index, that terms never decrease, and that each
+entry names the digest of the previous one.
 
-The line of an entry that sets tracking marks also has `marks`: their new values, by name.
+The line of an entry that sets tracking marks also has `marks`: their new values, by name. A compacted entry's line
+has `horizon`, and `first`, the first index that it covers. Its appends have their first event's `position`.
 
 LMDB runs in a subprocess, because a corrupt page can crash it. The last line reports such a crash, with `partition`,
 `table` and `where` null, because the page's owner is unknown.
@@ -24,7 +25,7 @@ from typing import Any
 from uuid import UUID
 
 from rewind_cluster.columns import ID_BYTES, starts, unpack_events
-from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
+from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind, read_first_index
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body, unpack_marking, unpack_run
 from rewind_node.storage import dropping, layout
@@ -39,6 +40,8 @@ from rewind_node.storage.subprocess_isolation import run_isolated
 
 Line = dict[str, Any]
 
+LATER_TABLES = (layout.MARKS, layout.SNAPSHOTS, layout.DELETIONS)  # Data of earlier releases lacks these.
+
 UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index row also verifies it.
     layout.STREAMS: Block,
     layout.FILTERS: partial(layout.unseal, layout.FILTERS),
@@ -47,6 +50,8 @@ UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index ro
     layout.SESSIONS: layout.unpack_session_run,
     layout.GROUPS: layout.unpack_group,
     layout.MARKS: layout.unpack_mark,
+    layout.SNAPSHOTS: layout.unpack_snapshot,
+    layout.DELETIONS: partial(layout.unseal, layout.DELETIONS),
 }
 
 
@@ -103,7 +108,7 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
     for partition in sorted(partitions):
         yield from _ReplicaDump(reader, partition).lines()
         for table in layout.INDEX_TABLES:
-            if table != layout.MARKS or table in reader.tables():  # Data of the first release has no table of marks.
+            if table not in LATER_TABLES or table in reader.tables():
                 yield from _index_damage(reader, partition, table)
 
 
@@ -160,7 +165,7 @@ class _ReplicaDump:
                     found = layout.index_of_key(key)
                     if found < index:
                         raise DamagedError(f"entry {found} stands behind entry {index - 1}")
-                    if found != index:
+                    if found != index and read_first_index(data, found) != index:
                         yield self._damage(index, DamagedError(f"entries {index} to {found - 1} are missing"))
                     yield from self._entry(found, data)
                     index = found + 1
@@ -197,6 +202,7 @@ class _ReplicaDump:
             "digest": entry.digest.hex(),
             "appends": list(_appends(entry)) if entry.kind is EntryKind.RECORDS else [],
             **({"marks": marks} if marks else {}),
+            **({"first": entry.first_index, "horizon": entry.horizon} if entry.horizon else {}),
         }
 
     def _damage(self, index: int | None, error: DamagedError) -> Line:
@@ -216,6 +222,7 @@ def _appends(entry: Entry) -> Iterator[Line]:
                 "stream": stream,
                 "version": version,
                 "ids": [str(UUID(bytes=ids[at * ID_BYTES : (at + 1) * ID_BYTES])) for at in range(start, stop)],
+                **({"position": entry.first_position + run.offset + start} if entry.horizon else {}),
             }
 
 

@@ -4,6 +4,7 @@
     node       name, UTF-8                               defined by the code that uses the name
     raft       partition 2                               replica 8, term 8, vote 8, applied 8, membership index 8,
                                                          previous membership's index 8, length of the membership 4,
+                                                         `compacted` 8 if the length's highest bit is set,
                                                          membership, previous membership
     log:P      index 8                                   an entry, see `rewind_cluster.entry`, or its first piece
     pieces     partition 2, index 8, piece 2             a further piece, see `rewind_node.storage.log_pieces`
@@ -16,6 +17,8 @@
     sessions   partition 2, session 8, first sequence 8  count 4, index 8, offset 4, low 8, answer in msgpack
     groups     partition 2, context 4, group in ASCII    the group's state, see `rewind_node.partition.group_state`
     marks      partition 2, context 4, mark in UTF-8     value 8
+    snapshots  partition 2                               the fields of `SnapshotRow`, 8 each
+    deletions  partition 2, context 4, stream in UTF-8   the stream's deletions, or without a stream the watermark
 
 Numbers are sizes in bytes; integers are big-endian, so that keys sort as numbers do. The 0x00 cannot occur in a
 stream's name, so a segment's streams sort bytewise and no stream's rows lie between another's. An entry has its own
@@ -46,7 +49,9 @@ POSITIONS = "positions"
 SESSIONS = "sessions"
 GROUPS = "groups"
 MARKS = "marks"
-INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS, MARKS)
+SNAPSHOTS = "snapshots"
+DELETIONS = "deletions"
+INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS, MARKS, SNAPSHOTS, DELETIONS)
 SHARED_TABLES = (NODE, RAFT, *INDEX_TABLES)
 LOG_PREFIX = "log:"
 PIECES = "pieces"  # This table exists from format `ENTRIES_IN_PIECES` on.
@@ -69,12 +74,18 @@ SEGMENT_KEY = Struct(">HII")  # partition, context, segment
 SESSION_KEY = Struct(">HQQ")
 CHECKSUM = Struct(">I")
 STATE = Struct(">QQQQQQI")
+_HAS_COMPACTED = 1 << 31  # A state without it has the layout that older versions read.
 POSITION_ROW = Struct(">QI")
+SNAPSHOT_ROW = Struct(">QQQQQQ")
 RUN_HEAD = Struct(">IQIQ")
 
 
 class ReplicaState(msgspec.Struct, frozen=True):
-    """A replica's persistent Raft state. `vote` is a replica ID, 0 for none. Memberships are packed."""
+    """A replica's persistent Raft state. `vote` is a replica ID, 0 for none. Memberships are packed.
+
+    `compacted` is the index of the snapshot under which the log was last compacted: the log holds nothing that was
+    deleted before it. It never falls.
+    """
 
     replica: int
     term: int
@@ -84,6 +95,7 @@ class ReplicaState(msgspec.Struct, frozen=True):
     membership_index: int
     previous_membership: bytes
     previous_index: int
+    compacted: int = 0
 
 
 class StreamRow(NamedTuple):
@@ -154,6 +166,17 @@ class MarkRow(NamedTuple):
     context: int
     name: str
     value: int
+
+
+class SnapshotRow(NamedTuple):
+    """The part of a replica's applied state that concerns snapshots. Each field is a log index, or 0 for none."""
+
+    horizon: int = 0  # The highest horizon of an applied entry.
+    first: int = 0  # The first entry of the newest snapshot that reaches the horizon.
+    last: int = 0  # That snapshot's last entry.
+    verified: int = 0  # The last entry of the newest snapshot that did not differ from the replica's own state.
+    last_gap: int = 0
+    last_deletion: int = 0  # The newest entry with a deletion or a watermark.
 
 
 @cache  # This is called for each log write. The cache is bounded, because partition numbers have 16 bits.
@@ -236,9 +259,10 @@ def pack_state(key: bytes, state: ReplicaState) -> bytes:
         state.applied,
         state.membership_index,
         state.previous_index,
-        len(state.membership),
+        len(state.membership) | (_HAS_COMPACTED if state.compacted else 0),
     )
-    return seal(key, head + state.membership + state.previous_membership)
+    compacted = U64.pack(state.compacted) if state.compacted else b""
+    return seal(key, head + compacted + state.membership + state.previous_membership)
 
 
 def unpack_state(key: bytes, value: bytes) -> ReplicaState:
@@ -247,9 +271,10 @@ def unpack_state(key: bytes, value: bytes) -> ReplicaState:
     if len(payload) < STATE.size:
         raise DamagedError(f"the row {key.hex()} of table {RAFT} is too short")
     replica, term, vote, applied, membership_index, previous_index, length = STATE.unpack_from(payload)
-    membership = payload[STATE.size : STATE.size + length]
-    previous = payload[STATE.size + length :]
-    return ReplicaState(replica, term, vote, applied, membership, membership_index, previous, previous_index)
+    start = STATE.size + (U64.size if length & _HAS_COMPACTED else 0)
+    stop = start + (length & ~_HAS_COMPACTED)
+    compacted, membership, previous = int.from_bytes(payload[STATE.size : start]), payload[start:stop], payload[stop:]
+    return ReplicaState(replica, term, vote, applied, membership, membership_index, previous, previous_index, compacted)
 
 
 def pack_position(partition: int, context: int, row: PositionRow) -> tuple[bytes, bytes]:
@@ -320,6 +345,14 @@ def unpack_mark(key: bytes, value: bytes) -> MarkRow:
         return MarkRow(CONTEXT_KEY.unpack_from(key)[1], key[CONTEXT_KEY.size :].decode(), number)
     except (StructError, UnicodeDecodeError):
         raise DamagedError(f"the key {key.hex()} of table {MARKS} names no mark") from None
+
+
+def unpack_snapshot(key: bytes, value: bytes) -> SnapshotRow:
+    """Return a partition's row of table `snapshots`, or raise `DamagedError`."""
+    payload = unseal(SNAPSHOTS, key, value)
+    if len(payload) != SNAPSHOT_ROW.size:
+        raise DamagedError(f"the row {key.hex()} of table {SNAPSHOTS} has {len(payload)} bytes")
+    return SnapshotRow._make(SNAPSHOT_ROW.unpack(payload))
 
 
 def _unpack(shape: Struct, table: str, key: bytes, payload: bytes) -> tuple[Any, ...]:

@@ -5,8 +5,9 @@ leader that lacks them. So no single source is trusted:
 
 * the key of the last row, which no checksum covers;
 * the index in that row's entry, which the entry's header checksum covers;
-* the number of rows, since a log starts at 1 and has no gaps. LMDB stores the count apart from the rows, so it reveals
-  a lost page or lost rows at the end, even though the remaining last row is valid.
+* the number of rows, since a log starts at 1 and has a row for each index. LMDB stores the count apart from the rows,
+  so it reveals a lost page or lost rows at the end, even though the remaining last row is valid. The exception is the
+  indexes that gaps *cover* besides their own. Their number is kept in table `node`, and added.
 
 The log is intact only if they agree. Repair uses the highest of them.
 """
@@ -14,7 +15,7 @@ The log is intact only if they agree. Repair uses the highest of them.
 from rewind_cluster.entry import HEADER, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
-from rewind_node.storage.tables import TablesReader
+from rewind_node.storage.tables import Tables, TablesReader
 
 _INDEX_FIELD = 5  # The position of the index among the fields of an entry's header.
 
@@ -22,7 +23,7 @@ _INDEX_FIELD = 5  # The position of the index among the fields of an entry's hea
 def log_ends(reader: TablesReader, partition: int) -> set[int]:
     """Return the indexes at which a log may end: exactly one if it is intact, and 0 for an empty log."""
     table = layout.log_table(partition)
-    ends = {reader.count(table)}
+    ends = {counted_end(reader, partition)}
     pair = reader.last(table)
     if pair is not None:
         key, data = pair
@@ -37,6 +38,31 @@ def log_end(reader: TablesReader, partition: int) -> int:
     if len(ends) > 1:
         raise DamagedError(f"the log of partition {partition} may end at {' or '.join(map(str, sorted(ends)))}")
     return ends.pop()
+
+
+def counted_end(reader: TablesReader, partition: int) -> int:
+    """Return a log's last index by the count of its rows and covered indexes.
+
+    A corrupt number of covered indexes counts as 0. The log's end is then uncertain, and the repair counts them anew.
+    """
+    key = _covered_key(partition)
+    value = reader.get(layout.NODE, key)
+    is_valid = value is not None and layout.has_valid_checksum(key, value)
+    covered = int.from_bytes(value[: layout.U64.size]) if value and is_valid else 0
+    return reader.count(layout.log_table(partition)) + covered
+
+
+def put_covered(engine: Tables, partition: int, covered: int) -> None:
+    """Store the number of indexes that a log's gaps cover besides their own."""
+    key = _covered_key(partition)
+    if covered > 0:
+        engine.put(layout.NODE, [(key, layout.seal(key, layout.U64.pack(covered)))])
+    elif engine.get(layout.NODE, key) is not None:
+        engine.delete(layout.NODE, [key])
+
+
+def _covered_key(partition: int) -> bytes:
+    return b"covered:%d" % partition
 
 
 def index_of(data: bytes) -> int | None:

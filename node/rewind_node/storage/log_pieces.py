@@ -53,9 +53,9 @@ def reassemble(reader: TablesReader, partition: int, index: int, stored: bytes) 
     return b"".join([stored, *[piece[: -KEY.size] for piece in pieces]])
 
 
-def delete_pieces(engine: Tables, partition: int, index: int) -> None:
-    """Delete the pieces of one entry, including rows that a corrupt key has put out of order."""
-    start, stop = _range(partition, index)
+def delete_pieces(engine: Tables, partition: int, first: int, last: int) -> None:
+    """Delete the pieces of entries `first` to `last`, including rows that a corrupt key has put out of order."""
+    start, stop = KEY.pack(partition, first, 0), KEY.pack(partition, last + 1, 0)
     while engine.delete_range(PIECES, start, stop) or delete_out_of_order(engine, PIECES, start, is_piece):
         pass
 
@@ -68,7 +68,3 @@ def delete_pieces_from(engine: Tables, partition: int, index: int) -> None:
 def is_piece(key: bytes, value: bytes) -> bool:
     """Return whether a row of table `pieces` still has the key that it was written with."""
     return value.endswith(key)
-
-
-def _range(partition: int, index: int) -> tuple[bytes, bytes]:
-    return KEY.pack(partition, index, 0), KEY.pack(partition, index + 1, 0)

@@ -7,21 +7,33 @@ Its rules:
 * The stream index is read and written by `segment_tree`. This module only deletes it, with the other indexes.
 * Everything that is read is verified: an entry by `Entry.decode` where it is used, any other value here.
 * Large entries are stored in pieces once `begin_pieces` was called; see `log_pieces`.
+* A gap is one row, under its last index. A lookup of any index that it covers finds it.
 * An iterator must be finished or dropped before the next write.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 
 from msgspec.structs import replace
 
-from rewind_cluster.entry import Entry, read_position_and_timestamp
+from rewind_cluster.entry import Entry, read_first_index, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import dropping, layout, mark_rows
 from rewind_node.storage.damaged_keys import check_adjacent_rows, delete_misfiled, delete_out_of_order, scan_verified
-from rewind_node.storage.layout import U16, U64, GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, StreamRow
-from rewind_node.storage.log_end import index_of, log_end, log_ends
+from rewind_node.storage.layout import (
+    U16,
+    U64,
+    GroupRow,
+    MarkRow,
+    PositionRow,
+    ReplicaState,
+    SessionRun,
+    SnapshotRow,
+    StreamRow,
+)
+from rewind_node.storage.log_end import counted_end, index_of, log_end, log_ends, put_covered
 from rewind_node.storage.log_pieces import (
     PIECE_BYTES,
     delete_pieces,
@@ -148,21 +160,40 @@ class Store:
     def has_lost_rows(self, partition: int, last_index: int) -> bool:
         """Return whether a log that is readable up to `last_index`, and ends there, has a different row count."""
         table, last = layout.log_table(partition), U64.pack(last_index) if last_index else b""
-        return self.engine.count(table) != last_index and not self.engine.run(table, last, 1)
+        return counted_end(self.engine, partition) != last_index and not self.engine.run(table, last, 1)
+
+    def put_covered(self, partition: int, covered: int) -> None:
+        """Store how many indexes a log's gaps cover besides their own, after they were all counted."""
+        put_covered(self.engine, partition, covered)
 
     def entry(self, partition: int, index: int) -> bytes:
-        """Return the bytes of one entry, or raise `DamagedError` if it is missing."""
+        """Return the bytes of the entry that covers an index, or raise `DamagedError` if it is missing."""
         data = self.engine.get(layout.log_table(partition), U64.pack(index))
         if data is None:
-            raise DamagedError(f"entry {index} of partition {partition} is missing")
+            index, data = self._gap_around(partition, index)
         return data if len(data) != PIECE_BYTES else reassemble(self.engine, partition, index, data)
 
+    def _gap_around(self, partition: int, index: int) -> tuple[int, bytes]:
+        """Return the index and the row of the gap that covers an index without a row, or raise `DamagedError`."""
+        row = self._row_after(partition, index)
+        if row is None or not read_first_index(row[1], row[0]) <= index < row[0]:
+            raise DamagedError(f"entry {index} of partition {partition} is missing")
+        return row
+
+    def _row_after(self, partition: int, index: int) -> tuple[int, bytes] | None:
+        pair = next(self.engine.scan(layout.log_table(partition), U64.pack(index + 1), layout.NUMBERS_END), None)
+        return None if pair is None else (layout.index_of_key(pair[0]), pair[1])
+
     def entry_position_and_timestamp(self, partition: int, index: int) -> tuple[int, int]:
-        """Return the position and timestamp of an entry's first event, without reading its further pieces."""
-        return read_position_and_timestamp(self.engine.get(layout.log_table(partition), U64.pack(index)) or b"")
+        """Return the position and timestamp of an entry's first event, without reading its further pieces.
+
+        If the index lies in a gap, they are 0 and the gap's timestamp.
+        """
+        data = self.engine.get(layout.log_table(partition), U64.pack(index))
+        return read_position_and_timestamp(data or self._gap_around(partition, index)[1])
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
-        """Return entries `first` to `last`: at least one, then up to `bytes_max`. A gap raises `DamagedError`."""
+        """Return the entries that cover `first` to `last`: at least one, then up to `bytes_max`."""
         found: list[bytes] = []
         bytes_left = bytes_max
         for index, stored in self._scan_log(partition, first, last):
@@ -173,7 +204,7 @@ class Store:
         return found
 
     def scan_entries(self, partition: int, first: int, last: int) -> Iterator[bytes]:
-        """Yield the bytes of entries `first` to `last`. A gap or a stray row raises `DamagedError`.
+        """Yield the entries that cover `first` to `last`. A missing or stray row raises `DamagedError`.
 
         The caller must finish or drop the iterator before the next write.
         """
@@ -184,12 +215,13 @@ class Store:
         """Yield the index and the log table's value (a whole entry or its first piece) for `first` to `last`."""
         index = first
         for key, stored in self.engine.scan(layout.log_table(partition), U64.pack(first), U64.pack(last + 1)):
-            if layout.index_of_key(key) != index:
-                break
-            yield index, stored
-            index += 1
+            found = layout.index_of_key(key)
+            if found != index and not read_first_index(stored, found) <= index < found:
+                raise DamagedError(f"entry {index} of partition {partition} is missing")
+            yield found, stored
+            index = found + 1
         if index <= last:
-            raise DamagedError(f"entry {index} of partition {partition} is missing")
+            yield self._gap_around(partition, index)
 
     def reorder_entries(self, partition: int, index: int) -> bool:
         """Sort the rows from entry `index` on, and return whether they were out of order.
@@ -199,18 +231,21 @@ class Store:
         """
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         rows = self.engine.run(table, before, REORDERED_ROWS)
-        ordered = _in_order(index, rows, at_end=len(rows) < REORDERED_ROWS)
+        ordered = _in_order(index, rows, counted_end(self.engine, partition) if len(rows) < REORDERED_ROWS else None)
         if ordered == rows:
             return False
         self.engine.replace_run(table, before, len(rows), ordered)
         return True
 
     def append_entries(self, partition: int, entries: Sequence[Entry]) -> None:
-        """Add entries at the log's end."""
+        """Add entries at the log's end. Compacted ones need the data format `LEVEL_5_RECORDS`."""
         rows: list[Pair] = []
         pieces: list[Pair] = []
+        covered = 0
         for entry in entries:
             data = entry.data
+            if entry.horizon:
+                covered += entry.index - entry.first_index
             if self._in_pieces and len(data) > PIECE_BYTES:
                 pieces += further_pieces(partition, entry, self.engine.page_value_bytes)
                 data = data[:PIECE_BYTES]
@@ -218,10 +253,21 @@ class Store:
         self.engine.append(layout.log_table(partition), rows)
         if pieces:
             self.engine.put(layout.PIECES, pieces)
+        if covered:
+            self._set_counted_end(partition, counted_end(self.engine, partition) + covered)
+
+    def _set_counted_end(self, partition: int, end: int) -> None:
+        """Store the number of covered indexes with which the log's rows add up to `end`."""
+        put_covered(self.engine, partition, end - self.engine.count(layout.log_table(partition)))
+
+    def _recount_after_truncation(self, partition: int, end: int) -> None:
+        if counted_end(self.engine, partition) > end:  # Otherwise no gap was among the deleted rows.
+            self._set_counted_end(partition, end)
 
     def truncate(self, partition: int, first_index: int) -> None:
-        """Delete the entries from `first_index` on."""
+        """Delete the entries from `first_index` on, which must not lie inside a gap."""
         self.engine.delete_range(layout.log_table(partition), U64.pack(first_index), layout.NUMBERS_END)
+        self._recount_after_truncation(partition, first_index - 1)
         if self._in_pieces:
             delete_pieces_from(self.engine, partition, first_index)
 
@@ -235,24 +281,59 @@ class Store:
         """Delete the rows from entry `index` on, by position, regardless of their keys."""
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         self.engine.delete_run(table, before, self.engine.count(table))
+        self._recount_after_truncation(partition, index - 1)
         if self._in_pieces:
             delete_pieces_from(self.engine, partition, index)
 
     def replace_entry(self, partition: int, entry: Entry) -> None:
-        """Replace a corrupt or lost entry with a good copy."""
-        assert 1 <= entry.index <= self.farthest_index(partition), "replacing never moves the log's end"
-        data = entry.data
+        """Replace corrupt or lost entries with a good copy. Only a gap may reach beyond the log's end."""
+        assert 1 <= entry.first_index <= self.farthest_index(partition), "only an entry of the log can be replaced"
+        entries = [entry]
+        # A local gap that begins among the replaced entries and reaches further keeps its rest.
+        with suppress(DamagedError):
+            following = Entry.decode(self.entry(partition, entry.index + 1))
+            if following.first_index <= entry.index < following.index:
+                entries.append(following.trimmed(entry.index + 1, entry.digest))
+        self.rewrite_entries(partition, entries)
+
+    def rewrite_entries(self, partition: int, entries: Sequence[Entry]) -> None:
+        """Replace all rows of the indexes that some consecutive entries cover.
+
+        The whole key range is deleted first, because LMDB does not merge pages whose rows shrink one by one.
+        """
+        table, first, last = layout.log_table(partition), entries[0].first_index, entries[-1].index
+        end = max(counted_end(self.engine, partition), last)
+        if first < last:
+            self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
+        size = PIECE_BYTES if self._in_pieces else None
+        self.engine.put(table, [(U64.pack(entry.index), entry.data[:size]) for entry in entries])
         if self._in_pieces:
-            delete_pieces(self.engine, partition, entry.index)
-            self.engine.put(layout.PIECES, list(further_pieces(partition, entry, self.engine.page_value_bytes)))
-            data = data[:PIECE_BYTES]
-        self.engine.put(layout.log_table(partition), [(U64.pack(entry.index), data)])
+            delete_pieces(self.engine, partition, first, last)
+            page_bytes = self.engine.page_value_bytes
+            pieces = [piece for entry in entries for piece in further_pieces(partition, entry, page_bytes)]
+            self.engine.put(layout.PIECES, pieces)
+        self._set_counted_end(partition, end)
 
     # Positions
 
     def put_positions(self, partition: int, context: int, rows: Iterable[PositionRow]) -> None:
         """Index the positions that entries gave to their events."""
         self.engine.put(layout.POSITIONS, [layout.pack_position(partition, context, row) for row in rows])
+
+    def delete_positions(self, partition: int, context: int, first: int, stop: int) -> None:
+        """Delete a context's rows whose first position is at least `first` and below `stop`."""
+        prefix = layout.CONTEXT_KEY.pack(partition, context)
+        self.engine.delete_range(layout.POSITIONS, prefix + U64.pack(first), prefix + U64.pack(stop))
+
+    def contexts_with_positions(self, partition: int) -> list[int]:
+        """Return the contexts that have a row of positions."""
+        contexts = []
+        start, stop = layout.partition_range(partition)
+        while pair := next(self.engine.scan(layout.POSITIONS, start, stop), None):
+            layout.unseal(layout.POSITIONS, *pair)
+            contexts.append(layout.CONTEXT_KEY.unpack_from(pair[0])[1])
+            start = layout.context_end(partition, contexts[-1])
+        return contexts
 
     def position_head(self, partition: int, context: int) -> int:
         """Return the position of a context's last event, or 0 if it has none."""
@@ -322,6 +403,23 @@ class Store:
         """Return a partition's marks, by context and name, or raise `DamagedError` if one is missing."""
         return mark_rows.read(self.engine, partition)
 
+    def delete_marks(self, partition: int) -> None:
+        """Delete all marks of a partition."""
+        mark_rows.forget_count(self.engine, partition)
+        self.engine.delete_range(layout.MARKS, *layout.partition_range(partition))
+
+    # Snapshots
+
+    def snapshot_row(self, partition: int) -> SnapshotRow:
+        """Return a replica's horizon and newest snapshot as of its checkpoint, or raise `DamagedError`."""
+        rows = [layout.unpack_snapshot(*pair) for pair in scan_verified(self.engine, layout.SNAPSHOTS, partition)]
+        return rows[0] if rows else SnapshotRow()
+
+    def put_snapshot_row(self, partition: int, row: SnapshotRow) -> None:
+        """Store a replica's horizon and newest snapshot."""
+        key = U16.pack(partition)
+        self.engine.put(layout.SNAPSHOTS, [(key, layout.seal(key, layout.SNAPSHOT_ROW.pack(*row)))])
+
     # Repair and removal, in slices
 
     def drop_indexes(self, partition: int, count_max: int) -> bool:
@@ -345,6 +443,7 @@ class Store:
         if tombstone is None:
             self.engine.delete(layout.RAFT, [U16.pack(partition)])
             mark_rows.forget_count(self.engine, partition)
+            put_covered(self.engine, partition, 0)
             dropping.put_tombstone(self.engine, partition, dropping.DELETING)
         if tombstone == dropping.DELETED:
             return True
@@ -369,11 +468,12 @@ class Store:
         return True
 
 
-def _in_order(first: int, rows: Sequence[Pair], *, at_end: bool) -> list[Pair]:
+def _in_order(first: int, rows: Sequence[Pair], end: int | None) -> list[Pair]:
     """Return the rows keyed by their entries' indexes. An unreadable entry keeps its key if that is plausible.
 
-    A row that fits nowhere still represents an entry. If the log ends with these rows (`at_end`) and has no gap for it,
-    it goes after them, because a log must never end before an acknowledged entry.
+    A row that fits nowhere still represents an entry. If the log ends with these rows and has no hole for it, it goes
+    after them, because a log must never end before an acknowledged entry. `end` is then the log's last index by its row
+    count, and otherwise None.
     """
     by_index: dict[int, bytes] = {}
     unreadable: list[tuple[int, bytes]] = []
@@ -384,16 +484,18 @@ def _in_order(first: int, rows: Sequence[Pair], *, at_end: bool) -> list[Pair]:
         else:
             by_index[header_index] = data
     last = max(by_index, default=first - 1)
+    covered = sum(index - read_first_index(data, index) for index, data in by_index.items())
     unplaced: list[bytes] = []
     for index, data in sorted(unreadable):
-        if first <= index <= last + 1 and index not in by_index:
+        is_last_gap = index == end and first <= read_first_index(data, index) < index
+        if (first <= index <= last + 1 or is_last_gap) and index not in by_index:
             by_index[index] = data
             last = max(last, index)
         else:
             unplaced.append(data)
-    gaps = last + 1 - first - len(by_index)
-    if at_end:
-        by_index.update(enumerate(unplaced[gaps:], last + 1))
+    holes = max(0, last + 1 - first - len(by_index) - covered)
+    if end is not None:
+        by_index.update(enumerate(unplaced[holes:], last + 1))
     return [(U64.pack(index), data) for index, data in sorted(by_index.items())]
 
 
@@ -411,7 +513,7 @@ class LogStore:
         return self._store.last_index(self._partition)
 
     def entry(self, index: int) -> bytes:
-        """Return the bytes of one entry, or raise `DamagedError` if it is missing."""
+        """Return the bytes of the entry that covers an index, or raise `DamagedError` if it is missing."""
         return self._store.entry(self._partition, index)
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:

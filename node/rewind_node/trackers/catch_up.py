@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from rewind_cluster.entry import Entry, is_compacted
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.messages import Append, Envelope
 from rewind_cluster.raft.options import RaftOptions
@@ -49,7 +50,7 @@ class Backlog:
         size = sum([len(entry.data) for entry in append.entries])
         self._appends.append((envelope, len(append.entries), size))
         self._bytes += size
-        self.ends_copy = append.prev_index + len(append.entries) >= append.commit
+        self.ends_copy = (append.entries[-1].index if append.entries else append.prev_index) >= append.commit
 
     def deliver_slice(self, now_us: int) -> None:
         """Deliver the oldest append to Raft, and as many later ones as fit into one slice."""
@@ -111,7 +112,7 @@ class TransferRate:
 class Sizes:
     """The log sizes of a node's replicas in bytes, exact enough to decide whether another node has space for them.
 
-    Bytes logged since a replica was loaded are counted. Earlier ones are estimated from a sample of entries.
+    Bytes logged or freed since a replica was loaded are counted. Earlier ones are estimated from a sample of entries.
     """
 
     def __init__(self) -> None:
@@ -123,16 +124,18 @@ class Sizes:
         if known is not replica:
             before = 0
             with suppress(DamagedError):  # the scrub finds the corruption too, and starts the repair
-                before = max(0, _estimate(replica) - replica.logged_bytes)
+                before = max(0, _estimate(replica) + replica.freed_bytes - replica.logged_bytes)
             self._at_load[replica.partition] = replica, before
-        return before + replica.logged_bytes
+        return max(0, before + replica.logged_bytes - replica.freed_bytes)
 
 
 def _estimate(replica: Replica) -> int:
     last = replica.applied  # later entries may be in memory only
     size = read = 0
     for index in sample_indexes(last):
-        size += len(replica.store.entry(replica.partition, index))
+        data = replica.store.entry(replica.partition, index)
+        # A gap's bytes are spread over many indexes, so it counts as nothing.
+        size += 0 if is_compacted(data) and Entry.decode(data).is_gap else len(data)
         read += 1
         if size >= SAMPLES_BYTES_MAX:
             break

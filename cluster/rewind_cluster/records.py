@@ -45,6 +45,7 @@ class RecordKind(IntEnum):
     MARK = 5  # An append has set tracking marks. From feature level 4 on.
     DELETION = 6  # For this and the next kind, see `rewind_cluster.deletion.records`. From feature level 5 on.
     WATERMARK = 7
+    SNAPSHOT = 8  # A part of the state that compaction removes from the log; see `rewind_node.partition.snapshots`.
     CONTEXT = 16  # A context was created. This and all later kinds occur only in partition 0.
     NODE = 17  # A node joined, or its name, addresses or feature level changed.
     LEVEL = 18  # For this and the next four kinds, see `rewind_cluster.control_records`.

@@ -67,7 +67,7 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
         return NotFound(lookup.request, HTTPStatus.BAD_REQUEST, str(error))
     partition, context = _partition(state.map, lookup), state.map.context_numbers[lookup.context]
     replica = state.replicas.get(partition)
-    if isinstance(replica, DataPartition) and replica.damage is None:
+    if isinstance(replica, DataPartition) and replica.damage is None and replica.is_complete:
         rows: list[Any] = []
         if replica.guard(lambda: rows.extend(_read(replica, context, lookup))):
             return Found(lookup.request, rows)

@@ -32,6 +32,7 @@ from rewind_node.partition.contexts import DELETED, missing_context_error
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import Limits, Range
 from rewind_node.partition.selection import Selection
+from rewind_node.partition.snapshots import INCOMPLETE
 from rewind_node.state import State
 
 MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages
@@ -166,7 +167,8 @@ class Subscriptions:
     def _refusal(self, message: Subscribe, count: int) -> tuple[Code, str] | None:
         """Return why this node does not serve a subscription, or None."""
         state, partition = self._state, message.partition
-        if not isinstance(state.replicas.get(partition), DataPartition):
+        replica = state.replicas.get(partition)
+        if not isinstance(replica, DataPartition) or not replica.is_complete:
             code = Code.DAMAGED if partition in state.repairs else Code.NOT_READY
             return code, f"no sound replica of partition {partition} is here; ask another node"
         if state.map is None or message.context not in state.map.contexts:
@@ -315,7 +317,9 @@ class Subscriptions:
 
     def _replica(self, subscription: Subscription) -> DataPartition | None:
         replica = self._state.replicas.get(subscription.partition)
-        return replica if isinstance(replica, DataPartition) and replica.damage is None else None
+        if isinstance(replica, DataPartition) and replica.damage is None and replica.is_complete:
+            return replica
+        return None
 
     def _position(self, subscription: Subscription) -> int:
         """Return the newest local position of a subscription's context, or 0 if the replica is corrupt."""
@@ -333,8 +337,10 @@ class Subscriptions:
     def maintain(self) -> None:
         """Send heartbeats, and end the subscriptions that can no longer be served here."""
         self._watch_leaders()
-        for partition in self._by_partition:
+        for partition in list(self._by_partition):
             self._listen(partition)
+            if (replica := self._state.replicas.get(partition)) is not None and not replica.is_complete:
+                self.end_partition(partition, Code.NOT_READY, INCOMPLETE)
         for subscription in [each for own in self._by_partition.values() for each in own]:
             if self._state.map is not None and self._state.map.is_deleted(subscription.context):
                 self._remove(subscription)

@@ -27,17 +27,16 @@ from rewind_cluster.records import (
     Marking,
     RecordBatch,
     RecordKind,
-    iterate_body,
     pack_refusal,
     pack_run,
     pack_session,
-    unpack_session,
 )
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.append_validation import AppendValidator, ValidatedRun, WrongPartitionError
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.contexts import DELETED
 from rewind_node.partition.sessions import answer_of
+from rewind_node.partition.snapshots import session_owner
 from rewind_node.partition.stream_reader import FINGERPRINT_BYTES, Part, StoredRuns, StreamReader, fingerprints
 from rewind_node.partition.uncommitted_state import Draft, Pending, Resolved, TailSession, UncommittedState, Waiters
 from rewind_node.partition.version_conflicts import Conflict, Conflicts
@@ -135,13 +134,10 @@ class Appender:
                     return
 
     def _owner(self, number: int, session: TailSession) -> str:
-        """Return the ID of the client that owns a session, from the log entry whose index is the session's number."""
+        """Return the ID of the client that owns a session, from the newest snapshot or the entry that opened it."""
         if session.owner is None:
-            records = iterate_body(self._raft.log.entry(number).body)
-            opening = next((record for record in records if record.kind == RecordKind.SESSION), None)
-            if opening is None:
-                raise DamagedError(f"session {number} is known, and the entry of this number opens none")
-            session.owner = unpack_session(opening.payload)
+            owner = self._index.snapshots.owner(number)
+            session.owner = session_owner(self._raft.log.entry(number)) if owner is None else owner
         return session.owner
 
     def blocker(self) -> tuple[Code, str] | None:

@@ -5,6 +5,9 @@ leader validated appends before it logged them, so applying only checks that ver
 replica's own. A mismatch is corruption and is never skipped. Operations on consumer groups are validated here,
 deterministically on every replica.
 
+A compacted entry lacks events and records, so applying one makes the replica incomplete until a snapshot follows; see
+`rewind_node.partition.snapshots`. Meanwhile versions and positions may jump.
+
 The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.stream_index`.
 `checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.
 """
@@ -16,6 +19,7 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.deletion.records import unpack_watermark
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import (
@@ -31,7 +35,9 @@ from rewind_cluster.records import (
 from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
 from rewind_node.partition.position_index import PositionIndex
 from rewind_node.partition.sessions import SessionKey, SessionTable, appended_outcome, marks_outcome, wrong_version
+from rewind_node.partition.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
 from rewind_node.partition.stream_index import StreamIndex
+from rewind_node.storage.layout import SnapshotRow
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
 # This many rows in memory, over all partitions of a node, trigger early checkpoints. They take about 50 MB, and twice
@@ -42,6 +48,8 @@ SLICE_ROWS = 256  # the least number of checkpoint rows written per turn
 # Rows merged per row applied. A row rises one level for each power of eight in the number of checkpoints so far, so
 # merging keeps up with 4,096 checkpoints.
 MERGE_PACE = 4
+# An incomplete replica skips these records, because it lacks earlier ones. A snapshot will replace their state.
+SNAPSHOT_STATE_KINDS = frozenset((RecordKind.SESSION, RecordKind.REFUSAL, RecordKind.GROUP, RecordKind.MARK))
 
 
 class MarkTable:
@@ -70,6 +78,10 @@ class MarkTable:
             values[name] = value
             self._changed.add((context, name))
 
+    def rows(self) -> list[MarkRow]:
+        """Return the rows of all marks, by context and name."""
+        return sorted(MarkRow(context, *mark) for context, values in self._values.items() for mark in values.items())
+
     def take_rows(self) -> list[MarkRow]:
         """Return the rows to put into the store, since the last call."""
         changed, self._changed = self._changed, set()
@@ -89,7 +101,10 @@ class Applied(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Checkpoint:
-    """The state at `index`, while it is being written to the store."""
+    """The state at `index`, while it is being written to the store.
+
+    If `replaces_tables`, a snapshot was installed, and the rows replace all stored sessions, groups and marks.
+    """
 
     index: int
     runs: list[SessionRun]
@@ -97,6 +112,8 @@ class Checkpoint:
     groups: list[GroupRow]
     deleted_groups: list[GroupKey]
     marks: list[MarkRow]
+    snapshots: SnapshotRow
+    replaces_tables: bool = False
 
 
 class EventIndex:
@@ -112,7 +129,10 @@ class EventIndex:
         self.groups = GroupTable(store.groups(partition))
         self.marks = MarkTable(store.marks(partition))
         self.positions = PositionIndex(partition, store)
+        self.snapshots = SnapshotState(store, partition)
+        self.streams.allows_holes = self.snapshots.horizon > 0
         self._store = store
+        self._snapshot_installed = False  # This is set until the next checkpoint begins.
         self._checkpoint: Checkpoint | None = None
 
     def head(self, context: int, stream: str) -> int:
@@ -126,7 +146,9 @@ class EventIndex:
     def apply(self, entry: Entry, records: Iterable[Record] | None = None) -> Applied:
         """Apply one committed entry and return its contents. `records`: its body's records, if already decoded."""
         applied = Applied([], [], [])
-        if entry.kind is RECORDS:
+        if entry.horizon:
+            self._apply_compacted(entry, applied)
+        elif entry.kind is RECORDS:
             event_offset = 0
             for record in iterate_body(entry.body) if records is None else records:
                 if record.kind == RUN:
@@ -146,7 +168,7 @@ class EventIndex:
         if run.offset != event_offset:
             raise self._mismatch(entry, f"a run has offset {run.offset}, after {event_offset} events")
         if not event_offset and entry.first_position != self.positions.head(entry.context) + 1:
-            raise self._mismatch(entry, f"it begins at position {entry.first_position}, not after this replica's last")
+            self._skip_positions(entry, entry.context, entry.first_position - 1)
         event_offset += run.event_count
         if event_offset > entry.event_count:  # checked before packing rows, whose fields could overflow
             raise self._mismatch(entry, f"it holds {event_offset} events or more, its header says {entry.event_count}")
@@ -157,7 +179,17 @@ class EventIndex:
 
     def _apply_other(self, entry: Entry, record: Record, applied: Applied) -> None:
         """Apply a record without events."""
-        if record.kind == RecordKind.SESSION:
+        if record.kind in (RecordKind.DELETION, RecordKind.WATERMARK):
+            self.snapshots.deletion_applied(entry.index)
+        if record.kind == RecordKind.WATERMARK:
+            # The entries that gave out its last positions may have been compacted.
+            context, position, *_ = unpack_watermark(record.payload)
+            self._skip_positions(entry, context, max(position, self.positions.head(context)))
+        if not self.snapshots.is_complete and record.kind in SNAPSHOT_STATE_KINDS:
+            return
+        if record.kind == RecordKind.SNAPSHOT:
+            self._apply_snapshot(entry, *unpack_part(record.payload))
+        elif record.kind == RecordKind.SESSION:
             self.sessions.opened(entry.index)
         elif record.kind == RecordKind.REFUSAL:
             refusal = unpack_refusal(record.payload)
@@ -180,6 +212,61 @@ class EventIndex:
     def _mismatch(self, entry: Entry, what: str) -> DamagedError:
         return DamagedError(f"entry {entry.index} of partition {self.partition} does not fit: {what}")
 
+    # Compacted entries and snapshots.
+
+    def _apply_compacted(self, entry: Entry, applied: Applied) -> None:
+        """Apply a gap or a partial entry. A partial entry keeps all its positions, though it lacks some events."""
+        self.snapshots.compacted_entry_applied(entry)
+        self.streams.allows_holes = True
+        if entry.event_count:
+            self._skip_positions(entry, entry.context, entry.first_position - 1)
+            self.positions.add(entry.context, PositionRow(entry.first_position, entry.event_count, entry.index))
+        event_offset = 0
+        for record in iterate_body(entry.body):
+            if record.kind == RUN:
+                run = unpack_run(record.payload)
+                if not event_offset <= run.offset <= entry.event_count - run.event_count:
+                    raise self._mismatch(entry, f"a run has offset {run.offset}, after {event_offset} events")
+                event_offset = run.offset + run.event_count
+                self.streams.add(entry.context, run, entry.index, record.offset, record.length)
+            else:
+                self._apply_other(entry, record, applied)
+
+    def _skip_positions(self, entry: Entry, context: int, position: int) -> None:
+        """Advance a context to `position`. Only gaps at an incomplete replica can explain missing positions."""
+        head, last_gap = self.positions.head(context), self.snapshots.row.last_gap
+        if position < head or (position > head and (self.snapshots.is_complete or not last_gap)):
+            raise self._mismatch(entry, f"it begins at position {position + 1}, not after this replica's last")
+        self.positions.skip_to(context, position, last_gap)
+
+    def snapshot(self) -> Snapshot:
+        """Return the applied state, which must be complete."""
+        assert self.snapshots.is_complete
+        owners = {}
+        for number, session in self.sessions.items():
+            if session.owner is None:
+                session.owner = self.snapshots.owner(number)
+            if session.owner is None:
+                session.owner = session_owner(Entry.decode(self._store.entry(self.partition, number)))
+            owners[number] = session.owner
+        return Snapshot(self.sessions.rows(), owners, self.groups.rows(), self.marks.rows(), self.positions.heads())
+
+    def _apply_snapshot(self, entry: Entry, first: int, is_last: bool) -> None:
+        """Install a snapshot at an incomplete replica, or compare it with the state of a complete one."""
+        if not is_last or entry.index < self.snapshots.horizon:
+            return
+        snapshot = read_snapshot(self._store, self.partition, first, entry.index)
+        if self.snapshots.is_complete:
+            is_verified = not snapshot.differences(self.snapshot())
+        elif snapshot.positions != self.positions.heads():
+            raise self._mismatch(entry, "its snapshot has other positions than this replica")
+        else:
+            self.sessions = SessionTable(snapshot.sessions)
+            self.groups = GroupTable(snapshot.groups)
+            self.marks = MarkTable(snapshot.marks)
+            self._snapshot_installed = is_verified = True
+        self.snapshots.snapshot_applied(snapshot, first, entry.index, is_verified=is_verified)
+
     # Checkpoints.
 
     @property
@@ -197,9 +284,11 @@ class EventIndex:
         if self._checkpoint is None and self.applied > self.checkpointed:
             self.positions.freeze()
             self.streams.freeze()
-            self._checkpoint = Checkpoint(
-                self.applied, *self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows()
-            )
+            changes = (*self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows())
+            if self._snapshot_installed:
+                changes = (self.sessions.rows(), [], self.groups.rows(), [], self.marks.rows())
+            self._checkpoint = Checkpoint(self.applied, *changes, self.snapshots.row, self._snapshot_installed)
+            self._snapshot_installed = False
 
     def checkpoint_and_compact(self) -> None:
         """Write a slice of the current checkpoint, and compact the stored segments.
@@ -221,6 +310,9 @@ class EventIndex:
         if checkpoint is None or not self.streams.write(rows_max):
             return False
         self.positions.write()
+        self.snapshots.put(checkpoint.snapshots)
+        if checkpoint.replaces_tables:
+            self._store.delete_snapshot_tables(self.partition)
         if checkpoint.runs:
             self._store.put_session_runs(self.partition, checkpoint.runs)
         if checkpoint.deleted_runs:

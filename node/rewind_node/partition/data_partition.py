@@ -2,7 +2,7 @@
 
 It owns the partition's index and, while it leads, an `Appender` and a `GroupRequestHandler`, both recreated each term.
 Only the leader accepts appends. It also serves fresh (linearizable) reads, after a round of heartbeats. Any replica
-that has applied the requested position serves other reads.
+that has applied the requested position serves other reads, unless it is incomplete.
 """
 
 from collections.abc import Callable, Sequence
@@ -48,6 +48,7 @@ from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.partition.selection import Selection
+from rewind_node.partition.snapshots import INCOMPLETE, PART_BYTES, pack_snapshot
 from rewind_node.partition.stream_reader import StreamReader
 from rewind_node.storage.store import Store
 
@@ -58,6 +59,7 @@ RANGE_COST_MAX = 1024 * 1024  # the cost of reading and sending one range, inclu
 RANGE_COST_FACTOR = 4  # a range verifies and unpacks whole entries, which takes four times as long as a stream read
 # The interval under light load; it bounds the entries to apply again after a restart.
 CHECKPOINT_INTERVAL_US = 10_000_000
+SNAPSHOT_INTERVAL_US = 10_000_000  # This is the least time between snapshots. Each MiB adds as much again.
 NAMES_MAX = 1000  # stream names per reply
 LISTEN_US = 10_000_000  # how long after a read or subscription a follower asks for immediate commit notifications
 
@@ -96,6 +98,8 @@ class DataPartition(Replica):
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
+        self._snapshot_requested = False  # While this is set, new entries wait until the log is applied.
+        self._next_snapshot_us = now_us
         # Stagger the checkpoints of a node's partitions.
         self._checkpoint_us = now_us - partition * CHECKPOINT_INTERVAL_US // (len(cluster_map.partitions) + 1)
 
@@ -110,11 +114,18 @@ class DataPartition(Replica):
         return self._outbox.bytes >= TURN_ANSWER_BYTES_MAX
 
     @property
+    def is_complete(self) -> bool:
+        """Whether the applied state is the one that an uncompacted log gives."""
+        return self.index.snapshots.is_complete
+
+    @property
     def wants_turn(self) -> bool:
         """Whether records wait to be proposed."""
         appender, handler = self._appender, self._group_handler
         if appender is None or handler is None:
             return False
+        if self._snapshot_requested:
+            return self.applied == self.raft.log.last_index and not self.raft.transferring
         return (appender.has_proposals or bool(handler.unproposed)) and not self.raft.transferring
 
     @property
@@ -181,6 +192,7 @@ class DataPartition(Replica):
 
     def resign(self) -> None:
         """Answer all pending requests when this replica stops leading."""
+        self._snapshot_requested = False
         if self._appender is not None:
             self._appender.resign()
             self._appender = None
@@ -200,10 +212,33 @@ class DataPartition(Replica):
         appender, handler = self._appender, self._group_handler
         assert appender is not None
         assert handler is not None
+        if self._snapshot_requested:
+            if self.applied < self.raft.log.last_index or self.raft.transferring:
+                return
+            self._snapshot_requested = False
+            if not self.guard(self._log_snapshot, appender, wall_us):
+                return
         if appender.has_proposals or appender.conflicts.fresh:
             appender.close_turn(wall_us)
         if handler.unproposed and not self.raft.transferring:
             handler.close_turn(partial(appender.log_records, wall_us=wall_us))
+
+    def request_snapshot(self) -> bool:
+        """Have the leader log a snapshot if deletions await compaction and it is time; return whether it will."""
+        if self.leading and self.index.snapshots.is_due and self._now() >= self._next_snapshot_us:
+            # A snapshot may use the disk reserve, because it is the way to free space.
+            self._snapshot_requested = not self.raft.storage_full and not self.raft.quorum_full()
+        return self._snapshot_requested
+
+    def _log_snapshot(self, appender: Appender, wall_us: int) -> None:
+        """Log the applied state, which is exact because the whole log is applied."""
+        if not self.index.snapshots.is_due:
+            return
+        size = 0
+        for body in pack_snapshot(self.index.snapshot(), self.raft.log.last_index + 1):
+            appender.log_records(body, wall_us)
+            size += len(body)
+        self._next_snapshot_us = self._now() + SNAPSHOT_INTERVAL_US * (PART_BYTES + size) // PART_BYTES
 
     def end_deleted_groups(self, wall_us: int) -> bool:
         """Log, as the leader, the deletion of deleted contexts' groups; return whether there were any."""
@@ -271,14 +306,16 @@ class DataPartition(Replica):
         fresh = message.fresh or (self.leading and at_least > self.index.position(message.context))
 
         def serve() -> None:
-            if at_least > self.index.position(message.context):
+            if not self.is_complete:
+                fail(INCOMPLETE)
+            elif at_least > self.index.position(message.context):
                 text = f"position {at_least} is beyond the newest event of partition {self.partition}"
                 self._fail(client, message.request, Code.BEYOND_HEAD, text)
             else:
                 self._serve(client, message)
 
         def ready() -> bool:
-            return fresh or at_least <= self.index.position(message.context)
+            return fresh or at_least <= self.index.position(message.context) or not self.is_complete
 
         if not fresh:
             self.listen()

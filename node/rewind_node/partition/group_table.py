@@ -106,6 +106,10 @@ class GroupTable:
 
     # Checkpoints.
 
+    def rows(self) -> list[GroupRow]:
+        """Return the rows of all groups, by context and name."""
+        return [GroupRow(*key, self._states[key].pack()) for key in sorted(self._states)]
+
     def take_rows(self) -> tuple[list[GroupRow], list[GroupKey]]:
         """Return the rows to put into the store and the keys of those to delete, since the last call."""
         changed, self._changed = self._changed, set()

@@ -1,7 +1,8 @@
 """The index from a partition's positions to its log entries: one row per entry, stored or still in memory.
 
 As in `rewind_node.partition.stream_index`, rows accumulate as entries are applied and are stored with each checkpoint.
-A context's positions have no gaps, so its rows in memory all follow those in the store.
+A context's positions have no gaps, so its rows in memory all follow those in the store. A row may lead to a gap in
+the log: all its events are then deleted.
 """
 
 from bisect import bisect_right
@@ -10,6 +11,7 @@ from itertools import chain
 
 from rewind_node.storage.store import PositionRow, Store
 
+ROW_POSITIONS_MAX = (1 << 32) - 1  # A row counts its positions in four bytes.
 _NO_ROWS: list[PositionRow] = []
 
 
@@ -38,6 +40,16 @@ class PositionIndex:
         """Add the row of an entry that has been applied."""
         self._heads[context] = row.first_position + row.count - 1
         self._fresh.setdefault(context, []).append(row)
+
+    def skip_to(self, context: int, position: int, gap: int) -> None:
+        """Add rows for the positions up to `position`, whose entries were compacted into gaps up to index `gap`."""
+        while (head := self.head(context)) < position:
+            self.add(context, PositionRow(head + 1, min(position - head, ROW_POSITIONS_MAX), gap))
+
+    def heads(self) -> dict[int, int]:
+        """Return the newest position of each context that has one, in the order of the contexts."""
+        contexts = sorted({*self._store.contexts_with_positions(self._partition), *self._frozen, *self._fresh})
+        return {context: self.head(context) for context in contexts}
 
     def rows(self, context: int, after: int, *, reverse: bool) -> Iterator[PositionRow]:
         """Yield a context's rows.

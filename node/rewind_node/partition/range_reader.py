@@ -1,7 +1,8 @@
 """Reading a context's events by position: ranges for `read_all` and subscriptions.
 
-Every read verifies the entry's checksums, that the entry matches its index row, and that rows and runs have no gaps up
-to the newest position. A mismatch raises `DamagedError`: corrupt data is neither served nor skipped.
+Every read verifies the entry's checksums, that the entry matches its index row, and that rows and runs have no holes up
+to the newest position, except where compaction has removed events. A mismatch raises `DamagedError`: corrupt data is
+neither served nor skipped.
 
 A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
 read the same entries at about the same time.
@@ -10,9 +11,10 @@ read the same entries at about the same time.
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rewind_cluster.columns import size_of
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import Entry, is_compacted
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.records import RecordKind, iterate_body, unpack_run
@@ -38,6 +40,20 @@ class Limits:
     first_bytes_max: int = MESSAGE_BYTES_MAX
 
 
+class RemovedRun(NamedTuple):
+    """Consecutive positions whose events compaction has removed.
+
+    `timestamp` stands for all of theirs: it lies between those of the remaining events before and after them.
+    """
+
+    position: int
+    last_position: int
+    timestamp: int
+
+
+Runs = list[LoggedRun | RemovedRun]
+
+
 @dataclass(slots=True)
 class Range:
     """The result of a read: the matching events in (`after`, `through`], or in (`through`, `after`] in reverse."""
@@ -48,6 +64,7 @@ class Range:
     rows: list[bytes] = field(default_factory=list)  # packed `EventRow`s
     size: int = 0  # the bytes in `rows`
     events: int = 0
+    deleted: int = 0  # This counts the range's positions whose events are deleted.
     cost: int = 0
     stuck: bool = False  # nothing was read, because the first row is over its limit
 
@@ -73,7 +90,7 @@ class RangeReader:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._recent: OrderedDict[tuple[int, int], tuple[int, list[LoggedRun]]] = OrderedDict()
+        self._recent: OrderedDict[tuple[int, int], tuple[int, Runs]] = OrderedDict()
         self._recent_bytes = 0
 
     def read(
@@ -100,6 +117,9 @@ class RangeReader:
             if row is None or not row.first_position <= middle <= row.last_position:
                 raise DamagedError(f"context {context} has a hole at position {middle} of partition {index.partition}")
             position, stamped = self._store.entry_position_and_timestamp(index.partition, row.index)
+            if not position:  # The row leads to a gap, whose timestamp stands for those of all its events.
+                low, high = (low, row.first_position - 1) if timestamp < stamped else (row.last_position, high)
+                continue
             if position != row.first_position:
                 raise DamagedError(f"the index of position {middle} leads to another entry than {row.index}")
             if timestamp < stamped:
@@ -110,9 +130,7 @@ class RangeReader:
                 low = row.last_position
         return low
 
-    def _entries(
-        self, index: EventIndex, context: int, after: int, *, reverse: bool
-    ) -> Iterator[tuple[list[LoggedRun], int]]:
+    def _entries(self, index: EventIndex, context: int, after: int, *, reverse: bool) -> Iterator[tuple[Runs, int]]:
         """Yield each entry's runs and read cost, starting with the entry that holds the first requested event."""
         head = index.position(context)
         start = min(after, head)
@@ -129,7 +147,7 @@ class RangeReader:
         if expected != (0 if reverse else head + 1):
             raise DamagedError(f"context {context} has a hole at position {expected} of partition {index.partition}")
 
-    def _runs(self, partition: int, context: int, row: PositionRow) -> tuple[list[LoggedRun], int]:
+    def _runs(self, partition: int, context: int, row: PositionRow) -> tuple[Runs, int]:
         key = (partition, row.index)
         cached = self._recent.get(key)
         if cached is not None:
@@ -137,10 +155,12 @@ class RangeReader:
             return cached[1], ENTRY_COST_BYTES
         data = self._store.entry(partition, row.index)
         runs = _unpack(data, context, row)
-        self._add_to_cache(key, len(data), runs)
+        # A replica that is recreated from a less compacted log must not find a compacted entry here.
+        if not is_compacted(data):
+            self._add_to_cache(key, len(data), runs)
         return runs, ENTRY_COST_BYTES + len(data)
 
-    def _add_to_cache(self, key: tuple[int, int], size: int, runs: list[LoggedRun]) -> None:
+    def _add_to_cache(self, key: tuple[int, int], size: int, runs: Runs) -> None:
         self._recent[key] = (size, runs)
         self._recent_bytes += size
         while self._recent_bytes > RECENT_BYTES_MAX:
@@ -148,10 +168,15 @@ class RangeReader:
             self._recent_bytes -= dropped
 
 
-def _add_matches(found: Range, runs: list[LoggedRun], selection: Selection, limits: Limits, *, reverse: bool) -> bool:
+def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits, *, reverse: bool) -> bool:
     """Add the matching events of an entry's runs; return False if the range must end within the entry."""
     for logged in reversed(runs) if reverse else runs:
         if logged.position > found.through if reverse else logged.last_position <= found.through:
+            continue
+        if isinstance(logged, RemovedRun):
+            through = logged.position - 1 if reverse else logged.last_position
+            found.deleted += abs(through - found.through)
+            found.through, found.last_timestamp = through, logged.timestamp
             continue
         low, high = (1, found.through) if reverse else (found.through + 1, logged.last_position)
         row = selection.pick(logged, low, high)
@@ -164,9 +189,11 @@ def _add_matches(found: Range, runs: list[LoggedRun], selection: Selection, limi
     return True
 
 
-def _unpack(data: bytes, context: int, row: PositionRow) -> list[LoggedRun]:
+def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
     """Return an entry's runs, verified against its row and against each other."""
     entry = Entry.decode(data)
+    if entry.horizon and entry.is_gap and entry.first_index <= row.index <= entry.index:
+        return [RemovedRun(row.first_position, row.last_position, entry.timestamp)]
     if (entry.context, entry.index, entry.first_position, entry.event_count) != (
         context,
         row.index,
@@ -174,16 +201,26 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> list[LoggedRun]:
         row.count,
     ):
         raise DamagedError(f"the index of position {row.first_position} leads to another entry than {row.index}")
-    runs: list[LoggedRun] = []
+    runs: Runs = []
     offset = 0
     for record in iterate_body(entry.body):
         if record.kind != RecordKind.RUN:
             continue
         run = unpack_run(record.payload)
+        if entry.horizon and run.offset > offset:
+            runs.append(_removed(entry, offset, run.offset))
+            offset = run.offset
         if run.offset != offset:
             raise DamagedError(f"entry {entry.index} has a run at {run.offset}, not at {offset}")
         runs.append(LoggedRun(entry.first_position + offset, entry.timestamp + offset, run, record.events))
         offset += size_of(run.counts, len(run.streams))
-    if offset != entry.event_count:
+    if entry.horizon and offset < entry.event_count:
+        runs.append(_removed(entry, offset, entry.event_count))
+    elif offset != entry.event_count:
         raise DamagedError(f"entry {entry.index} holds {offset} events, its header says {entry.event_count}")
     return runs
+
+
+def _removed(entry: Entry, start: int, stop: int) -> RemovedRun:
+    """Return the run of a partial entry's removed events, from offset `start` to before `stop`."""
+    return RemovedRun(entry.first_position + start, entry.first_position + stop - 1, entry.timestamp + start)

@@ -81,13 +81,17 @@ class SequenceRanges(Generic[R]):
 
 
 class Session:
-    """One session. `runs`: the outcomes of its appends, in log order. `last`: the highest settled sequence number."""
+    """One session. `runs`: the outcomes of its appends, in log order. `last`: the highest settled sequence number.
 
-    __slots__ = ("_numbers", "last", "low", "runs")
+    `owner` caches its client's ID for snapshots. It is not stored, so it is None until it is read from the log.
+    """
+
+    __slots__ = ("_numbers", "last", "low", "owner", "runs")
 
     def __init__(self) -> None:
         self.low = 1
         self.last = 0
+        self.owner: str | None = None
         self.runs: deque[SessionRun] = deque()
         self._numbers: SequenceRanges[SessionRun] | None = None  # built on demand, because only retries need it
 
@@ -131,6 +135,14 @@ class SessionTable:
 
     def __len__(self) -> int:
         return len(self._sessions)
+
+    def items(self) -> list[tuple[int, Session]]:
+        """Return all sessions with their numbers, in ascending order."""
+        return sorted(self._sessions.items())
+
+    def rows(self) -> list[SessionRun]:
+        """Return all runs, by session and then in log order."""
+        return [run for _, session in self.items() for run in session.runs]
 
     def find(self, number: int) -> Session | None:
         """Return a session, or None if it was never opened here or has been evicted."""

@@ -2,7 +2,7 @@
 
 A record holds a run of appends, and a *part* is the events of one append to one stream. Every read verifies the
 checksums of header and record, and that the record matches its index row. A mismatch raises `DamagedError`, and is
-never served.
+never served. A partial entry has other offsets than its rows name, so it is searched by stream and version.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,11 +13,11 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 from rewind_cluster.client_messages import ChunkRow, Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
-from rewind_cluster.entry import HEADER_BYTES, read_position_and_timestamp
+from rewind_cluster.entry import HEADER_BYTES, Entry, is_compacted, read_position_and_timestamp
 from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX
-from rewind_cluster.records import VERSION_MAX, RecordKind, unpack_record, unpack_run
+from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
 from rewind_cluster.wire import ENCODER
 from rewind_node.partition.applying import EventIndex
 from rewind_node.storage.store import Store, StreamRow
@@ -65,6 +65,31 @@ class StoredRun:
         return ChunkRow(first_version, self._position + start, self._timestamp + start, packed)
 
 
+class PartialEntry:
+    """A compacted entry, verified, with its parts by stream and last version. Truncation moves only a part's start."""
+
+    def __init__(self, data: bytes) -> None:
+        entry = Entry.decode(data)
+        self._data = data
+        self._runs: dict[int, StoredRun] = {}
+        self._parts: dict[tuple[str, int], tuple[int, int, int]] = {}
+        prefix_bytes = len(data) - HEADER_BYTES - len(entry.body)
+        for record in iterate_body(entry.body):
+            if record.kind == RecordKind.RUN:
+                run = unpack_run(record.payload)
+                for stream, first, last in zip(run.streams, run.first_versions, run.last_versions, strict=True):
+                    self._parts[stream, last] = first, prefix_bytes + record.offset, record.length
+
+    def part(self, stream: str, row: StreamRow) -> ChunkRow:
+        """Return what is left of the part that an index row describes."""
+        first_version, offset, length = self._parts.get((stream, row.last_version), (0, 0, 0))
+        if first_version < row.first_version:
+            raise DamagedError(f"the index of stream {stream!r} leads to a compacted entry without its append")
+        if offset not in self._runs:
+            self._runs[offset] = StoredRun(self._data, offset, length)
+        return self._runs[offset].part(stream, first_version, row.last_version + 1 - first_version)
+
+
 @native_fast_path(
     ChunkRow, ENCODER.encode, xxh3_64_intdigest, int(RecordKind.RUN), ID_BYTES, STREAM_BYTES_MAX, VERSION_MAX
 )
@@ -83,19 +108,27 @@ class StoredRuns:
         self.opened_bytes = 0
         # Keyed by entry index and offset, least recently used first.
         self._runs: dict[tuple[int, int], StoredRun | None] = {}
+        self._partial: tuple[int, PartialEntry] | None = None  # This is the last one opened, with its index.
 
     def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
-        """Return the append that an index row leads to, verified."""
+        """Return the append that an index row leads to, verified. It lacks any events that compaction has removed."""
         first_version, event_count, index, offset, length = row
         runs, key = self._runs, (index, offset)
         if key in runs:
             run = runs[key] = runs.pop(key) or StoredRun(store.entry(partition, index), offset, length)
             return run.part(stream, first_version, event_count)
+        if self._partial is not None and self._partial[0] == index:
+            return self._partial[1].part(stream, row)
+        data = store.entry(partition, index)
+        if is_compacted(data):
+            self._partial = index, PartialEntry(data)
+            self.opened_bytes += len(data)
+            return self._partial[1].part(stream, row)
         if len(runs) == OPEN_RUNS_MAX:
             del runs[next(iter(runs))]
         runs[key] = None
         self.opened_bytes += length
-        return read_part(store.entry(partition, index), offset, length, stream, first_version, event_count)
+        return read_part(data, offset, length, stream, first_version, event_count)
 
 
 class Part(NamedTuple):

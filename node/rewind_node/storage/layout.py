@@ -130,7 +130,7 @@ class PositionRow(msgspec.Struct, frozen=True):
         return self.first_position + self.count - 1
 
 
-class SessionRun(msgspec.Struct, frozen=True):
+class SessionRun(msgspec.Struct, frozen=True, array_like=True):
     """The results of `count` appends of a session, from `first_sequence` on, kept to deduplicate retries.
 
     A count of 0 records the session's opening. `index` and `offset` locate the record in the log, and determine the

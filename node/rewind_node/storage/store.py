@@ -403,17 +403,18 @@ class Store:
         """Return a partition's marks, by context and name, or raise `DamagedError` if one is missing."""
         return mark_rows.read(self.engine, partition)
 
-    def delete_marks(self, partition: int) -> None:
-        """Delete all marks of a partition."""
-        mark_rows.forget_count(self.engine, partition)
-        self.engine.delete_range(layout.MARKS, *layout.partition_range(partition))
-
     # Snapshots
 
     def snapshot_row(self, partition: int) -> SnapshotRow:
         """Return a replica's horizon and newest snapshot as of its checkpoint, or raise `DamagedError`."""
         rows = [layout.unpack_snapshot(*pair) for pair in scan_verified(self.engine, layout.SNAPSHOTS, partition)]
         return rows[0] if rows else SnapshotRow()
+
+    def delete_snapshot_tables(self, partition: int) -> None:
+        """Delete a partition's sessions, groups and marks, which a snapshot replaces."""
+        mark_rows.forget_count(self.engine, partition)
+        for table in (layout.SESSIONS, layout.GROUPS, layout.MARKS):
+            self.engine.delete_range(table, *layout.partition_range(partition))
 
     def put_snapshot_row(self, partition: int, row: SnapshotRow) -> None:
         """Store a replica's horizon and newest snapshot."""

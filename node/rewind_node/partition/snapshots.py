@@ -1,0 +1,156 @@
+"""Snapshots: the state of a data partition without its events, as records in its log.
+
+Compaction removes the records of sessions, consumer groups and marks, so the leader first logs the state that they have
+led to. A snapshot takes consecutive entries, and counts only with its last one, which names its first.
+
+A replica that applies a compacted entry has missed such records, and has seen deletions too early. It is *incomplete*
+until it applies a snapshot at or beyond the highest horizon that it has seen. Meanwhile it stores entries and votes,
+but neither serves reads nor leads. This one rule covers new replicas, lagging ones, repair and restore.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from rewind_cluster.client_messages import Code
+from rewind_cluster.entry import Entry
+from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_cluster.records import RecordKind, iterate_body, pack_record, unpack_session
+from rewind_cluster.wire import check_shape
+from rewind_node.storage.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
+from rewind_node.storage.store import Store
+
+PART_BYTES = 1024 * 1024  # This is the usual limit of an entry, because replication moves whole entries.
+INCOMPLETE = "this replica is catching up on a compacted log; ask another node"
+_REFUSAL_FIELDS = 5  # A refusal's answer may have a sixth field, which replicas of older versions did not store.
+
+
+class Snapshot(msgspec.Struct, frozen=True, array_like=True):
+    """A partition's state at one index. Equal states give equal snapshots, because every list has a fixed order."""
+
+    sessions: list[SessionRun]
+    owners: dict[int, str]  # This is the ID of each session's client.
+    groups: list[GroupRow]
+    marks: list[MarkRow]
+    positions: dict[int, int]  # This is the newest position of each context that has had events.
+    gone: list[Any] = []  # This is the state of the `GONE` records.
+
+    def differences(self, other: "Snapshot") -> list[str]:
+        """Return the names of the fields in which two snapshots differ."""
+        ours, theirs = (replace(each, sessions=list(map(_comparable, each.sessions))) for each in (self, other))
+        return [name for name in self.__struct_fields__ if _pack(getattr(ours, name)) != _pack(getattr(theirs, name))]
+
+
+_pack = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Snapshot).decode
+
+
+def _comparable(run: SessionRun) -> SessionRun:
+    is_refusal = run.answer and run.answer[0] != Code.OK
+    return replace(run, answer=run.answer[:_REFUSAL_FIELDS]) if is_refusal else run
+
+
+def pack_snapshot(snapshot: Snapshot, first_index: int) -> Iterator[bytes]:
+    """Yield the bodies of a snapshot's entries, the first of which gets index `first_index`."""
+    packed = _pack(snapshot)
+    for start in range(0, len(packed), PART_BYTES):
+        stop = start + PART_BYTES
+        yield pack_record(RecordKind.SNAPSHOT, (first_index, stop >= len(packed)), packed[start:stop])
+
+
+def unpack_part(payload: Sequence[Any]) -> tuple[int, bool]:
+    """Return the first index of a part's snapshot and whether the part is the last, or raise `DamagedError`."""
+    try:
+        first_index, is_last = check_shape("a snapshot", payload, int, bool)[:2]
+    except ProtocolError as error:
+        raise DamagedError(f"a snapshot record cannot be read: {error}") from error
+    return first_index, is_last
+
+
+def read_snapshot(store: Store, partition: int, first: int, last: int) -> Snapshot:
+    """Return the snapshot in the stored entries `first` to `last`, or raise `DamagedError`."""
+    parts = []
+    for entry in map(Entry.decode, store.scan_entries(partition, first, last)):
+        record = next(iterate_body(entry.body), None)
+        is_part = record is not None and record.kind == RecordKind.SNAPSHOT
+        if record is None or not is_part or unpack_part(record.payload) != (first, entry.index == last):
+            raise DamagedError(f"entry {entry.index} of partition {partition} is no part of the snapshot at {last}")
+        parts.append(record.events)
+    try:
+        return _decode(b"".join(parts))
+    except msgspec.MsgspecError as error:
+        raise DamagedError(f"the snapshot at {last} of partition {partition} cannot be read: {error}") from error
+
+
+class SnapshotState:
+    """A replica's horizon and its newest snapshot, as of its applied index. See `SnapshotRow` for `row`.
+
+    `checkpointed` is `row` as of the last checkpoint. `is_complete` is a plain attribute, because each read needs it.
+    """
+
+    def __init__(self, store: Store, partition: int) -> None:
+        self._store = store
+        self._partition = partition
+        self.row = self.checkpointed = store.snapshot_row(partition)
+        self.is_complete = self.row.last >= self.row.horizon
+        self._owners: dict[int, str] | None = None  # These are read from the newest snapshot when first needed.
+
+    @property
+    def horizon(self) -> int:
+        """The highest horizon of an applied entry."""
+        return self.row.horizon
+
+    @property
+    def last(self) -> int:
+        """The last index of the newest snapshot that reaches the horizon."""
+        return self.row.last
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a deletion or a watermark follows the newest snapshot, so that compaction needs another."""
+        return self.row.last_deletion > self.row.last
+
+    def compacted_entry_applied(self, entry: Entry) -> None:
+        """Raise the horizon to that of a compacted entry, which always lies beyond the entry."""
+        last_gap = entry.index if entry.is_gap else self.row.last_gap
+        self.row = self.row._replace(horizon=max(self.row.horizon, entry.horizon), last_gap=last_gap)
+        self.is_complete = False
+
+    def deletion_applied(self, index: int) -> None:
+        """Record that entry `index` has a deletion or a watermark."""
+        self.row = self.row._replace(last_deletion=index)
+
+    def snapshot_applied(self, snapshot: Snapshot, first: int, last: int, *, is_verified: bool) -> None:
+        """Record a snapshot that reaches the horizon, which makes the replica complete."""
+        self.row = self.row._replace(first=first, last=last, verified=last if is_verified else self.row.verified)
+        self.is_complete = True
+        self._owners = snapshot.owners
+
+    def put(self, row: SnapshotRow) -> None:
+        """Store the row of a checkpoint."""
+        if row != self.checkpointed:
+            self._store.put_snapshot_row(self._partition, row)
+            self.checkpointed = row
+
+    def owner(self, session: int) -> str | None:
+        """Return the client ID of a session that the newest snapshot has, or None if the session is newer.
+
+        The entry that opened a newer session is never compacted at a complete replica.
+        """
+        if session > self.row.last:
+            return None
+        if self._owners is None:
+            self._owners = read_snapshot(self._store, self._partition, self.row.first, self.row.last).owners
+        if session not in self._owners:
+            raise DamagedError(f"session {session} is known, but the snapshot at {self.row.last} lacks it")
+        return self._owners[session]
+
+
+def session_owner(entry: Entry) -> str:
+    """Return the ID of the client for which an entry opens a session, or raise `DamagedError`."""
+    opening = next((record for record in iterate_body(entry.body) if record.kind == RecordKind.SESSION), None)
+    if opening is None:
+        raise DamagedError(f"session {entry.index} is known, and the entry of this number opens none")
+    return unpack_session(opening.payload)

@@ -308,7 +308,8 @@ class DataPartition(Replica):
         def serve() -> None:
             if not self.is_complete:
                 fail(INCOMPLETE)
-            elif at_least > self.index.position(message.context):
+                return
+            if at_least > self.index.position(message.context):
                 text = f"position {at_least} is beyond the newest event of partition {self.partition}"
                 self._fail(client, message.request, Code.BEYOND_HEAD, text)
             else:

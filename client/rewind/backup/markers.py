@@ -11,7 +11,7 @@ from rewind_cluster.backups.chains import Chain
 
 VERIFIED, DAMAGED = "verified", "damaged"
 VALID_FOR_US = 86_400 * 1_000_000
-CLOCK_SKEW_MAX_US = 300 * 1_000_000  # between two machines that are both considered right
+CLOCK_SKEW_MAX_US = 300 * 1_000_000  # Two clocks that differ by less are both considered right.
 
 _MARKER = re.compile(rf".*/({VERIFIED}|{DAMAGED})-(\d{{1,20}})", re.ASCII)
 

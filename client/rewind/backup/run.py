@@ -29,8 +29,8 @@ from rewind_cluster.backups.writer import ChainWriter
 from rewind_cluster.util.formatting import shown_time
 
 FULL_EVERY_DEFAULT_US = 14 * 86_400 * 1_000_000
-INTERIM_INTERVAL_US = 60 * 1_000_000  # between increments during a full backup or a verification
-LISTING_INTERVAL_US = 3600 * 1_000_000  # between listings of all files, which take long with frequent increments
+INTERIM_INTERVAL_US = 60 * 1_000_000  # Increments go on at this interval during a full backup or a verification.
+LISTING_INTERVAL_US = 3600 * 1_000_000  # Listing all files takes long, so a repeating run does it only this often.
 ATTEMPTS_MAX = 5  # An attempt is repeated only if another run completes a chain during it.
 
 
@@ -71,13 +71,17 @@ class Listener(Protocol):
 
 
 class _Survey(NamedTuple):
-    """The result of steps 1 to 3. `current` and `unfinished` are the last files of chains that can be continued."""
+    """The result of steps 1 to 3.
+
+    `current` is the last file of the newest complete chain, and `unfinished` that of an interrupted full backup. Each
+    is None if there is no such chain that can be continued.
+    """
 
     cluster_id: str
     chains: list[Chain]
     cut: LogCut
-    current: BackupFile | None  # of the newest complete chain
-    unfinished: BackupFile | None  # of an interrupted full backup
+    current: BackupFile | None
+    unfinished: BackupFile | None
 
 
 class Backup:
@@ -91,9 +95,9 @@ class Backup:
         self._repository = repository
         self._policy = policy
         self._listener = listener
-        self._current: ChainWriter | None = None  # of the newest complete chain, while no increment is in progress
-        self._interim_us = 0  # when the next increment during long work is due, on the monotonic clock
-        self._listing_us = 0  # until when increments need no survey, likewise
+        self._current: ChainWriter | None = None  # It continues the newest complete chain, and is None while in use.
+        self._interim_us = 0  # The next increment during long work is due at this monotonic time.
+        self._listing_us = 0  # Increments need no survey until this monotonic time.
 
     def run(self, *, full: bool = False) -> Steps[None]:
         """Reach and report a recovery point, or raise `BackupError` or `RewindError`. `full` starts a new chain."""
@@ -112,6 +116,7 @@ class Backup:
             elif point := (yield from self._increment(survey.cut)):
                 yield from self._finish(survey, _including(point, copied))
                 return
+            del survey  # A long listing should be in memory only once.
         raise BackupError(f"other runs keep starting new chains in {self._repository.url}: run one backup at a time")
 
     # The survey.

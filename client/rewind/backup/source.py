@@ -18,7 +18,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.ranges import WHOLE_LOG
 from rewind_cluster.wire import Frame
 
-READS_IN_FLIGHT = 8  # of about 1 MiB each: enough to keep several nodes busy while this process compresses
+READS_IN_FLIGHT = 8  # Eight reads of about 1 MiB keep several nodes busy while this process compresses.
 READ_TIMEOUT_MIN_US = 60_000_000  # With `copy-share 1%`, a busy node may pause for 5 s before each read.
 REPORT_TIMEOUT_US = 2_000_000
 

@@ -12,7 +12,7 @@ from rewind.core.requests import Request
 from rewind.engine.clock import now_us
 from rewind.engine.thread import Engine
 
-CLOSE_TIMEOUT_S = 5.0  # for a write in progress; files are written atomically, so abandoning one is safe
+CLOSE_TIMEOUT_S = 5.0  # A write that takes longer is abandoned, which is safe because files are written atomically.
 
 T = TypeVar("T")
 

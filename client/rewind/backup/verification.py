@@ -70,7 +70,8 @@ class Verifier:
         """Read all files, also those after a damaged one, so that one verification names them all."""
         chain = verdict.chain
         children = Counter(name.parent for name in chain.sizes)
-        intact: dict[str, Sequence[LogEnd]] = {}  # log ends, by ID, of the files whose children are yet to be read
+        # The log ends of an intact file are kept under its ID until all its children have been read.
+        intact: dict[str, Sequence[LogEnd]] = {}
         done, total = 0, chain.stored_bytes
         for name, size in sorted(chain.sizes.items()):
             parent_ends = intact.get(name.parent)

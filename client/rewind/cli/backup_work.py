@@ -31,7 +31,7 @@ from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_cluster.util.terminal import escape_text
 
 TERMINAL_PROGRESS_S = 0.5
-LOG_PROGRESS_S = 10.0  # between progress lines when stderr is not a terminal
+LOG_PROGRESS_S = 10.0  # Progress lines are this far apart when stderr is not a terminal.
 EXIT_DAMAGED = 1
 COLUMNS = ("CLUSTER", "CHAIN", "UNTIL", "EVENTS", "FILES", "SIZE", "KEY", "STATE")
 

@@ -11,7 +11,7 @@ from rewind_node.connections.clients import Client
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 
-RESPONSE_BYTES_MAX = 1024 * 1024  # about 2 ms of work; a larger entry is sent alone
+RESPONSE_BYTES_MAX = 1024 * 1024  # This takes about 2 ms to read and verify. A larger entry is sent alone.
 READS_MAX = 64  # A backup keeps eight requests in flight, so this allows for several backups at once.
 
 

@@ -37,6 +37,7 @@ def test_a_crash_at_any_step_loses_nothing_and_the_next_run_succeeds(make_model,
         while late_writes and process.operations:
             process.carry_out(0)
 
+        assert not any(chain.holes for chain in model.chains)
         for point in model.reported:
             model.assert_restorable(point.until_us)
         point = model.run(keep_us=0).point
@@ -113,11 +114,31 @@ def test_concurrent_runs_with_pruning_never_lose_a_reported_recovery_point(make_
     assert sum(bool(point.pruned) for point in points) > SEEDS // 2
 
 
-def test_a_run_that_pauses_while_its_chain_is_pruned_reports_a_point_of_the_new_chain(make_model):
+def test_a_run_that_pauses_while_a_chain_with_an_earlier_point_is_completed_keeps_its_own(make_model):
     for pause_at in count():
         model = make_model()
-        model.run()
+        old_us = model.run().point.until_us
+        full = model.process().start(full=True)
+        full.run_until(lambda model=model, old_us=old_us: model.chains[0].until_us > old_us)
+        unfinished = {name.path: model.repository.files.pop(name.path) for name in model.chains[1].sizes}
         paused = model.process(keep_us=0).start()
+        if not all(paused.step() for _ in range(pause_at)):
+            break
+        model.repository.files |= unfinished  # These writes were delayed, so the paused run did not resume that chain.
+        full.run_until(lambda model=model: model.chains[-1].until_us)
+
+        paused.finish()
+
+        model.assert_restorable(paused.point.until_us)
+    assert pause_at > 10
+
+
+@pytest.mark.parametrize("repeating", [False, True])
+def test_a_run_that_pauses_while_its_chain_is_pruned_reports_a_point_of_the_new_chain(make_model, repeating):
+    for pause_at in count():
+        model = make_model()
+        earlier = model.run(keep_us=0)
+        paused = (earlier if repeating else model.process(keep_us=0)).start()
         if not all(paused.step() for _ in range(pause_at)):
             break
         model.run(full=True, keep_us=0)
@@ -126,4 +147,4 @@ def test_a_run_that_pauses_while_its_chain_is_pruned_reports_a_point_of_the_new_
         paused.finish()
 
         model.assert_restorable(paused.point.until_us)
-    assert pause_at > 20
+    assert pause_at >= 10

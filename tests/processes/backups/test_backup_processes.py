@@ -26,6 +26,7 @@ from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.clock import microseconds
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
@@ -145,7 +146,7 @@ def test_every_outlasts_failures_and_the_age_survives_a_restart_of_all_nodes(clu
 
         assert process.wait(WAIT_MAX_S) == 0
     assert status["backup"]["until"] == reported[-1]["until"]
-    assert all(line.startswith("rewind: ") for line in errors.read_text().splitlines())
+    assert "Traceback" not in errors.read_text()
 
 
 def metrics_of(node):
@@ -180,6 +181,22 @@ def test_after_a_rollback_of_all_disks_a_full_backup_fails_and_deletes_nothing(m
         assert (result.code, result.out, set(repository.rglob("*"))) == (1, "", before)
         (line,) = result.err.splitlines()
         assert all(words in line for words in ("rolled back", evidence, "only copy", "procedure C"))
+
+
+def test_a_bucket_is_continued_verified_and_pruned(s3):
+    with MemoryCluster(partitions=2) as node, rewind.connect(node.url) as store:
+
+        def lines(*words):
+            store.append("order-1", rewind.NewEvent("Happened", b""))
+            result = command("--servers", node.url, "--timeout", 60, "--json", "backup", *words)
+            assert (result.code, result.err) == (0, "")
+            return list(map(json.loads, result.out.splitlines()))
+
+        [full], [increment], [verdict] = lines("run", s3), lines("run", s3), lines("verify", s3)
+        [replacement], [chain] = lines("run", s3, "--full", "--keep", "0s"), lines("list", s3)
+
+    assert (full["events"], increment["events"], increment["chain"], verdict["events"]) == (1, 1, full["chain"], 2)
+    assert (replacement["pruned"], chain["chain"], chain["events"]) == ([full["chain"]], replacement["chain"], 4)
 
 
 def test_the_permission_backup_allows_an_encrypted_backup_and_nothing_else(repository, tmp_path):

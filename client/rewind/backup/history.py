@@ -30,7 +30,7 @@ class RolledBackError(BackupError):
     def __init__(self, evidence: str) -> None:
         super().__init__(
             f"the cluster was rolled back: {evidence}; the backup may be the only copy of the lost events, so it is "
-            "left as it is: follow procedure C in deploy/RUNBOOK.md"
+            'left as it is: follow "All machines were rolled back" in deploy/RECOVERY.md'
         )
 
 

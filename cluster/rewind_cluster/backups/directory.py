@@ -51,6 +51,8 @@ class DirectoryRepository:
         folders = [self._root / folder for folder in Path(path).parents]
         temporary = target.with_name(TEMPORARY_PREFIX + token_hex(8))
         with self._errors(f"write {path}"):
+            if not target.parent.exists():
+                _delete_abandoned_folders(target.parent.parent)
             for folder in reversed(folders[:-1]):
                 folder.mkdir(exist_ok=True)
             if target.parent not in self._cleaned:
@@ -117,6 +119,15 @@ def _delete_abandoned(folder: Path) -> None:
         with suppress(OSError):
             if time.time() - path.stat().st_mtime > ABANDONED_AFTER_S:
                 path.unlink()
+
+
+def _delete_abandoned_folders(parent: Path) -> None:
+    """Delete the folders of chains whose writer was killed during their first file, which no listing shows."""
+    for folder in parent.glob("*"):
+        with suppress(OSError):
+            if time.time() - folder.stat().st_mtime > ABANDONED_AFTER_S and _has_only_temporary_files(folder):
+                _delete_abandoned(folder)
+                folder.rmdir()
 
 
 def _sync_directory(folder: Path) -> None:

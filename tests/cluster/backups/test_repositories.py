@@ -80,6 +80,18 @@ def test_a_failed_write_leaves_nothing(tmp_path: Path, monkeypatch):
     assert list((tmp_path / "a/1").iterdir()) == []
 
 
+def test_a_new_chain_deletes_the_old_folders_that_hold_only_temporary_files(tmp_path: Path):
+    for path in (f"a/killed/{TEMPORARY_PREFIX}1", f"a/writing/{TEMPORARY_PREFIX}1", "a/complete/file"):
+        (tmp_path / path).parent.mkdir(parents=True)
+        (tmp_path / path).touch()
+    for path in (*tmp_path.glob("a/killed/*"), tmp_path / "a/killed", tmp_path / "a/complete"):
+        os.utime(path, (0, 0))
+
+    open_repository(str(tmp_path)).write("a/new/file", b"")
+
+    assert sorted(folder.name for folder in tmp_path.glob("a/*")) == ["complete", "new", "writing"]
+
+
 def test_only_old_temporary_files_are_deleted(tmp_path: Path):
     (tmp_path / "a/1").mkdir(parents=True)
     old, recent = (tmp_path / "a/1" / f"{TEMPORARY_PREFIX}{age}" for age in ("old", "recent"))

@@ -19,6 +19,7 @@ from rewind_cluster.wire import ENCODER, Number, Text
 ANCESTORS_MAX = 8  # Each adds a number per partition to the bootstrap record, which every hello carries.
 TERMS_REPORTED_MAX = 16  # The logs of a partition differ only within their last few terms.
 REASONS_MAX = 8  # A report needs no more reasons to wait, because any one holds up the bootstrap.
+TERM_MAX = 1 << 62  # The new cluster's terms go on from the reported ones, and must fit 64 bits.
 
 T = TypeVar("T")
 
@@ -89,7 +90,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
     timestamp: Number
     term_starts: Annotated[tuple[tuple[Number, Number], ...], Meta(max_length=TERMS_REPORTED_MAX)]
-    raft_term: Number
+    raft_term: Annotated[int, Meta(ge=0, le=TERM_MAX)]
     applied: Number
     applied_term: Number
     applied_digest: bytes

@@ -30,6 +30,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.columns import Events, check_events, pack_events, unpack_columns, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, Entry, EntryKind, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
+from rewind_cluster.lineage import Ancestor, LogEnd, LogReport, OldNode, unpack_report
 from rewind_cluster.names import STREAM_BYTES_MAX, check_context_name, check_stream_name, slot
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
@@ -44,7 +45,9 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
+from rewind_cluster.wire import ENCODER
 from rewind_node.peers.bootstrap import check_record
+from rewind_node.peers.lineage import SeedReport, Seeds
 
 U32 = st.integers(0, (1 << 32) - 1)
 ENTRIES = st.builds(
@@ -444,6 +447,41 @@ def test_any_bootstrap_record_is_valid_or_is_a_protocol_error(packed: bytes) -> 
     assert BootstrapRecord.unpack(bootstrap_record.pack()) == bootstrap_record
     assert bootstrap_record.placement(1).voters
     assert bootstrap_record.first_leader(0)
+
+
+SEED = NodeInfo("id", "n1", "h:1", "h:2", "h:3")
+LOG_ENDS = tuple(LogEnd(each, 9, b"9", 90, ((1, 1), (2, 5)), 2, 7, 2, b"7", 70, True, False) for each in (0, 1))
+LOG_REPORT = LogReport(
+    "old", 1, 3, (Ancestor("older", 0, (5, 5)),), (OldNode("x", "n2", ""),), LOG_ENDS, 1, 0, True, ("n2",), 0, ()
+)
+
+
+def bootstrapped_from(report: LogReport) -> BootstrapRecord | None:
+    seeds = Seeds([SeedReport(SEED, report)])
+    return None if seeds.blockers() else seeds.with_lineage(BootstrapRecord("new", 16, 3, (SEED,)), 0, 0)
+
+
+@search(400)
+@given(mutations(st.just(ENCODER.encode(LOG_REPORT))) | RAW_VALUES)
+def test_any_log_report_is_a_protocol_error_or_blocks_or_gives_a_valid_bootstrap_record(packed: bytes) -> None:
+    try:
+        report = unpack_report(packed)
+    except ProtocolError:
+        return
+
+    if report is not None and (bootstrap_record := bootstrapped_from(report)):
+        assert check_record(bootstrap_record.pack()) == bootstrap_record
+
+
+@search(400)
+@given(mutations(st.just(bootstrapped_from(LOG_REPORT).pack())))
+def test_any_lineage_is_a_protocol_error_or_places_every_partition(packed: bytes) -> None:
+    try:
+        bootstrap_record = check_record(packed)
+    except ProtocolError:
+        return
+
+    assert all(bootstrap_record.placement(each).voters for each in range(bootstrap_record.partitions + 1))
 
 
 @pytest.mark.parametrize(

@@ -166,6 +166,7 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     str | None: st.none() | st.text(max_size=20),
     bytes | None: st.none() | st.binary(max_size=20),
     list[str]: WORD_LISTS,
+    tuple[str, ...]: WORD_LISTS.map(tuple),
     list[str] | None: st.none() | WORD_LISTS,
     list[ReplicaReport]: st.lists(REPLICA_REPORTS, max_size=3),
     list[GroupReport] | None: st.none()

@@ -185,3 +185,14 @@ def test_the_gateway_outlives_bad_requests_and_broadcasts_a_chain_of_ids(origina
 
     assert heard[-1][1] == heard[-2][0]
     assert original.ask(b"QUERY", heard[-2][0], b"") == [heard[-1][0], b"last", b"END"]
+
+
+def test_the_revenue_by_country_is_right_only_in_one_order(memory, capsys) -> None:
+    main = runpy.run_path(str(EXAMPLES / "customers_and_orders.py"))["main"]
+
+    main(["--servers", memory.url])
+    ordered = capsys.readouterr().out
+    main(["--servers", memory.url, "--unordered"])
+
+    assert ordered == "France: 200 €\nSpain: 500 €\n"
+    assert "unknown customer" in capsys.readouterr().out

@@ -7,7 +7,7 @@ an unnecessary one, so a signature that has become too wide is found as well.
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, assert_type
 from uuid import UUID, uuid4
 
@@ -156,7 +156,10 @@ def subscribing(store: Store) -> None:
     store.subscribe_stream("order-1", NOW)
     store.subscribe_stream("order-1", after="checkpoint")  # type: ignore[arg-type]
     store.subscribe(after="checkpoint")
-    store.subscribe(after=None)
+    store.subscribe(after=None, ordered=True)
+    assert_type(store.read_all(ordered=True, reverse=True, until=datetime.now(UTC)), ContextReader)
+    store.read_all(until=next(store.read("order-1")).timestamp)
+    store.read_all(until="2025-03-01")  # type: ignore[arg-type]
     store.subscribe(after=7.5)  # type: ignore[arg-type]
 
 
@@ -250,7 +253,8 @@ async def subscribing_async(store: AsyncStore) -> None:
             assert_type(subscription.checkpoint, str)
             assert_type(subscription.caught_up, bool)
     await subscription.close()
-    assert_type(await store.subscribe(after="checkpoint"), AsyncSubscription)
+    assert_type(await store.subscribe(after="checkpoint", ordered=True), AsyncSubscription)
+    assert_type(store.read_all(ordered=True, until=datetime.now(UTC)), AsyncContextReader)
     assert_type(await store.subscribe_stream("order-1", after=3), AsyncSubscription)
     assert_type(await subscription.poll(max_events=10, timeout=0.5), list[Event])
 

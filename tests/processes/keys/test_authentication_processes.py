@@ -210,3 +210,20 @@ def test_a_node_without_the_clusters_key_does_not_join_and_says_why(secure, tmp_
         eventually(lambda: sentence.format(seed) in readiness_problem(node), "/readyz reports it")
         eventually(lambda: node.log_file.read_text().count(sentence.format(seed)) == 1, "the log reports it once")
     assert "n4" not in secure.admin("node", "list")
+
+
+@pytest.mark.parametrize(("permission", "scope"), [("read", "orders"), ("consume", "orders/billing")])
+def test_a_user_who_may_read_or_consume_gets_one_order(secure, permission, scope):
+    secure.admin("--context", "orders", "append", "order-3", "--type", "Sent", "--data", "3")
+    file = secure.user(f"only-{permission}", f"--{permission}", scope)
+
+    with rewind.connect(context="orders", credentials=file) as store, store.subscribe(ordered=True) as subscription:
+        assert next(subscription) == next(store.read_all(ordered=True))
+
+
+def test_a_user_who_may_only_append_is_denied_a_cut(secure):
+    with rewind.connect(context="orders", credentials=secure.user("only-append", "--append", "orders")) as store:
+        with pytest.raises(rewind.AccessDenied, match=r"one order over all partitions: .*--read orders"):
+            next(store.read_all(ordered=True))
+        with pytest.raises(rewind.AccessDenied, match="--read orders"):
+            next(store.subscribe(ordered=True))

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -54,6 +55,16 @@ def test_the_consumer_that_appends_gives_its_event_back_when_the_append_fails() 
             run("Appending from a consumer", names | {"store": impatient, "group": [delivery]})
 
     assert delivery.method_calls == [call.nack(retry_after=5.0)]
+
+
+def test_the_past_and_the_subscription_after_it_fit_together(names: dict[str, Any]) -> None:
+    names["store"].append("order-1", NewEvent("OrderPlaced", b""))
+    books: list[rewind.Event] = []
+    names |= {"datetime": datetime, "UTC": UTC, "close_the_books": books.extend}
+
+    run("Reading the past", names)
+
+    assert (books, next(names["subscription"]).type) == ([], "OrderPlaced")
 
 
 def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -> None:

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from keyed_cluster import KeyedCluster
+from keyed_cluster import KeyedCluster, command
 from real_cluster import WAIT_MAX_S, eventually
 
 import rewind
@@ -88,6 +88,29 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         cluster.start_node(n3)
         assert n3.process.wait(WAIT_MAX_S) == 8
         assert "was recovered without this node" in n3.last_log_line()
+
+
+def test_a_backup_that_is_newer_than_the_survivor_is_restored_on_an_empty_node(make_cluster, tmp_path):
+    cluster = make_cluster(partitions=2).serve()
+    n1, n2, n3 = cluster.nodes
+    old_id = cluster.status()["cluster_id"]
+    cluster.stop_node(n1)
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
+        checkpoint = append(store, "Missed by n1", 10)
+    (repository := tmp_path / "repository").mkdir()
+    assert command("--servers", cluster.servers, "--timeout", WAIT_MAX_S, "backup", "run", repository).code == 0
+    cluster.stop()
+    for node in (n2, n3):
+        shutil.rmtree(node.directory)
+
+    for node in cluster.nodes:
+        run("lost majority", node, ID=old_id)
+    run("newer backup", n2, URL=str(repository), ID=old_id)
+    cluster.serve()
+
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
+        assert len(list(store.read_all(at_least=checkpoint))) == 10
+        assert store.status()["origin"]["kind"] == "recovery"
 
 
 @pytest.mark.parametrize("recovered", ["before the new events", "after the new events"])

@@ -53,6 +53,18 @@ def test_a_node_that_was_away_is_seen_to_catch_up() -> None:
     assert all(phases[name]["append p50, ms"] <= phases[name]["append p99, ms"] for name in ("before", "after"))
 
 
+def test_backup_restore_and_recovery_are_measured() -> None:
+    result = run("backup.py", "--megabytes", "1", "--seconds", "0.2", "--json")
+
+    assert result.returncode == 0, result.stderr
+    figures = json.loads(result.stdout)
+    assert 0 < figures["size"]["stored, MB"] < 1 < figures["size"]["log entries, MB"]
+    assert all(figures[name]["MB/s"] > 0 < figures[name]["memory, MB"] for name in ("full backup", "verify", "restore"))
+    assert figures["appends during a full backup"]["appends a second, ratio"] > 0
+    assert figures["recovery from one of three disks"]["seconds to serve"] > 0
+    assert figures["switch to standbys"]["seconds"] > 0
+
+
 def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started() -> None:
     result = run("catch_up.py", "--bytes", str(1 << 60))
 

@@ -275,6 +275,13 @@ class DataPartition(Replica):
             self.index.begin_checkpoint()
         self.index.checkpoint_and_compact()
 
+    def request_checkpoint(self) -> bool:
+        """Make a checkpoint due if a snapshot awaits one, without which it cannot be compacted; return whether so."""
+        is_awaited = self.index.snapshots.checkpointed.last < self.index.snapshots.last
+        if is_awaited and not self.index.checkpointing:
+            self._checkpoint_us = self._now() - CHECKPOINT_INTERVAL_US
+        return is_awaited
+
     @property
     def needs_compaction(self) -> bool:
         """Whether the stored segments need compaction."""

@@ -187,3 +187,23 @@ def test_one_order_is_refused_until_all_nodes_are_upgraded(make_world, upgraded)
         with pytest.raises(InvalidArgument, match="upgrade"):
             list(begin(world))
     assert [event.stream for event in Reader(world, ordered=False)] == ["s"]
+
+
+def test_a_subscription_soon_leaves_a_replica_that_does_not_reach_a_resolved_position(make_world, caplog):
+    world = make_world(elastic=True, ntp=True).found()
+    subscriber, core = Subscriber(world, NOW), world.clients[0].core
+    world.wait(S)
+    feed = next(each for each in core.subscriptions.active[subscriber.state] if each.partition == 1)
+    host = next(each for each in world.hosts if each.address == feed.connection.address)
+    push = host.node.subscriptions
+    position = push._position
+    push._position = lambda each: 0 if each.partition == 1 else position(each)  # It answers, but never sends an event.
+    began_us = world.now_us
+
+    for partition in (1, 2):
+        world.append(world.stream_in(partition))
+    world.until(lambda: len(subscriber.streams()) == 2)
+
+    assert subscriber.streams() == [world.stream_in(1), world.stream_in(2)]
+    assert 2 * S <= world.now_us - began_us < 4 * S
+    assert "position 1 is known to the leader and does not come" in caplog.text

@@ -7,9 +7,9 @@ import pytest
 from planted.catalogue import PLANTS
 from planted.hunt import COUNTED, hunt
 from planted.plant import Change, Plant, PlantError, planted
+from planted.two_leaders import two_leaders_plan
 from simulator import short_runs
 from simulator.run import run
-from simulator.two_leaders import two_leaders_plan
 
 SEEDS_MAX = 10  # the first three show each of them; drawing runs in another way must not break this
 SHORT_SEEDS_MAX = 40

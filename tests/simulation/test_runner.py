@@ -8,13 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from planted.two_leaders import two_leaders_plan
 from simulator import findings
 from simulator.flavours import FLAVOURS, draw_plan
 from simulator.plan import Plan, from_json
 from simulator.run import run
 from simulator.shrink import shrink
 from simulator.story import story
-from simulator.two_leaders import two_leaders_plan
 
 from rewind.core.subscriptions import Subscriptions
 from rewind_cluster.raft import voter_set

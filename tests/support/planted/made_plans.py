@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from simulator.faults import outages
 from simulator.plan import Fault, Operation, Plan
-from simulator.two_leaders import two_leaders_plan
 
 from planted import order_plans
+from planted.two_leaders import two_leaders_plan
 
 
 def plan_of(*faults: Fault, **shape: int) -> Plan:

@@ -52,6 +52,33 @@ ELASTIC = (
     FALSELY_READY,
     NEVER_WELL,
 )
+# Of backups, and of a cluster that was restored or recovered.
+BACKUP_FAILS = "backup fails"
+NOT_RESTORABLE = "recovery point cannot be restored"
+WRONG_RESTORE = "restored log differs"
+PRUNED_TOO_SOON = "chain pruned too soon"
+NO_BOOTSTRAP = "no bootstrap over the logs"
+SURVIVOR_IGNORED = "bootstrap without a survivor"
+LOST_AT_FORK = "surviving entries lost"
+TWO_LEADERS = "two leaders in a term"
+TWO_HISTORIES = "two histories"
+STAMPED_BEFORE_FORK = "timestamp before the fork"
+CONTEXT_REUSED = "context number reused"
+WRONG_CHECKPOINT_LIMIT = "wrong checkpoint limit"
+OF_DISASTERS = (
+    BACKUP_FAILS,
+    NOT_RESTORABLE,
+    WRONG_RESTORE,
+    PRUNED_TOO_SOON,
+    NO_BOOTSTRAP,
+    SURVIVOR_IGNORED,
+    LOST_AT_FORK,
+    TWO_LEADERS,
+    TWO_HISTORIES,
+    STAMPED_BEFORE_FORK,
+    CONTEXT_REUSED,
+    WRONG_CHECKPOINT_LIMIT,
+)
 
 _OWNERS = {  # whose code it was that broke down
     CORE_CRASH: (Path(rewind_node.__file__).parent, Path(rewind_cluster.__file__).parent),

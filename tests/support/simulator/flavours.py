@@ -14,6 +14,7 @@ from simulator.clients.group_operations import draw_group_operations
 from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations, draw_stream_subscriptions
 from simulator.clients.order_operations import ORDER_CHANCE, draw_order_operations
 from simulator.clients.tenants import draw_tenant_operations
+from simulator.disasters import plans as disasters
 from simulator.faults import during_joint_consensus, elastic, outages
 from simulator.faults.clock_faults import draw_clock_faults
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
@@ -79,13 +80,18 @@ FLAVOURS = (
 
 def flavour_of(seed: int) -> Flavour:
     """Return a seed's flavour."""
-    return FLAVOURS[seed % len(FLAVOURS)]
+    return Flavour(disasters.FLAVOUR) if seed >= disasters.FIRST_SEED else FLAVOURS[seed % len(FLAVOURS)]
 
 
 def draw_plan(seed: int) -> Plan:
     """Return a seed's plan."""
+    return disasters.draw_plan(seed, _draw_plan) if seed >= disasters.FIRST_SEED else _draw_plan(seed)
+
+
+def _draw_plan(seed: int, shape: Shape | None = None) -> Plan:
+    """Return the plan of a seed without disasters, by default for the seed's own shape."""
     flavour = flavour_of(seed)
-    shape = _shape_of(seed, flavour)
+    shape = shape or _shape_of(seed, flavour)
     random = source(seed, "faults")
     faults = draw_faults(random, shape, _weights(flavour))
     if flavour.early:

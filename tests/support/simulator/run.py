@@ -3,7 +3,7 @@
 import logging
 from collections import Counter
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from histories.checker import check
 from histories.history import History
@@ -11,6 +11,8 @@ from histories.ordering import check_order
 
 from simulator.clients.recording import Records
 from simulator.clients.workload import Workload
+from simulator.disasters import plans as disasters
+from simulator.disasters.generations import run_generations
 from simulator.faults.kinds import apply
 from simulator.findings import Finding, of_exception, of_violation
 from simulator.health import Health
@@ -39,10 +41,16 @@ class Outcome:
 
 def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     """Run a plan to its end and judge it."""
+    if plan.shape.flavour == disasters.FLAVOUR:
+        return run_generations(plan, _run_world, keep_story=keep_story)
+    return _run_world(World(plan.seed, plan.shape, keep_story=keep_story), plan, History())
+
+
+def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
+    """Run a plan in a world. `inherited` has the writes that the world's disks may already hold."""
     logger = logging.getLogger("rewind.client")
     level = logger.level
     logger.setLevel(logging.CRITICAL)  # clients log a lot under faults
-    world = World(plan.seed, plan.shape, keep_story=keep_story)
     leaderships = Leaderships(world)
     workload = Workload(world, plan, leaderships)
     invariants, health = Invariants(world), Health(world)
@@ -51,7 +59,7 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
         world.at(0, health.watch)
     try:
         with hurried(miniature=plan.shape.miniature, short=plan.shape.short) if plan.shape.elastic else nullcontext():
-            findings = _course(world, plan, workload, leaderships)
+            findings = _course(world, plan, workload, leaderships, inherited)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
         findings = [of_exception(error)]
     finally:
@@ -69,7 +77,9 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     )
 
 
-def _course(world: World, plan: Plan, workload: Workload, leaderships: Leaderships) -> list[Finding]:
+def _course(
+    world: World, plan: Plan, workload: Workload, leaderships: Leaderships, inherited: History
+) -> list[Finding]:
     world.start()
     leaderships.watch()
     workload.begin()
@@ -82,7 +92,9 @@ def _course(world: World, plan: Plan, workload: Workload, leaderships: Leadershi
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
     timely = steady and all(fault.kind not in ("clock-jump", "clock-set-back") for fault in plan.faults)
     logs = verdict.logs()
-    violations = check(workload.history, logs, steady=steady, timely=timely)
+    history = workload.history
+    history = replace(history, appends=inherited.appends + history.appends, marks=inherited.marks + history.marks)
+    violations = check(history, logs, steady=steady, timely=timely)
     violations += check_order(workload.history_of_cores, world.cuts, workload.records.ordered_scans, logs)
     return [*verdict.findings, *map(of_violation, violations)]
 

@@ -1,0 +1,96 @@
+"""The invariants of backups, checked against the logs that the cluster has committed in the end.
+
+* A reported recovery point restores to exactly the committed entries of records that are stamped up to it. That holds
+  with the repository as it was at the report, and as it is in the end, so restores to one time are equal.
+* It holds all that was acknowledged before its run began.
+* After each deletion the newest reported recovery point is still covered, by a complete chain that is `--keep` old.
+* Only a cluster that was rolled back is refused as such, and it never makes the backup lose an entry.
+* Once all faults are healed, a run succeeds.
+"""
+
+from collections.abc import Iterator, Mapping
+
+from histories.history import History, Outcome
+
+from rewind.backup.history import RolledBackError
+from rewind_cluster.backups.chains import Chain, chains_in
+from rewind_cluster.backups.errors import BackupError
+from rewind_cluster.backups.names import split_path
+from rewind_cluster.clock import microseconds
+from rewind_node.exits import UsageError
+from simulator.disasters.backups import Backups, Deletion, Report
+from simulator.disasters.logs import Logs, common_length, log_until, repository_of, restored_logs
+from simulator.findings import BACKUP_FAILS, NOT_RESTORABLE, PRUNED_TOO_SOON, WRONG_RESTORE, Finding
+
+RUN_US = 20_000_000  # A run without faults takes a fraction of a second.
+
+
+def chains_of(files: Mapping[str, bytes], cluster_id: str) -> list[Chain]:
+    """Return a cluster's chains, oldest first."""
+    return chains_in(repository_of(files).list_files(cluster_id))
+
+
+def newest_point_us(files: Mapping[str, bytes], cluster_id: str) -> int:
+    """Return a cluster's newest recovery point that lacks no file, or 0."""
+    return max((chain.until_us or 0 for chain in chains_of(files, cluster_id)), default=0)
+
+
+def check_last_run(backups: Backups, *, is_rolled_back: bool) -> Iterator[Finding]:
+    """Let the runs in progress end, and start one more without faults."""
+    world, program = backups.world, backups.programs[0]
+    world.run_while(lambda: backups.busy, world.now_us + RUN_US)
+    reports, errors = len(backups.reports), len(backups.errors)
+    program.has_faults = False
+    program.start({"full": False, "keep_ms": None, "full_every_ms": 1_000_000})
+    if not world.run_while(lambda: backups.busy, world.now_us + RUN_US):
+        yield Finding(BACKUP_FAILS, f"a run has not ended {RUN_US // 1_000_000} s after all faults")
+    refusals = [error for error in backups.errors if isinstance(error, RolledBackError)]
+    if refusals and not is_rolled_back:
+        yield Finding(BACKUP_FAILS, f"without a rollback, a run says that {refusals[0]}")
+    elif len(backups.reports) == reports and not refusals:
+        yield Finding(BACKUP_FAILS, f"the run after all faults reported no recovery point: {backups.errors[errors:]}")
+
+
+def check_backups(backups: Backups, history: History, committed: Logs) -> Iterator[Finding]:
+    """Check all reports and deletions of a generation."""
+    for report in backups.reports:
+        yield from _check_acknowledged(report, history)
+        for files in (report.files, backups.repository.files):
+            yield from check_restore(files, report.cluster_id, report.until_us, committed)
+    for deletion in backups.deletions:
+        yield from _check_deletion(deletion)
+
+
+def check_restore(files: Mapping[str, bytes], cluster_id: str, until_us: int, committed: Logs) -> Iterator[Finding]:
+    """Restore a backup to a time, and compare it with the committed logs."""
+    try:
+        restored = restored_logs(files, cluster_id, until_us)
+    except (BackupError, UsageError) as error:
+        yield Finding(NOT_RESTORABLE, f"the recovery point {until_us} cannot be restored: {error}")
+        return
+    for partition, log in committed.items():
+        wanted, found = log_until(log, until_us), restored[partition]
+        if (common := common_length(wanted, found)) < max(len(wanted), len(found)):
+            text = f"has {len(found)} entries instead of {len(wanted)}, of which {common} are the committed ones"
+            yield Finding(WRONG_RESTORE, f"restored to {until_us}, partition {partition} {text}")
+
+
+def _check_acknowledged(report: Report, history: History) -> Iterator[Finding]:
+    for append in history.appends:
+        is_earlier = append.outcome is Outcome.OK and append.ended_us < report.begun_us
+        if is_earlier and microseconds(append.places[-1].timestamp) > report.until_us:
+            text = f"the recovery point {report.until_us} lacks an append that was acknowledged before its run began"
+            yield Finding(WRONG_RESTORE, text, (append,))
+            return
+
+
+def _check_deletion(deletion: Deletion) -> Iterator[Finding]:
+    cluster_id, chain_name, *_ = split_path(deletion.path)
+    if newest_point_us(deletion.files, cluster_id) < deletion.reported_us:
+        text = f"after the deletion of {deletion.path}, no chain covers the recovery point {deletion.reported_us}"
+        yield Finding(NOT_RESTORABLE, text)
+    newer = [chain for chain in chains_of(deletion.files, cluster_id) if chain.name > chain_name]
+    ages_us = [max(0, deletion.wall_us - chain.first_point_us) for chain in newer if chain.first_point_us]
+    if deletion.keep_us is None or max(ages_us, default=-1) < deletion.keep_us:
+        text = f"with --keep {deletion.keep_us} us, while the newer complete chains were {ages_us} us old"
+        yield Finding(PRUNED_TOO_SOON, f"{deletion.path} was deleted {text}")

@@ -1,0 +1,83 @@
+"""Logs as lists of entries: those on a disk, those that a cluster has committed, and those that a restore gives."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.repository import MemoryRepository
+from rewind_cluster.clock import microseconds
+from rewind_cluster.entry import RECORDS, Entry
+from rewind_cluster.errors import DamagedError
+from rewind_node.recovery.log_report import held_partitions
+from rewind_node.restore.options import RestoreOptions
+from rewind_node.restore.restorer import Restorer
+from rewind_node.storage.data_directory import init_or_check_format
+from rewind_node.storage.memory_engine import MemoryEngine
+from rewind_node.storage.store import Store
+from simulator.world import World
+
+Logs = dict[int, list[Entry]]  # by partition
+
+KEYS = (BackupKey.of("5e" * 32),)
+
+
+def open_store(engine: MemoryEngine) -> Store:
+    """Return the store on a disk, which may be empty."""
+    init_or_check_format(engine)
+    return Store(engine)
+
+
+def read_log(store: Store, partition: int) -> list[Entry]:
+    """Return a stored log, up to its first corrupt entry."""
+    entries = []
+    with suppress(DamagedError):
+        for index in range(1, store.farthest_index(partition) + 1):
+            entries.append(Entry.decode(store.entry(partition, index)))  # noqa: PERF401 - an error keeps the others
+    return entries
+
+
+def read_logs(store: Store) -> Logs:
+    """Return all logs of a store."""
+    return {partition: read_log(store, partition) for partition in held_partitions(store)}
+
+
+def committed_logs(world: World) -> Logs:
+    """Return the longest log that a running node has applied, of each partition."""
+    logs = {}
+    for partition in range(world.shape.partitions + 1):
+        replicas = [replica for host in world.hosts if (replica := world.replica(host, partition))]
+        logs[partition] = max((read_log(each.store, partition)[: each.applied] for each in replicas), key=len)
+    return logs
+
+
+def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:
+    """Return a repository with a copy of these files."""
+    repository = MemoryRepository()
+    repository.files = dict(files)
+    return repository
+
+
+def restored_logs(files: Mapping[str, bytes], cluster_id: str, until_us: int) -> Logs:
+    """Restore a backup into an empty store, and return its logs. Raises as `Restorer.restore` does."""
+    store = open_store(MemoryEngine())
+    options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True)
+    Restorer(store, repository_of(files), options).restore(until_us)
+    return read_logs(store)
+
+
+def log_until(log: Sequence[Entry], until_us: int) -> list[Entry]:
+    """Return a log up to its last entry of records that begins at or before a time."""
+    ends = (entry.index for entry in log if entry.kind is RECORDS and microseconds(entry.timestamp) <= until_us)
+    return list(log[: max(ends, default=0)])
+
+
+def common_length(one: Sequence[Entry], other: Sequence[Entry]) -> int:
+    """Return the number of entries with which two logs begin alike."""
+    differences = (place for place, pair in enumerate(zip(one, other, strict=False)) if pair[0].data != pair[1].data)
+    return next(differences, min(len(one), len(other)))
+
+
+def last_position(log: Sequence[Entry], context: int) -> int:
+    """Return the position of a context's last event in a log, or 0."""
+    entries = (entry for entry in reversed(log) if entry.context == context and entry.event_count)
+    return next((entry.first_position + entry.event_count - 1 for entry in entries), 0)

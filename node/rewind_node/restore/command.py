@@ -19,6 +19,7 @@ from rewind_cluster.names import shown
 from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
+from rewind_node.restore.logs import revert_to_finished
 from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.output import Output
 from rewind_node.restore.state import Restored, Undone, descends_from, finished_restore
@@ -119,6 +120,7 @@ def _already_done(store: Store, options: RestoreOptions, until_us: int | None) -
         return None
     if descends_from(store, options.cluster_id, until_us) and (record := stored_bootstrap_record(store)):
         return Restored(options.cluster_id, until_us, record.partitions, (), 0, 0, Undone())
+    revert_to_finished(store, options.cluster_id, until_us)
     done = finished_restore(store)
     if done is None or (done.source_cluster, done.until_us) != (options.cluster_id, until_us):
         return None

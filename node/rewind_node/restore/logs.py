@@ -7,13 +7,17 @@ entry of records follows. Every commit leaves a state from which a later run res
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
 
 from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
-from rewind_node.restore.state import Progress
+from rewind_node.restore.state import Progress, commit_progress, last_timestamp, read_progress
+from rewind_node.storage.prepared import read_prepared
 from rewind_node.storage.store import ReplicaState, Store
 
 COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and one fsync for so much costs little.
@@ -161,6 +165,22 @@ class RestoredLogs:
 
 class HistoryError(Exception):
     """Entries do not continue a restored log. Nothing was added."""
+
+
+def revert_to_finished(store: Store, cluster_id: str, until_us: int) -> None:
+    """Undo an unfinished run, if an earlier one completed exactly this restore. Otherwise do nothing.
+
+    It needs no repository, so a standby stays usable if the repository is lost in the middle of a step.
+    """
+    prepared, progress = read_prepared(store), read_progress(store)
+    if prepared is None or prepared.restore is None or prepared.restore.finished:
+        return
+    finished = prepared.source_cluster, progress.finished_us, progress.finished_partitions
+    if finished == (cluster_id, until_us, tuple(store.partitions())):
+        row = replace(prepared.restore, until=last_timestamp(until_us))
+        commit = partial(commit_progress, store, cluster_id, row, progress)
+        RestoredLogs(store, store.partitions(), row.until, progress, partial(commit, finished=False)).finish()
+        commit(finished=True)
 
 
 def stored_entries(store: Store, partition: int, first: int) -> Iterator[list[Entry]]:

@@ -10,8 +10,6 @@ from dataclasses import replace
 from itertools import chain as chained
 from typing import Protocol
 
-import msgspec
-
 from rewind_cluster import feature_levels
 from rewind_cluster.backups.chains import Chain
 from rewind_cluster.backups.errors import BackupError, DamagedFileError, NewerFormatError, WrongKeyError
@@ -30,10 +28,18 @@ from rewind_node.restore.catalog import Catalog
 from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, stored_entries
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.source import Source
-from rewind_node.restore.state import Restored, Undone, check_directory, finished_restore, last_timestamp, read_progress
+from rewind_node.restore.state import (
+    Restored,
+    Undone,
+    check_directory,
+    commit_progress,
+    finished_restore,
+    last_timestamp,
+    read_progress,
+)
 from rewind_node.restore.undone import UndoneChanges, changes_in
 from rewind_node.storage.errors import StorageFullError
-from rewind_node.storage.prepared import Restore, put_restore
+from rewind_node.storage.prepared import Restore
 from rewind_node.storage.store import Store
 
 
@@ -171,6 +177,7 @@ class Restorer:
             raise UsageError(f"no backup covers {shown_time(until_us)}: cluster {self.catalog.cluster_id} began later")
         self._progress.undone = self._find_undone(until_us)
         self._progress.finished_us = until_us
+        self._progress.finished_partitions = tuple(self._logs.ends)
         self._logs.finish()
         self._commit(finished=True)
         restored = finished_restore(self._store)
@@ -212,9 +219,7 @@ class Restorer:
 
     def _commit(self, *, finished: bool = False) -> None:
         assert self._row is not None
-        row = msgspec.structs.replace(self._row, finished=finished, progress=msgspec.msgpack.encode(self._progress))
-        put_restore(self._store, self.catalog.cluster_id, row)
-        self._store.commit()
+        commit_progress(self._store, self.catalog.cluster_id, self._row, self._progress, finished=finished)
         if not finished:
             self._check_room(0)
 

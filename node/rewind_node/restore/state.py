@@ -6,6 +6,7 @@ This module needs none of the libraries for backups, so that an init container w
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from rewind_cluster.clock import COUNTER_BITS, microseconds
 from rewind_cluster.entry import Entry
@@ -14,7 +15,7 @@ from rewind_cluster.lineage import decode
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError
 from rewind_node.storage import layout
-from rewind_node.storage.prepared import read_prepared, stored_ancestors, stored_bootstrap_record
+from rewind_node.storage.prepared import Restore, put_restore, read_prepared, stored_ancestors, stored_bootstrap_record
 from rewind_node.storage.store import Store
 
 
@@ -27,7 +28,9 @@ class Undone(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, array_like=True):
-    """The totals of a directory's logs, stored with each commit. `finished_us`: the latest time that was completed.
+    """The totals of a directory's logs, stored with each commit.
+
+    `finished_us` is the latest time that was completed, for the `finished_partitions`.
 
     `waiting` has, by partition, the entries without records that follow the stored log. Without them, a later run would
     have to search the backup as far back as an idle partition's last election.
@@ -36,6 +39,7 @@ class Progress(msgspec.Struct, array_like=True):
     events: int = 0
     entry_bytes: int = 0
     finished_us: int = 0
+    finished_partitions: tuple[int, ...] = ()
     undone: Undone = Undone()
     waiting: dict[int, list[bytes]] = {}
 
@@ -63,6 +67,12 @@ def read_progress(store: Store) -> Progress:
     if prepared is None or prepared.restore is None:
         return Progress()
     return decode("the progress of the restore", prepared.restore.progress, Progress)
+
+
+def commit_progress(store: Store, cluster_id: str, row: Restore, progress: Progress, *, finished: bool) -> None:
+    """Commit all writes together with the row that marks the directory as restored."""
+    put_restore(store, cluster_id, replace(row, finished=finished, progress=msgspec.msgpack.encode(progress)))
+    store.commit()
 
 
 def finished_restore(store: Store) -> Restored | None:

@@ -17,7 +17,7 @@ from rewind_cluster.control_records import FeatureLevelChange
 from rewind_cluster.util.formatting import shown_time
 from rewind_node import cli
 from rewind_node.keys import key_file
-from rewind_node.restore import command, output
+from rewind_node.restore import command, logs, output
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.disk_reserve import DiskReserve
 
@@ -120,6 +120,21 @@ def test_a_finished_restore_is_repeated_without_the_repository_unless_more_is_wa
 
     assert site.result(*flags, "--only", "1", "--backup-key", "absent") | {"seconds": 0} == first | {"seconds": 0}
     assert site.error(*flags)[0] == 7
+
+
+def test_an_unfinished_run_goes_back_to_the_last_finished_time_without_the_repository(site, monkeypatch):
+    monkeypatch.setattr(logs, "COMMIT_BYTES", 1)
+    monkeypatch.setattr(logs, "CHECKPOINT_ROWS", 10)
+    flags = ("--cluster", site.history.cluster_id, "--until", shown_time(site.names[0].time_us))
+    first = site.result(*flags)
+    path = site.url / site.names[-1].path
+    path.write_bytes(path.read_bytes()[:-4] + b"oops")
+    assert site.error()[0] == 7
+    shutil.rmtree(site.url)
+
+    assert site.error(*flags[:3], shown_time(site.names[1].time_us))[0] == 7
+    assert site.result(*flags) | {"seconds": 0} == first | {"seconds": 0}
+    site.assert_restored(site.names[0].time_us)
 
 
 def test_the_key_may_come_from_a_variable(site, monkeypatch):

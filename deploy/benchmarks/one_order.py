@@ -56,13 +56,14 @@ def read(cluster: LocalCluster, events: int, ordered: bool) -> Figures:
 
 
 def subscribe(cluster: LocalCluster, rate: int, seconds: float, ordered: bool) -> Figures:
-    """Return the latencies of live delivery, and of the appends meanwhile."""
+    """Return the latencies of live delivery after the acknowledgement, and of the appends meanwhile."""
     words = "subscribe", "--rate", str(rate), "--seconds", str(seconds), "--warm-up", str(seconds / 5)
     latency = bench(cluster, *words, ordered=ordered)["latency_ms"]
     return {
         f"delivery at {rate} a second, p50 ms": latency["delivery"]["p50"],
         f"delivery at {rate} a second, p99 ms": latency["delivery"]["p99"],
         "append meanwhile, p50 ms": latency["append"]["p50"],
+        "append and delivery, sum of their p50, ms": latency["append"]["p50"] + latency["delivery"]["p50"],
     }
 
 

@@ -98,6 +98,6 @@ def test_one_order_is_compared_with_none() -> None:
 
     assert result.returncode == 0, result.stderr
     lines = result.stdout.splitlines()
-    assert len(lines) == 8
+    assert len(lines) == 9
     assert lines[-1].split()[-3] == "0.0"  # unordered subscribers ask for no cuts
     assert float(lines[-1].split()[-2]) > 0

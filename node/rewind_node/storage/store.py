@@ -488,8 +488,8 @@ def _in_order(first: int, rows: Sequence[Pair], end: int | None) -> list[Pair]:
     covered = sum(index - read_first_index(data, index) for index, data in by_index.items())
     unplaced: list[bytes] = []
     for index, data in sorted(unreadable):
-        is_last_gap = index == end and first <= read_first_index(data, index) < index
-        if (first <= index <= last + 1 or is_last_gap) and index not in by_index:
+        # A gap's key lies further ahead. At the end of a log, the row count confirms it.
+        if first <= index and (index <= last + 1 or index == end) and index not in by_index:
             by_index[index] = data
             last = max(last, index)
         else:

@@ -7,6 +7,7 @@ delivers until nothing is left, `advance` lets time pass, `crash` loses what a d
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import groupby
 from random import Random
 
 import msgpack
@@ -28,7 +29,7 @@ Loss = Callable[[Envelope], bool]
 
 
 class MemoryStore:
-    """A log store in memory."""
+    """A log store in memory. A gap is listed once for each index that it covers."""
 
     def __init__(self) -> None:
         self.log: list[bytes] = []
@@ -43,7 +44,7 @@ class MemoryStore:
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:
         found: list[bytes] = []
-        for data in self.log[first - 1 : last]:
+        for data, _ in groupby(self.log[first - 1 : last]):
             if found and sum(map(len, found)) >= bytes_max:
                 break
             found.append(data)
@@ -73,8 +74,8 @@ class Disk(MemoryStore):
             assert output.truncate_from > self.applied
             del self.log[output.truncate_from - 1 :]
         for entry in output.entries:
-            assert entry.index == len(self.log) + 1
-            self.log.append(entry.data)
+            assert entry.first_index == len(self.log) + 1
+            self.log += [entry.data] * (entry.index + 1 - entry.first_index)
         if output.hard_state is not None:
             assert output.hard_state.term >= self.state.term
             self.state = output.hard_state
@@ -143,6 +144,15 @@ class Node:
     def restart(self) -> None:
         self.up, self.holds_disk = True, False
         self.raft = self._load()
+
+    def compact(self, first: int, last: int) -> Entry:
+        """Replace the committed, stored entries that cover `first` to `last` with a gap, and return it."""
+        oldest, newest = Entry.decode(self.disk.entry(first)), Entry.decode(self.disk.entry(last))
+        assert oldest.term == newest.term
+        gap = newest.as_gap(oldest.first_index, oldest.previous_digest, horizon=newest.index + 1)
+        self.raft.log.evict_through(gap.index)
+        self.disk.log[gap.first_index - 1 : gap.index] = [gap.data] * (gap.index + 1 - gap.first_index)
+        return gap
 
     def entries(self) -> list[Entry]:
         log = self.raft.log

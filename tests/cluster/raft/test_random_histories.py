@@ -7,20 +7,22 @@ lose what was not synced, memberships and leaders change. At every step:
 - leader append-only and log matching: entries of equal index and term are equal, and so is all before them;
 - leader completeness and state machine safety: what one replica has committed, no other replica's commit contradicts;
 - acknowledged means durable: what is committed is on the disks of a majority, whatever crashes;
-- reads: a round confirmed after a read began tells an index that covers all that was committed then.
+- reads: a round confirmed after a read began tells an index that covers all that was committed then;
+- compaction: a gap replaces only committed entries of its term, and has the digests of those around it.
 
 At the end all faults end, and the group has to come to one log that holds new events.
 """
 
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from random import Random
 from typing import Any
 
 import pytest
 from membership_steps import demote, promote
 
+from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.errors import ChangeRefusedError, InvalidArgumentError, NotLeaderError
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import Envelope, ReplicaId
@@ -35,7 +37,7 @@ OPTIONS = RaftOptions(append_bytes_max=600, probe_bytes_max=300, inflight_append
 class History:
     """One seeded run of a group, with what must hold of it."""
 
-    def __init__(self, make_group: Any, replicas: int, seed: int) -> None:
+    def __init__(self, make_group: Any, replicas: int, seed: int, *, compacts: bool = False) -> None:
         self.random = Random(seed)
         self.group = make_group(replicas, options=OPTIONS, seed=seed, cache_bytes_max=1500)
         self.leaders: dict[int, int] = {}  # by term
@@ -62,6 +64,7 @@ class History:
             (0.01, self.fill_storage),
             (0.20, self.empty_storage),
             (0.05, self.listen),
+            *[(0.3, self.compact)] * compacts,
         ]
 
     def run(self) -> None:
@@ -147,6 +150,19 @@ class History:
         until_us = self.group.now_us + self.random.choice([0, 0, 100_000])
         self.pick_node().raft.listen(until_us, self.group.now_us)
 
+    def compact(self) -> None:
+        """Replace some applied entries of one term with a gap."""
+        node = self.pick_node()
+        applied = min(node.disk.applied, self.checked[node.replica])
+        if not node.up or not applied:
+            return
+        last = self.random.randint(max(1, applied - self.random.choice([3, 30])), applied)
+        indexes = range(last, max(0, last - self.random.choice([1, 4, 40])), -1)
+        entries = (node.raft.log.entry(index) for index in indexes)
+        term = node.raft.log.term_at(last)
+        if dead := list(takewhile(lambda entry: entry.term == term and entry.kind is not MEMBERSHIP, entries)):
+            node.compact(dead[-1].index, last)
+
     def change_membership(self) -> None:
         raft = self.pick_node().raft
         replica = ReplicaId(self.random.choice(list(self.group.nodes)))
@@ -182,7 +198,11 @@ class History:
         if raft.role is Role.LEADER:
             assert self.leaders.setdefault(raft.term, node.replica) == node.replica
         for index in range(self.checked[node.replica] + 1, raft.commit + 1):
-            data = raft.log.entry(index).data
+            entry = raft.log.entry(index)
+            if entry.is_gap:
+                self.check_gap(entry)
+                continue
+            data = entry.data
             if index > len(self.committed):
                 assert index == len(self.committed) + 1
                 self.check_durable(index, data)
@@ -190,6 +210,12 @@ class History:
             assert self.committed[index - 1] == data
         self.checked[node.replica] = raft.commit
         self.check_reads(node)
+
+    def check_gap(self, gap: Entry) -> None:
+        replaced = [Entry.decode(data) for data in self.committed[gap.first_index - 1 : gap.index]]
+        assert {entry.term for entry in replaced} == {gap.term}
+        assert (replaced[-1].index, replaced[-1].digest) == (gap.index, gap.digest)
+        assert replaced[0].previous_digest == gap.previous_digest
 
     def check_durable(self, index: int, data: bytes) -> None:
         """Check that a majority has an entry on disk: of one of the memberships that are in use."""
@@ -211,10 +237,15 @@ class History:
         """Log matching, over whole logs: entries of equal index and term are equal, and so is what precedes them."""
         logs = [node.entries() for node in self.group.nodes.values()]
         for one, other in pairwise(logs):
-            same = [a.data == b.data for a, b in zip(one, other, strict=False)]
+            same = [
+                self.original(a, n) == self.original(b, n) for n, (a, b) in enumerate(zip(one, other, strict=False))
+            ]
             terms = [a.term == b.term for a, b in zip(one, other, strict=False)]
             assert same == terms
             assert terms == sorted(terms, reverse=True)
+
+    def original(self, entry: Entry, offset: int) -> bytes:
+        return self.committed[offset] if entry.is_gap else entry.data
 
     def recover(self) -> None:
         """End all faults; the group has to elect a leader, take events and agree."""
@@ -231,7 +262,8 @@ class History:
         entry = self.group.propose(leader, b"at the end")
         self.group.advance(1000)
         assert {node.raft.commit for node in self.group.nodes.values()} == {entry.index}
-        assert len({tuple(node.disk.log) for node in self.group.nodes.values()}) == 1
+        stored = (enumerate(map(Entry.decode, node.disk.log)) for node in self.group.nodes.values())
+        assert len({tuple(self.original(entry, offset) for offset, entry in log) for log in stored}) == 1
         self.check_logs()
 
 
@@ -240,3 +272,10 @@ class History:
 def test_no_history_breaks_a_promise_and_every_one_recovers(make_group: Any, replicas: int, block: int) -> None:
     for seed in range(block * 10, block * 10 + 10):
         History(make_group, replicas, seed).run()
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("block", range(3))
+def test_no_history_with_compacted_logs_breaks_a_promise(make_group: Any, replicas: int, block: int) -> None:
+    for seed in range(block * 10, block * 10 + 10):
+        History(make_group, replicas, seed, compacts=True).run()

@@ -6,7 +6,7 @@ context's events, and the rest stays unknown and unchecked.
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Any, NamedTuple
@@ -93,20 +93,31 @@ class StoredLog:
     marks: dict[tuple[int, str], int] | None = None
 
 
-def log_of_store(store: Store, partition: int, node: str, committed: int | None = None) -> StoredLog:
+def log_of_store(
+    store: Store,
+    partition: int,
+    node: str,
+    committed: int | None = None,
+    originals: Callable[[Entry], Iterable[Entry]] = lambda entry: (entry,),
+) -> StoredLog:
     """Return a replica's log. `committed`: the applied index of its core, by default the stored one.
 
-    The stored applied index trails the core's by up to one index checkpoint.
+    The stored applied index trails the core's by up to one index checkpoint. `originals` returns the entries that a
+    compacted one has replaced, because histories are checked against the uncompacted log.
     """
     if committed is None:
         state = store.replica_state(partition)
         committed = 0 if state is None else state.applied
     log = StoredLog(node, partition, committed)
-    for index in range(1, store.last_index(partition) + 1):
+    index, last = 1, store.last_index(partition)
+    while index <= last:
         try:
-            log.entries.append(_stored_entry(Entry.decode(store.entry(partition, index))))
+            entry = Entry.decode(store.entry(partition, index))
+            log.entries += map(_stored_entry, originals(entry))
+            index += entry.index - entry.first_index
         except DamagedError as error:
             log.damage.append(f"entry {index}: {error}")
+        index += 1
     return log
 
 

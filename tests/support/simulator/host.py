@@ -9,6 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from histories.uncompacted import RecordingStore
+
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.errors import DamagedError
@@ -22,7 +24,6 @@ from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.errors import StorageError
 from rewind_node.storage.layout import NODE, unseal
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
-from rewind_node.storage.store import Store
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
 from simulator.machine import Machine
 from simulator.randomness import source
@@ -147,7 +148,7 @@ class Host(Machine):
     def _make_node(self) -> Node:
         world, random = self.world, self.random
         init_or_check_format(self.engine)
-        store = Store(self.engine)
+        store = RecordingStore(self.engine, self.world.uncompacted)
         stored = store.node_value(NODE_ID_KEY)
         if stored is None:
             stored = f"{random.getrandbits(128):032x}".encode()

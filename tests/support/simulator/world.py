@@ -11,6 +11,8 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any
 
+from histories.compactions import CompactionChecker
+from histories.uncompacted import UncompactedLogs
 from msgspec.msgpack import encode
 
 from rewind_cluster.bootstrap import BootstrapRecord
@@ -55,6 +57,9 @@ class World:
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.triggered: Counter[str] = Counter()  # faults that waited for a trigger and fired, by kind
         self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
+        self.uncompacted = UncompactedLogs()
+        self.compaction_checker = CompactionChecker(self.uncompacted)
+        self.turned.append(self.check_compactions)
         self.cuts: list[CutDone] = []  # that any client or fault has requested
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
@@ -133,6 +138,12 @@ class World:
         """Return the hash of the trace so far."""
         self._hash_lines()
         return self._hash.hexdigest()
+
+    def check_compactions(self, host: Host, *, always: bool = False) -> None:
+        """Compare a host's compacted logs with the uncompacted ones: those that have changed, or `always` all."""
+        if host.node is not None:
+            replicas, is_corrupt = host.node.state.replicas.values(), bool(host.engine.flips)
+            self.compaction_checker.check(replicas, host.name, may_be_corrupt=is_corrupt, always=always)
 
     # Views.
 

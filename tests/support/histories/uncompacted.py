@@ -1,0 +1,237 @@
+"""The uncompacted logs of a simulated cluster, and the check of a replica's compacted log against them.
+
+Every entry that any replica stores is kept here under its digest. A compacted entry has the digest of the last entry
+that it replaces, and each entry names its predecessor's, so the uncompacted history of any entry can be recovered. What
+may and what must be missing follows from that history alone, without the product's compaction code.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from rewind_cluster.columns import ID_BYTES, unpack_events
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
+from rewind_cluster.deletion.records import unpack_deletion, unpack_watermark
+from rewind_cluster.entry import MEMBERSHIP, NO_DIGEST, RECORDS, Entry
+from rewind_cluster.records import Record, RecordKind, iterate_body, unpack_run
+from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.storage.memory_engine import MemoryEngine
+from rewind_node.storage.store import Store
+from rewind_node.storage.tables import Tables
+
+BROKEN_LOG = "compacted log differs"
+LIVE_DATA_LOST = "compaction lost live data"
+DELETED_DATA_KEPT = "deleted data in a compacted log"
+WRONG_STATE = "state differs from the uncompacted log's"
+KINDS = (BROKEN_LOG, LIVE_DATA_LOST, DELETED_DATA_KEPT, WRONG_STATE)
+
+Problem = tuple[str, str]  # Its kind and its description.
+EventKey = tuple[int, int]  # An event's context and position.
+
+
+class LoggedEvent(NamedTuple):
+    """An event as an entry holds it."""
+
+    stream: str
+    version: int
+    timestamp: int
+    type: str
+    id: bytes
+    data: bytes
+    metadata: bytes | None
+
+    @property
+    def erased(self) -> "LoggedEvent":
+        """The event without its content."""
+        return self._replace(id=ERASED_ID, data=b"", metadata=ERASED_METADATA)
+
+
+@dataclass(slots=True)
+class Deleted:
+    """The events that a log has removed or erased up to some index."""
+
+    removed: set[EventKey] = field(default_factory=set)
+    erased: set[EventKey] = field(default_factory=set)
+
+
+class RecordingStore(Store):
+    """A store that adds the entries that it gets to the uncompacted logs."""
+
+    def __init__(self, engine: Tables, logs: "UncompactedLogs") -> None:
+        super().__init__(engine)
+        self._logs = logs
+
+    def append_entries(self, partition: int, entries: Sequence[Entry]) -> None:
+        """Record entries, and add them at the log's end."""
+        self._logs.record(entries)
+        super().append_entries(partition, entries)
+
+
+class UncompactedLogs:
+    """All original entries of a cluster, committed or not."""
+
+    def __init__(self) -> None:
+        self._entries: dict[bytes, Entry] = {}
+        self._by_index: defaultdict[int, list[Entry]] = defaultdict(list)
+        self._deleted: dict[bytes, tuple[list[Entry], Deleted]] = {}
+
+    def record(self, entries: Sequence[Entry]) -> None:
+        """Keep the original ones of some entries."""
+        for entry in entries:
+            if not entry.horizon and entry.digest not in self._entries:
+                self._entries[entry.digest] = entry
+                self._by_index[entry.index].append(entry)
+
+    def originals(self, entry: Entry) -> list[Entry]:
+        """Return the entries that an entry stands for: itself, unless it is compacted."""
+        return self._history(entry.digest, entry.first_index) if entry.horizon else [entry]
+
+    def _history(self, digest: bytes, first: int = 1) -> list[Entry]:
+        """Return the original entries from index `first` to the one with a digest."""
+        history = [self._entries[digest]]
+        while history[-1].index > first:
+            history.append(self._entries[history[-1].previous_digest])
+        return history[::-1]
+
+    def _deleted_before(self, snapshot: int, entry: Entry) -> list[Deleted]:
+        """Return what is deleted before each snapshot that ends at an index, in a history that has `entry`."""
+        found = []
+        for last in self._by_index[snapshot]:
+            if [record.payload[1] for record in _records(last, RecordKind.SNAPSHOT)] == [True]:
+                if last.digest not in self._deleted:
+                    history = self._history(last.digest)
+                    self._deleted[last.digest] = history, deleted_by(history)
+                history, deleted = self._deleted[last.digest]
+                if entry.index <= snapshot and history[entry.index - 1].digest == entry.digest:
+                    found.append(deleted)
+        return found
+
+    def check_log(self, store: Store, partition: int, compacted: int) -> Iterator[Problem]:
+        """Yield the ways in which a stored log is not a valid compaction up to the snapshot at `compacted`."""
+        index, digest = 1, NO_DIGEST
+        for entry in map(Entry.decode, list(store.scan_entries(partition, 1, store.last_index(partition)))):
+            if (entry.first_index, entry.previous_digest) != (index, digest):
+                yield BROKEN_LOG, f"entry {entry.index} does not continue the log at {index}"
+                return
+            index, digest = entry.index + 1, entry.digest
+            if entry.horizon:
+                yield from self._check_compacted(entry)
+            for deleted in (
+                self._deleted_before(compacted, entry) if entry.event_count and entry.index < compacted else ()
+            ):
+                for key, event in events_of(entry).items():
+                    if key in deleted.removed or (key in deleted.erased and event != event.erased):
+                        yield DELETED_DATA_KEPT, f"entry {entry.index} has {key}, deleted before {compacted}"
+
+    def _check_compacted(self, entry: Entry) -> Iterator[Problem]:
+        originals = self.originals(entry)
+        last = originals[-1]
+        header = (last.context, last.first_position, last.event_count) if entry.event_count else (0, 0, 0)
+        if (
+            (entry.context, entry.first_position, entry.event_count) != header
+            or (entry.index, entry.last_timestamp) != (last.index, last.last_timestamp)
+            or any(each.term != entry.term or each.kind is MEMBERSHIP for each in originals)
+        ):
+            yield BROKEN_LOG, f"the header of entry {entry.index} does not fit the entries that it replaces"
+        # Leaders that were deposed may have logged other snapshots at the same index.
+        verdicts = [list(_lost(entry, originals, each)) for each in self._deleted_before(entry.horizon, entry)]
+        if not verdicts:
+            yield BROKEN_LOG, f"entry {entry.index} has the horizon {entry.horizon}, where no snapshot ends"
+        for text in min(verdicts, key=len, default=()):
+            yield LIVE_DATA_LOST, f"entry {entry.index} with the horizon {entry.horizon} {text}"
+
+    def check_state(self, replica: DataPartition) -> Iterator[Problem]:
+        """Yield the differences between a complete replica's state and the one that the uncompacted log gives."""
+        if not replica.applied:
+            return
+        history = self._history(replica.raft.log.entry(replica.applied).digest)
+        store = Store(MemoryEngine())
+        store.create_partition(replica.partition)
+        store.append_entries(replica.partition, history)
+        reference = EventIndex(replica.partition, store, 0)
+        for entry in history:
+            reference.apply(entry)
+        if names := reference.snapshot().differences(replica.index.snapshot()):
+            yield WRONG_STATE, f"its {' and '.join(names)} at entry {replica.applied} differ"
+        for context, stream in sorted({(entry.context, run) for entry in history for run in _streams(entry)}):
+            if (version := replica.index.head(context, stream)) != reference.head(context, stream):
+                yield WRONG_STATE, f"stream {stream!r} has version {version} at entry {replica.applied}"
+
+
+def deleted_by(history: Sequence[Entry]) -> Deleted:
+    """Return what the deletions and watermarks of an uncompacted log have deleted."""
+    deleted = Deleted()
+    live: defaultdict[int, dict[EventKey, LoggedEvent]] = defaultdict(dict)
+    indexes: dict[EventKey, int] = {}
+    for entry in history:
+        events = events_of(entry)
+        live[entry.context].update(events)
+        indexes.update(dict.fromkeys(events, entry.index))
+        for deletion in (unpack_deletion(record.payload) for record in _records(entry, RecordKind.DELETION)):
+            for key, event in live[entry.context].items():
+                if event.stream == deletion.stream and event.version < deletion.first_version:
+                    deleted.removed.add(key)
+                if event.stream == deletion.stream and any(a <= event.version <= b for a, b in deletion.erased):
+                    deleted.erased.add(key)
+        for watermark in (unpack_watermark(record.payload) for record in _records(entry, RecordKind.WATERMARK)):
+            for key in [key for key in live[watermark.context] if indexes[key] <= watermark.index]:
+                deleted.removed.add(key)
+                del live[watermark.context][key]
+    return deleted
+
+
+def _lost(entry: Entry, originals: Sequence[Entry], deleted: Deleted) -> Iterator[str]:
+    """Yield what a compacted entry lacks, or has changed, beyond what is deleted."""
+    kept = events_of(entry)
+    events = {key: event for original in originals for key, event in events_of(original).items()}
+    for key in events.keys() | kept.keys():
+        event, left = events.get(key), kept.get(key)
+        is_erased = event is not None and left == event.erased and key in deleted.erased | deleted.removed
+        if not (left == event or is_erased or (left is None and key in deleted.removed)):
+            yield f"has {left} in place of {event}"
+    tombstones = {(event.stream, event.version) for event in kept.values()}
+    deletions = [unpack_deletion(each.payload) for each in _records(originals[-1], RecordKind.DELETION)]
+    kept_deletions = [unpack_deletion(each.payload) for each in _records(entry, RecordKind.DELETION)]
+    if kept_deletions != [each for each in deletions if (each.stream, each.version) in tombstones]:
+        yield "does not have the deletions of its tombstones"
+    kept_watermarks = _watermarks([entry])
+    for context, index in _watermarks(originals).items():
+        if kept_watermarks.get(context, -1) < index:
+            yield f"lacks the watermark of context {context}"
+
+
+def _watermarks(entries: Sequence[Entry]) -> dict[int, int]:
+    records = (record for entry in entries for record in _records(entry, RecordKind.WATERMARK))
+    return {each.context: each.index for each in (unpack_watermark(record.payload) for record in records)}
+
+
+def _records(entry: Entry, kind: RecordKind) -> list[Record]:
+    return [record for record in iterate_body(entry.body) if record.kind == kind] if entry.kind is RECORDS else []
+
+
+def _streams(entry: Entry) -> list[str]:
+    return [stream for record in _records(entry, RecordKind.RUN) for stream in unpack_run(record.payload).streams]
+
+
+def events_of(entry: Entry) -> dict[EventKey, LoggedEvent]:
+    """Return the events that an entry holds."""
+    found = {}
+    for record in _records(entry, RecordKind.RUN):
+        run, events = unpack_run(record.payload), unpack_events(record.events)
+        offset = 0
+        for stream, first, last in zip(run.streams, run.first_versions, run.last_versions, strict=True):
+            for version in range(first, last + 1):
+                place = run.offset + offset
+                found[entry.context, entry.first_position + place] = LoggedEvent(
+                    stream,
+                    version,
+                    entry.timestamp + place,
+                    events.types[offset],
+                    events.ids[offset * ID_BYTES : (offset + 1) * ID_BYTES],
+                    events.datas[offset],
+                    events.metadatas[offset] if events.metadatas else None,
+                )
+                offset += 1
+    return found

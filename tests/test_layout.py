@@ -34,7 +34,7 @@ LAYERS = {
         "exits __init__",
     ),
     "rewind": (
-        "__init__ __main__ bench",
+        "__init__ __main__ bench gateway",
         "cli eventsourcing",
         "aio backup blocking",
         "engine",

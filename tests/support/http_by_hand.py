@@ -9,13 +9,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple, Self
 
+from rewind_cluster.access.tls import Certificate
 from rewind_node.admin.connections import Server
 from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, Found, LogLine, NotFound
 from rewind_node.admin.routes import Application, State
 from rewind_node.base.metrics import Metrics
 from rewind_node.config.options import HttpOptions
-from rewind_node.keys.certificates import Certificate
 
 PATIENCE_S = 30.0
 LIVEZ = b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n"

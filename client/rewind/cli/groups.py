@@ -9,6 +9,7 @@ from rich.text import Text
 
 from rewind.blocking.store import Store
 from rewind.cli.events import AFTER_FORMS, parse_after
+from rewind.cli.gateway import push
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, event_fields, result_console, result_table
 from rewind.engine.group_admin import PARKED_PAGE
@@ -42,6 +43,9 @@ class PositionType(click.ParamType):  # type: ignore[type-arg] # not generic in 
 @click.group()
 def group() -> None:
     """Manage consumer groups."""
+
+
+group.add_command(push)
 
 
 @group.command("list")

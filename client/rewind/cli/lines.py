@@ -261,12 +261,12 @@ def export_line(event: Event) -> bytes:
     """Return an event as a line, with its newline, that imports to the same event."""
     data = b'"data":' + event.data if is_compact(event.data) else dump(data_fields(event.data))[1:-1]
     if event.packed_metadata is None:  # the usual case, on the hot path of exports
-        time, metadata = _time_text(event.timestamp), b""
+        time, metadata = time_field(event.timestamp), b""
     else:
         time, metadata = _time_and_metadata(event, event.packed_metadata)
     digits = event.packed_id.hex()
     given_id = f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}".encode()
-    names = (_name_text(event.stream), _name_text(event.type))
+    names = (name_text(event.stream), name_text(event.type))
     return b'{"stream":%b,"type":%b,%b%b,"id":"%b"%b}\n' % (*names, data, time, given_id, metadata)
 
 
@@ -277,7 +277,7 @@ def _time_and_metadata(event: Event, packed: bytes) -> tuple[bytes, bytes]:
     if is_stored_unchanged(metadata.get(TIME)):
         time = b',"time":' + dump(metadata.pop(TIME))
     else:
-        time = _time_text(event.timestamp) if _has_room_for_time(metadata) else b""
+        time = time_field(event.timestamp) if _has_room_for_time(metadata) else b""
     return time, b',"metadata":' + dump(metadata) if metadata else b""
 
 
@@ -305,11 +305,13 @@ def json_metadata(packed: bytes | None) -> dict[str, Any] | None:
 
 
 @lru_cache(NAMES_CACHED_MAX)
-def _name_text(name: str) -> bytes:
+def name_text(name: str) -> bytes:
+    """Return a name as a JSON string."""
     return dump(name)
 
 
-def _time_text(timestamp: int) -> bytes:
+def time_field(timestamp: int) -> bytes:
+    """Return the JSON field `time` for a timestamp, with the comma before it."""
     seconds, left_us = divmod(microseconds(timestamp), SECOND_US)
     return b',"time":"%b.%06dZ"' % (_second_text(seconds), left_us)
 

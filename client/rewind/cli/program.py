@@ -20,6 +20,7 @@ from rewind.cli.backup import backup
 from rewind.cli.bench import bench
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.export import export
+from rewind.cli.gateway import gateway
 from rewind.cli.groups import group
 from rewind.cli.import_command import import_events
 from rewind.cli.nodes import node
@@ -99,6 +100,7 @@ for command in (
     backup,
     context,
     group,
+    gateway,
     node,
     partition,
     balance,

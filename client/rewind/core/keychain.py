@@ -46,13 +46,14 @@ class Keychain:
         self.credentials_info = msgspec.msgpack.encode(credentials.reported) if credentials else None
 
     @property
-    def _cluster_keys(self) -> tuple[str, ...]:
+    def cluster_keys(self) -> tuple[str, ...]:
+        """The public keys that nodes are trusted by: those that they list, and those of the file."""
         return tuple(dict.fromkeys([*(key for keys in self._listed.values() for key in keys), *self._unlisted]))
 
     def copy(self) -> "Keychain":
         """Return a keychain for another core of the same store, with what this one has learnt."""
         other = Keychain(self._credentials)
-        other._unlisted = list(self._cluster_keys)
+        other._unlisted = list(self.cluster_keys)
         return other
 
     def security_options(self) -> list[Mechanism]:
@@ -61,7 +62,7 @@ class Keychain:
         if credentials is None:
             return [None]
         pairs = {key.clients_port.public: key.administrator for key in credentials.cluster}
-        security_options: list[Mechanism] = [Curve(key, pairs.get(key, credentials.pair)) for key in self._cluster_keys]
+        security_options: list[Mechanism] = [Curve(key, pairs.get(key, credentials.pair)) for key in self.cluster_keys]
         return [*security_options, None] if credentials.file.insecure or credentials.cluster else security_options
 
     def learn(self, address: str, keys: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ import uvicorn
 from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from rewind_node.keys.certificates import Certificate
+from rewind_cluster.access.tls import Certificate
 
 # The limit for active connections, and separately for those that have sent nothing. The stalest is closed beyond it.
 CONNECTIONS_MAX = 64

@@ -17,13 +17,13 @@ from contextlib import suppress
 
 import msgpack
 
+from rewind_cluster.access.tls import Certificate
 from rewind_node.admin.channel import LENGTH
 from rewind_node.admin.connections import Server
 from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.routes import Application, State
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.config.options import HttpOptions
-from rewind_node.keys.certificates import Certificate
 
 # This is far above the largest snapshot. A longer message means that the framing is broken.
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024

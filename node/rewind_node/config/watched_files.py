@@ -4,26 +4,16 @@ The node's loop does the polling, so an unchanged file costs one `stat`, and onl
 opened: a pipe would block the loop.
 """
 
-import stat
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from rewind_cluster.util.files import file_stamp, irregularity
 from rewind_node.exits import UsageError
 
-FILE_BYTES_MAX = 1024 * 1024  # several times a bundle of all public root certificates
 RETRY_POLLS = 10  # a failed read is retried after this many polls, because `stat` may not show that its cause is gone
 
 T = TypeVar("T")
-
-
-def file_stamp(path: Path) -> tuple[int, ...]:
-    """Return a value that changes when a file is written, replaced or made readable, or when a link is redirected."""
-    try:
-        found = path.stat()
-    except OSError:
-        return ()
-    return found.st_ino, found.st_size, found.st_ctime_ns
 
 
 class WatchedFiles(Generic[T]):
@@ -46,19 +36,8 @@ class WatchedFiles(Generic[T]):
         self._stamps, self._polls = stamps, 0
         try:
             for path in self.paths:
-                check_regular(path)
+                if problem := irregularity(path):
+                    raise UsageError(problem)
             self.value, self.error = self._read(), ""
         except UsageError as error:
             self.error = error.message
-
-
-def check_regular(path: Path) -> None:
-    """Raise `UsageError` for a file that could block its reader, or fill its memory."""
-    try:
-        found = path.stat()
-    except OSError:
-        return  # the function that reads the file reports this error
-    if not stat.S_ISREG(found.st_mode):
-        raise UsageError(f"{path} is not a regular file")
-    if found.st_size > FILE_BYTES_MAX:
-        raise UsageError(f"{path} has {found.st_size:,} bytes, too many for such a file")

@@ -1,17 +1,14 @@
-"""The HTTP certificate, reloaded when its files change, so that a renewal needs no restart and no signal.
-
-If the files are unusable, the last good ones stay in use, because a renewal writes two files, which briefly mismatch.
-"""
+"""Checks of the HTTP certificate: whether a node can start with it, and when it expires."""
 
 import base64
 import re
 import ssl
-from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
-from rewind_node.config.watched_files import check_regular, file_stamp
+from rewind_cluster.access import tls
+from rewind_cluster.errors import InvalidArgumentError
 from rewind_node.exits import UsageError
 
 EXPIRY_NOTICE_S = 14 * 86_400
@@ -32,51 +29,10 @@ class Validity(NamedTuple):
 
 def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
     """Return a TLS server context for these files, or raise `UsageError`."""
-
-    def refuse_password() -> NoReturn:  # without this callback, OpenSSL would prompt at the terminal
-        raise UsageError(f"--http-key: {key} needs a password; remove it: openssl pkey -in FILE -out NEW")
-
-    for flag, path in (("--http-cert", certificate), ("--http-key", key)):
-        try:
-            check_regular(Path(path))
-            Path(path).open("rb").close()
-        except OSError as error:
-            raise UsageError(f"{flag}: {path} cannot be read: {error.strerror}") from None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        context.load_cert_chain(certificate, key, refuse_password)
-    except OSError as error:
-        reason = (getattr(error, "reason", None) or "not in PEM, or swapped").replace("_", " ").lower()
-        raise UsageError(
-            f"--http-cert {certificate} and --http-key {key} are not a certificate and its key ({reason}): give the "
-            "two PEM files that were made together"
-        ) from None
-    return context
-
-
-class Certificate:
-    """The last usable version of a certificate and its key. `log` writes a line to the node's log."""
-
-    def __init__(self, certificate: str, key: str, log: Callable[..., None]) -> None:
-        self._files = (certificate, key)
-        self._log = log
-        self._stamps: list[tuple[int, ...]] | None = None
-        self._context: ssl.SSLContext | None = None
-        self.current()
-
-    def current(self) -> ssl.SSLContext | None:
-        """Return the TLS context for the next connection, None if the files have never been usable."""
-        stamps = [file_stamp(Path(path)) for path in self._files]
-        if stamps != self._stamps:
-            self._stamps = stamps
-            try:
-                self._context = read_certificate(*self._files)
-            except UsageError as error:
-                self._log("the certificate of HTTP is not renewed", is_warning=True, reason=str(error))
-            else:
-                self._log("read the certificate of HTTP", file=self._files[0])
-        return self._context
+        return tls.read_certificate(certificate, key)
+    except InvalidArgumentError as error:
+        raise UsageError(str(error)) from None
 
 
 def read_validity(certificate: str, key: str) -> Validity:

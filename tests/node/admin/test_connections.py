@@ -11,6 +11,7 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 from http_by_hand import LIVEZ, OK, PATIENCE_S, Http, application, snapshot, until_closed
 
+from rewind_cluster.access.tls import Certificate, read_certificate
 from rewind_node.admin import connections
 from rewind_node.admin.connections import CONNECTIONS_MAX, TLS_HANDSHAKE
 from rewind_node.admin.lookup_client import LookupClient
@@ -19,7 +20,6 @@ from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.routes import Application, State
 from rewind_node.config.options import HttpOptions
 from rewind_node.exits import UsageError
-from rewind_node.keys.certificates import Certificate, read_certificate
 
 STATUS = LIVEZ.replace(b"livez", b"api/status")
 unfinished = pytest.mark.parametrize(

@@ -1,0 +1,12 @@
+"""HTTP for other languages: `rewind gateway` serves the client's calls, and `rewind group push` posts events.
+
+    server, connections   the listening socket, the limits of connections, and shutdown
+    application           routing, authentication and the size of requests
+    routes, subscribing   one function for each route, with `queries` and `bodies` for their input
+    stores                the callers' connections to the cluster
+    event_json, problems  the JSON forms of events and errors
+    push, service         the member of a consumer group, and the service that it posts to
+
+`openapi.json` describes the routes, and client/GATEWAY.md is the manual. This module imports nothing, because `push`
+must work without the extra `gateway`.
+"""

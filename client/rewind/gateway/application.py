@@ -1,0 +1,178 @@
+"""The ASGI application: it finds a request's route, authenticates its caller, and bounds its body and its response."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from http import HTTPStatus
+from importlib.resources import files
+from ipaddress import ip_address
+from typing import TypeVar
+from urllib.parse import urlsplit
+
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from rewind.aio.store import AsyncStore
+from rewind.errors import ContextNotFound, InvalidArgument, TooLarge, Unavailable
+from rewind.gateway import subscribing
+from rewind.gateway.limits import KIB, MIB, Limits, Quota
+from rewind.gateway.problems import ProblemError, problem_of
+from rewind.gateway.queries import Query
+from rewind.gateway.routes import Route, json_routes
+from rewind.gateway.stores import Caller, Stores
+from rewind.urls import Target
+from rewind_cluster.access.keys import is_key
+from rewind_cluster.names import shown
+
+JSON = "application/json"
+JSON_HEADERS = ((b"content-type", JSON.encode()), (b"cache-control", b"no-store"))
+SMALL_RESPONSE_BYTES = 64 * KIB  # A connection buffers this much in any case, so the quota ignores it.
+OK = b'{"status":"ok"}'
+
+Handler = Callable[[Request, Send], Awaitable[None]]
+T = TypeVar("T")
+
+
+class Application:
+    """The routes of a gateway. `checks_host`: serve only requests for `localhost` or an IP address."""
+
+    def __init__(
+        self, target: Target, stores: Stores, limits: Limits, stopping: asyncio.Event, *, checks_host: bool
+    ) -> None:
+        self._target = target
+        self._stores = stores
+        self._limits = limits
+        self._stopping = stopping
+        self._checks_host = checks_host
+        self._subscribers = subscribing.Subscribers(limits, stopping)
+        self._bodies = Quota(limits.all_bodies_bytes, "the gateway holds too many large requests; try again")
+        self._pages = Quota(limits.all_pages_bytes, "the gateway holds too many pages for slow callers; try again")
+        description = files("rewind.gateway").joinpath("openapi.json").read_bytes()
+        routes = json_routes(limits, target.timeout_us / 1e6)
+        self._handlers: dict[str, tuple[str, Handler]] = {
+            **{path: (route.method, partial(self._call, route)) for path, route in routes.items()},
+            subscribing.PATH: ("GET", self._subscribe),
+            "/livez": ("GET", lambda _, send: self._send_json(send, OK)),
+            "/readyz": ("GET", self._ready),
+            "/openapi.json": ("GET", lambda _, send: self._send_json(send, description)),
+        }
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request."""
+        request = Request(scope, receive)
+        try:
+            await self._handler(request)(request, send)
+        except ClientDisconnect:
+            return
+        except Exception as error:  # noqa: BLE001 - Every error becomes a problem document.
+            problem = problem_of(error)
+        else:
+            return
+        await Response(problem.document, problem.status, problem.headers)(scope, receive, send)
+
+    def _handler(self, request: Request) -> Handler:
+        scope = request.scope
+        # The HTTP parser checks this limit only for a head that arrives in pieces.
+        head_bytes = len(scope["raw_path"]) + len(scope["query_string"])
+        if head_bytes + sum(len(name) + len(value) for name, value in scope["headers"]) > self._limits.head_bytes:
+            raise InvalidArgument(f"the request's URL and headers are over {self._limits.head_bytes // KIB} KiB")
+        if self._checks_host:
+            _check_host(request.headers.get("host", ""))
+        if scope["path"] not in self._handlers:
+            detail = f"there is no route {shown(scope['path'])}; /openapi.json lists them"
+            raise ProblemError(HTTPStatus.NOT_FOUND, "BadRequest", detail)
+        method, handler = self._handlers[scope["path"]]
+        if request.method != method:
+            detail = f"{scope['path']} takes {method}, not {shown(request.method)}"
+            raise ProblemError(HTTPStatus.METHOD_NOT_ALLOWED, "BadRequest", detail, extra_headers={"allow": method})
+        return handler
+
+    async def _ready(self, _: Request, send: Send) -> None:
+        if self._stopping.is_set():
+            raise Unavailable("the gateway is shutting down")
+        if not self._stores.is_ready:
+            raise Unavailable(f"no node has answered for {self._limits.ready_s:g} s; the gateway's log says why")
+        await self._send_json(send, OK)
+
+    async def _call(self, route: Route, request: Request, send: Send) -> None:
+        key, query = self._key(request), Query(request.scope["query_string"], ("context", *route.parameters))
+        # The nodes accept the key before the body is read, so that a stranger cannot use up the quota.
+        caller = await self._stores.caller(key)
+        with caller.in_use(), self._bodies.share() as take:
+            body = await self._body(request, take) if route.method == "POST" else bytearray()
+            answer = await self._in_context(caller, query, lambda store: route.answer(store, query, body))
+            body = bytearray()  # The quota is given back now, so the memory must not wait for a slow caller.
+        await self._send_json(send, answer)
+
+    async def _subscribe(self, request: Request, send: Send) -> None:
+        key, query = self._key(request), Query(request.scope["query_string"], ("context", *subscribing.PARAMETERS))
+        caller = await self._stores.caller(key)
+        with caller.in_use():
+            await self._in_context(caller, query, lambda store: self._subscribers.serve(store, query, request, send))
+
+    async def _in_context(self, caller: Caller, query: Query, call: Callable[[AsyncStore], Awaitable[T]]) -> T:
+        """Make a call in the request's context. If that was deleted, its name may belong to a new one by now."""
+        context = query.text("context", self._target.context)
+        store = await caller.store(context)
+        try:
+            return await call(store)
+        except ContextNotFound:
+            caller.forget(context)
+        return await call(await caller.store(context))
+
+    def _key(self, request: Request) -> str:
+        """Return the caller's secret key, or "" if the gateway has no credentials and so takes no keys."""
+        if self._target.credentials is None:
+            return ""
+        scheme, _, key = request.headers.get("authorization", "").partition(" ")
+        key = key.strip().lower()
+        if scheme.lower() != "bearer" or not is_key(key):
+            detail = "send the header Authorization: Bearer KEY, with the secret-key of a file from `rewind user add`"
+            challenge = {"www-authenticate": "Bearer"}
+            raise ProblemError(HTTPStatus.UNAUTHORIZED, "Unauthenticated", detail, extra_headers=challenge)
+        return key
+
+    async def _body(self, request: Request, take: Callable[[int], None]) -> bytearray:
+        # A web page can send other types to any address without the browser asking for permission.
+        if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
+            detail = f"send the body with the header Content-Type: {JSON}"
+            raise ProblemError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BadRequest", detail)
+        self._check_size(int(request.headers.get("content-length", 0)))
+        body = bytearray()
+        async for chunk in request.stream():
+            self._check_size(len(body) + len(chunk))
+            take(len(chunk))
+            body += chunk
+        return body
+
+    def _check_size(self, body_bytes: int) -> None:
+        if body_bytes > self._limits.body_bytes:
+            raise TooLarge(f"the body is over the limit of {self._limits.body_bytes / MIB:g} MiB; send fewer events")
+
+    async def _send_json(self, send: Send, body: bytes) -> None:
+        headers = (*JSON_HEADERS, (b"content-length", b"%d" % len(body)))
+        start = {"type": "http.response.start", "status": 200, "headers": headers}
+        if len(body) <= SMALL_RESPONSE_BYTES:
+            await send(start)
+            await send({"type": "http.response.body", "body": body})
+            return
+        with self._pages.share() as take:
+            take(2 * len(body))  # The connection's buffer holds a copy.
+            await send(start)
+            await send({"type": "http.response.body", "body": body, "more_body": True})
+            await send({"type": "http.response.body"})  # This waits until the buffer has drained.
+
+
+def _check_host(header: str) -> None:
+    """Refuse a name other than localhost, because a web page could reach the gateway by DNS rebinding."""
+    try:
+        host = urlsplit(f"//{header}").hostname or ""
+        if host != "localhost":
+            ip_address(host)
+    except ValueError:
+        detail = (
+            f"a gateway without credentials serves only localhost and IP addresses, not the host {shown(header)}; "
+            "start it with --credentials, or with --insecure"
+        )
+        raise ProblemError(HTTPStatus.MISDIRECTED_REQUEST, "BadRequest", detail) from None

@@ -1,0 +1,125 @@
+"""An HTTP connection: uvicorn's, with time limits in both directions and problem documents for malformed requests.
+
+It uses the parser h11 even where httptools is installed. With httptools, uvicorn drops the body of a request that
+offers an upgrade to HTTP/2, as those of Java's `HttpClient` do.
+"""
+
+import asyncio
+from enum import Enum, auto
+from http import HTTPStatus
+
+import h11
+import uvicorn
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
+
+from rewind.gateway import subscribing
+from rewind.gateway.limits import KIB, Limits
+from rewind.gateway.problems import MEDIA_TYPE, ProblemError
+
+LINGER_S = 2.0  # Closing while the caller still sends would reset the connection before it has read the refusal.
+
+
+class _Phase(Enum):
+    RECEIVING = auto()
+    ANSWERING = auto()
+    IDLE = auto()
+    REFUSED = auto()
+
+
+class Connection(H11Protocol):
+    """A connection of a caller."""
+
+    def __init__(self, config: uvicorn.Config, state: ServerState, limits: Limits) -> None:
+        super().__init__(config, state, {})
+        self._limits = limits
+        self._phase: _Phase | None = None
+        self._phase_timer: asyncio.TimerHandle | None = None
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self.phase_began_s = 0.0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the application is working on a request."""
+        return self.cycle is not None and not self.cycle.response_complete  # type: ignore[redundant-expr]
+
+    @property
+    def _is_subscription(self) -> bool:
+        return self.is_busy and self.scope["path"] == subscribing.PATH
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
+        """Start the time for the first request."""
+        super().connection_made(transport)
+        self._enter(_Phase.RECEIVING, self._limits.request_s)
+
+    def data_received(self, data: bytes) -> None:
+        """Parse the bytes, unless the request was refused as malformed."""
+        if self._phase is not _Phase.REFUSED:
+            super().data_received(data)
+            self._update_phase()
+
+    def on_response_complete(self) -> None:
+        """Start the time for the next request."""
+        super().on_response_complete()
+        self._update_phase()
+
+    def _update_phase(self) -> None:
+        theirs = self.conn.their_state
+        if theirs is h11.SEND_BODY or (theirs is h11.IDLE and self.conn.trailing_data[0]):
+            self._enter(_Phase.RECEIVING, self._limits.request_s)
+        elif self.is_busy:
+            self._enter(_Phase.ANSWERING, None)  # The client's timeout bounds this phase.
+        else:
+            self._enter(_Phase.IDLE, self._limits.keep_alive_s)
+
+    def _enter(self, phase: _Phase, limit_s: float | None) -> None:
+        if self._phase not in (phase, _Phase.REFUSED):
+            self._phase, self.phase_began_s = phase, self.loop.time()
+            self._phase_timer = self._abort_after(limit_s, self._phase_timer)
+
+    def _abort_after(self, seconds: float | None, previous: asyncio.TimerHandle | None) -> asyncio.TimerHandle | None:
+        if previous is not None:
+            previous.cancel()
+        return None if seconds is None else self.loop.call_later(seconds, self.transport.abort)
+
+    def pause_writing(self) -> None:
+        """Start the time for the caller to read what is buffered."""
+        super().pause_writing()
+        limit_s = self._limits.stalled_subscriber_s if self._is_subscription else self._limits.request_s
+        self._stall_timer = self._abort_after(limit_s, self._stall_timer)
+
+    def resume_writing(self) -> None:
+        """Stop the time that `pause_writing` has started."""
+        super().resume_writing()
+        self._stall_timer = self._abort_after(None, self._stall_timer)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the timers."""
+        self._abort_after(None, self._phase_timer)
+        self._abort_after(None, self._stall_timer)
+        super().connection_lost(exc)
+
+    def send_400_response(self, msg: str) -> None:  # noqa: ARG002 - uvicorn's text names no cause.
+        """Refuse a request that is not HTTP, with a problem document."""
+        if self.conn.our_state not in (h11.IDLE, h11.SEND_RESPONSE):  # Another response has begun.
+            self.transport.close()
+            return
+        if self.is_busy:
+            self.cycle.disconnected = True
+        detail = (
+            f"the request is not valid HTTP/1.1, or its URL and headers are over {self._limits.head_bytes // KIB} KiB; "
+            "percent-encode the query, and use https:// only if the gateway has a certificate"
+        )
+        body = ProblemError(HTTPStatus.BAD_REQUEST, "InvalidArgument", detail).document
+        head = f"content-type: {MEDIA_TYPE}\r\ncontent-length: {len(body)}\r\nconnection: close\r\n"
+        self.transport.write(b"HTTP/1.1 400 Bad Request\r\n%b\r\n%b" % (head.encode(), body))
+        self._enter(_Phase.REFUSED, LINGER_S)
+
+    def shutdown(self) -> None:
+        """Close after the response in progress. A subscriber that does not read is not waited for."""
+        if self._is_subscription and self.transport.get_write_buffer_size():
+            self.transport.abort()
+        elif self.is_busy:
+            super().shutdown()
+        else:
+            self.transport.close()

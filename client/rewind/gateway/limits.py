@@ -1,0 +1,81 @@
+"""The limits of a gateway, and the counters that enforce those on memory."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+
+from rewind.errors import Overloaded
+
+KIB, MIB = 1024, 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits of one gateway. Only `stores` is an option of the command; tests shorten the others."""
+
+    stores: int = 128  # This limits the keys in use, and separately the subscriptions.
+    stores_opening: int = 4  # Each unknown key costs the nodes a handshake, so few are tried at once.
+    store_idle_s: float = 60
+    connections: int = 1024
+    head_bytes: int = 64 * KIB  # A checkpoint of 1,024 partitions fits twice: in the query and in `Last-Event-ID`.
+    body_bytes: int = 12 * MIB  # The largest append, of 8 MiB, fits in base64.
+    all_bodies_bytes: int = 128 * MIB
+    all_pages_bytes: int = 128 * MIB  # This covers the pages that wait for callers who read slowly.
+    stream_reads: int = 64  # Each holds up to two chunks of 1 MiB, and its page.
+    context_reads: int = 8  # Each holds up to 16 MiB of chunks, and its page.
+    page_bytes: int = MIB
+    page_s: float = 5
+    message_bytes: int = 32 * KIB  # Some libraries for Server-Sent Events are slow with long lines.
+    heartbeat_s: float = 10
+    request_s: float = 30  # A caller has this long to send a request, and again to take a page.
+    keep_alive_s: float = 75  # This is longer than the usual 60 s of a proxy, so that the proxy closes first.
+    stalled_subscriber_s: float = 300
+    ready_s: float = 5  # The gateway is ready for this long after a node has answered.
+
+
+class Quota:
+    """A quantity that requests share, such as bytes of memory. A request that would exceed it is refused."""
+
+    def __init__(self, limit: int, refusal: str) -> None:
+        self._free = limit
+        self._refusal = refusal
+
+    @contextmanager
+    def share(self) -> Iterator[Callable[[int], None]]:
+        """Yield a function that takes an amount or raises `Overloaded`. All is given back at the end of the block."""
+        taken = 0
+
+        def take(amount: int) -> None:
+            nonlocal taken
+            if amount > self._free:
+                raise Overloaded(self._refusal)
+            self._free -= amount
+            taken += amount
+
+        try:
+            yield take
+        finally:
+            self._free += taken
+
+
+class Slots:
+    """A limit on concurrent work. A request waits for its turn, for `timeout_s` at most."""
+
+    def __init__(self, count: int, timeout_s: float, work: str) -> None:
+        self._semaphore = asyncio.Semaphore(count)
+        self._timeout_s = timeout_s
+        self._refusal = f"the gateway is busy with {count} other {work}; try again, or run more gateways"
+
+    @asynccontextmanager
+    async def slot(self) -> AsyncIterator[None]:
+        """Hold a slot for the block. Raises `Overloaded`."""
+        try:
+            async with asyncio.timeout(self._timeout_s if self._semaphore.locked() else None):
+                await self._semaphore.acquire()
+        except TimeoutError:
+            raise Overloaded(self._refusal) from None
+        try:
+            yield
+        finally:
+            self._semaphore.release()

@@ -1,0 +1,85 @@
+"""The query string of a request. Unknown and repeated parameters are refused, so that a typo never changes a read."""
+
+from collections.abc import Collection
+from datetime import datetime
+from urllib.parse import parse_qs
+
+from rewind.arguments import VERSION_MAX
+from rewind.cli.events import parse_after
+from rewind.cli.times import parse_time
+from rewind.core.feed import Now
+from rewind.engine.calls import After
+from rewind.errors import InvalidArgument
+from rewind_cluster.clock import TIMESTAMP_MAX
+from rewind_cluster.names import shown
+
+REPEATABLE = "type"
+DIGITS_MAX = 20  # A number of 64 bits has no more.
+
+
+class Query:
+    """The parameters of a request, of which only the `known` ones are allowed. All methods raise `InvalidArgument`."""
+
+    def __init__(self, query_string: bytes, known: Collection[str]) -> None:
+        try:
+            self._values = parse_qs(query_string.decode(), keep_blank_values=True, errors="strict")
+        except UnicodeDecodeError:
+            raise InvalidArgument("the query is not percent-encoded UTF-8") from None
+        for name, values in self._values.items():
+            if name not in known:
+                raise InvalidArgument(f"unknown parameter {shown(name)}; this route takes {', '.join(known)}")
+            if len(values) > 1 and name != REPEATABLE:
+                raise InvalidArgument(f"the parameter {name} is given {len(values)} times; give it once")
+
+    def optional(self, name: str) -> str | None:
+        """Return a parameter, or None if it is absent."""
+        return self._values[name][0] if name in self._values else None
+
+    def text(self, name: str, default: str | None = None) -> str:
+        """Return a parameter, which is required unless it has a default."""
+        if (given := self.optional(name)) is not None:
+            return given
+        if default is None:
+            raise InvalidArgument(f"the parameter {name} is missing")
+        return default
+
+    def flag(self, name: str, *, default: bool = False) -> bool:
+        """Return a parameter that is `true` or `false`."""
+        given = self.optional(name)
+        if given not in (None, "true", "false"):
+            raise InvalidArgument(f"{name} {shown(given)} is neither true nor false")
+        return default if given is None else given == "true"
+
+    def number(self, name: str, default: int, lowest: int = 0, highest: int = VERSION_MAX) -> int:
+        """Return a parameter that is a whole number."""
+        given = self.optional(name)
+        if given is None:
+            return default
+        if not (given.isascii() and given.isdigit() and len(given) <= DIGITS_MAX and lowest <= int(given) <= highest):
+            raise InvalidArgument(f"{name} {shown(given)} is not a number from {lowest} to {highest}")
+        return int(given)
+
+    def types(self) -> list[str] | None:
+        """Return the event types to filter by, or None for all."""
+        return self._values.get(REPEATABLE)
+
+    def after(self) -> After | Now:
+        """Return where a read of a context or a subscription starts."""
+        try:
+            return parse_after(self.text("after", "start"))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"after {error}") from None
+
+    def until(self) -> datetime | int | None:
+        """Return the time or the timestamp at which a read of a context ends."""
+        given = self.optional("until")
+        if given is None:
+            return None
+        if given.isdigit():
+            return self.number("until", 0, highest=TIMESTAMP_MAX)
+        try:
+            return parse_time(given)
+        except InvalidArgument:
+            raise InvalidArgument(
+                f"until {shown(given)} is neither a time like 2025-03-01T12:00:00Z nor the timestamp of an event"
+            ) from None

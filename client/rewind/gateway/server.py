@@ -1,0 +1,184 @@
+"""The gateway's process: it accepts connections up to a limit, and shuts down gracefully at SIGTERM.
+
+It has its own accept loop instead of uvicorn's, so that a connection counts from before its TLS handshake, and each
+handshake uses the certificate that is in the files at that moment.
+"""
+
+import asyncio
+import logging
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from email.utils import formatdate
+from typing import cast
+
+import uvicorn
+from uvicorn.server import ServerState
+
+from rewind.gateway.application import Application
+from rewind.gateway.connections import Connection
+from rewind.gateway.limits import Limits
+from rewind.gateway.stores import Stores
+from rewind.urls import Target
+from rewind_cluster.access.tls import Certificate
+
+ACCEPT_RETRY_S = 0.05  # The pause while all connections are busy, or the system has no descriptor left.
+TICK_S = 1.0
+LAST_ANSWERS_S = 0.25  # At shutdown, this much of the timeout is kept for answering the requests that it cuts short.
+DESCRIPTORS_WANTED = 65_536  # A key takes six descriptors for each node, and a connection takes one.
+
+
+class Gateway:
+    """A gateway on the running event loop. It serves until `stopping` is set."""
+
+    def __init__(self, target: Target, limits: Limits, certificate: Certificate | None, *, insecure: bool) -> None:
+        self.stopping = asyncio.Event()
+        self._limits = limits
+        self._timeout_s = target.timeout_us / 1e6
+        self._certificate = certificate
+        self._stores = Stores(target, limits)
+        checks_host = target.credentials is None and not insecure
+        self._config = uvicorn.Config(
+            Application(target, self._stores, limits, self.stopping, checks_host=checks_host),
+            interface="asgi3",
+            http="h11",
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            proxy_headers=False,
+            timeout_keep_alive=int(limits.keep_alive_s) + 1,  # `Connection` closes an idle connection before this.
+            h11_max_incomplete_event_size=limits.head_bytes,
+        )
+        self._state = ServerState()
+        self._connections = cast("set[Connection]", self._state.connections)
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # These are in the order of their start.
+
+    async def serve(self, listening: socket.socket) -> None:
+        """Serve until `stopping` is set. Then close the socket, and answer the requests in progress."""
+        listening.setblocking(False)
+        try:
+            with listening:
+                async with asyncio.TaskGroup() as group:
+                    loops = (self._tick(), self._stores.watch_cluster(), self._accept(listening))
+                    tasks = [group.create_task(loop) for loop in loops]
+                    await self.stopping.wait()
+                    for task in tasks:
+                        task.cancel()
+        finally:
+            await self._shut_down()
+
+    async def _tick(self) -> None:
+        while True:
+            self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
+            await self._stores.close_idle()
+            await asyncio.sleep(TICK_S)
+
+    async def _accept(self, listening: socket.socket) -> None:
+        while True:
+            try:
+                accepted, _ = await asyncio.get_running_loop().sock_accept(listening)
+            except OSError:
+                await asyncio.sleep(ACCEPT_RETRY_S)
+                continue
+            try:
+                while not self._make_room():  # noqa: ASYNC110 - Any of many connections may end the wait.
+                    await asyncio.sleep(ACCEPT_RETRY_S)
+            except asyncio.CancelledError:
+                accepted.close()
+                raise
+            task = asyncio.create_task(self._set_up(accepted))
+            self._handshakes[task] = None
+            task.add_done_callback(lambda done: self._handshakes.pop(done, None))
+            await asyncio.sleep(0)  # A flood of connections must not keep the loop from serving.
+
+    def _make_room(self) -> bool:
+        """Return whether another connection fits. At the limit, close the one that has waited longest for a request."""
+        if len(self._connections) + len(self._handshakes) < self._limits.connections:
+            return True
+        waiting = [each for each in self._connections if not each.is_busy]
+        if self._certificate is not None and len(self._handshakes) > len(waiting):
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
+            oldest.cancel()
+            return True
+        if not waiting or (self._certificate is None and self._handshakes):
+            return False
+        stalest = min(waiting, key=lambda each: each.phase_began_s)
+        self._connections.discard(stalest)
+        stalest.transport.abort()
+        return True
+
+    async def _set_up(self, accepted: socket.socket) -> None:
+        tls = self._certificate.current() if self._certificate else None
+        if self._certificate is not None and tls is None:  # The files were damaged just after their check at the start.
+            accepted.close()
+            return
+        try:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: Connection(self._config, self._state, self._limits),
+                accepted,
+                ssl=tls,
+                ssl_handshake_timeout=self._limits.request_s if tls else None,
+            )
+        except OSError:  # The caller has left, speaks no TLS, or does not accept the certificate.
+            accepted.close()
+
+    async def _shut_down(self) -> None:
+        for handshake in self._handshakes:
+            handshake.cancel()
+        for connection in list(self._connections):
+            connection.shutdown()
+        await self._wait_for_responses(self._timeout_s - LAST_ANSWERS_S)
+        await self._stores.close()
+        await self._wait_for_responses(LAST_ANSWERS_S)
+        for connection in list(self._connections):
+            connection.transport.abort()
+        await asyncio.sleep(0)  # Transports close their sockets in the loop's next iteration.
+
+    async def _wait_for_responses(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._state.tasks or any(each.transport.get_write_buffer_size() for each in self._connections):  # noqa: ASYNC110 - Transports do not signal that they have drained.
+                    await asyncio.sleep(ACCEPT_RETRY_S)
+
+
+def run_gateway(
+    target: Target,
+    listening: socket.socket,
+    certificate: Certificate | None,
+    on_start: Callable[[], None],
+    *,
+    stores: int,
+    insecure: bool,
+) -> None:
+    """Serve until SIGTERM or Ctrl-C. `on_start` is called once those signals are handled."""
+
+    async def serve() -> None:
+        gateway, loop = (
+            Gateway(target, Limits(stores=stores), certificate, insecure=insecure),
+            asyncio.get_running_loop(),
+        )
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: loop.is_closed() or loop.call_soon_threadsafe(gateway.stopping.set))
+        on_start()
+        await gateway.serve(listening)
+
+    # Uvicorn warns of each malformed request and each offer of HTTP/2, so any caller could fill the log.
+    logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
+    _raise_descriptor_limit()
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows has another loop by default.
+        runner.run(serve())
+
+
+def _raise_descriptor_limit() -> None:
+    if sys.platform != "win32":
+        import resource  # noqa: PLC0415 - Windows has no such module.
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(DESCRIPTORS_WANTED, hard)
+        with suppress(ValueError, OSError):  # macOS refuses limits that it reports as allowed.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))

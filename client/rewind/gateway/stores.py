@@ -1,0 +1,191 @@
+"""The gateway's connections to the cluster: its own, and those that it opens with each caller's key.
+
+The nodes authenticate and authorize each caller, so the gateway has no rights that a caller could misuse. Its own
+connection only shows whether the cluster answers, and learns the cluster's nodes and public keys for the others.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from rewind.aio.store import AsyncStore, Connecting
+from rewind.arguments import check_context
+from rewind.core import request_types
+from rewind.core.keychain import Keychain
+from rewind.credentials import Credentials
+from rewind.engine.loop import LoopEngine
+from rewind.engine.ownership import Ownership
+from rewind.engine.thread import PROGRAM
+from rewind.errors import AccessDenied, Overloaded, RewindError
+from rewind.gateway.limits import Limits, Slots
+from rewind.urls import Target
+from rewind_cluster.access.dialling import HandshakeFailure
+from rewind_cluster.access.keys import KeyPair
+from rewind_cluster.access.users import ClientFile
+
+PING_INTERVAL_S = 1.0
+PING_TIMEOUT_US = 2_000_000
+# The client gives up on a key when all nodes have refused it. A node that is down never does, so an unknown key would
+# occupy one of the few slots for opening until the timeout. One refusal suffices if no node accepts within this time.
+REFUSAL_GRACE_S = 1.0
+UNKNOWN_KEY = "the cluster does not know this key: its user was removed or renewed, or is of another cluster"
+
+logger = logging.getLogger("rewind.gateway")
+
+
+class _CallerKeychain(Keychain):
+    """The keys of a caller, who has no credentials file for errors to speak of."""
+
+    def __init__(self, credentials: Credentials | None) -> None:
+        super().__init__(credentials)
+        self.credentials_info = None  # The nodes would take it for the contents of the user's own file.
+        self.is_refused = False
+
+    def explain(self, address: str, failure: HandshakeFailure) -> str:
+        if failure is not HandshakeFailure.UNKNOWN_KEY:
+            return super().explain(address, failure)
+        self.is_refused = True
+        return UNKNOWN_KEY
+
+
+class Caller:
+    """The connections of one key, which the stores of all its contexts share."""
+
+    def __init__(self, target: Target) -> None:
+        self._target = target
+        self._keychain = _CallerKeychain(target.credentials)
+        self.engine = LoopEngine(target.addresses, PROGRAM, self._keychain)
+        self._ownership = Ownership(self.engine, "store of a caller", None)
+        self._stores: dict[str, AsyncStore] = {}
+        self.request_count = 0  # The requests and subscriptions in progress.
+        self.used_s = time.monotonic()
+
+    async def connect(self) -> None:
+        """Wait until a node accepts the key. Raises `AccessDenied` and `Unavailable`."""
+        answer = self.engine.start(request_types.get_map(self._target.timeout_us))
+        try:
+            was_refused = False
+            while not (await asyncio.wait([answer], timeout=REFUSAL_GRACE_S / 2))[0]:
+                if was_refused:
+                    raise AccessDenied(UNKNOWN_KEY)
+                was_refused = self._keychain.is_refused
+            answer.result()
+        except BaseException:
+            answer.cancel()
+            await self.engine.close(0)
+            raise
+
+    async def store(self, context: str) -> AsyncStore:
+        """Return the store of a context. Raises `ContextNotFound` and `AccessDenied`."""
+        if (store := self._stores.get(context)) is None:
+            target = replace(self._target, context=check_context(context))
+            store = self._stores.setdefault(context, await Connecting(target, None, self._ownership))
+        return store
+
+    def forget(self, context: str) -> None:
+        """Drop the store of a context that was deleted."""
+        self._stores.pop(context, None)
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Keep the connections open during a request. One that is denied does not prolong their life."""
+        self.request_count += 1
+        used_s = None
+        try:
+            yield
+        except AccessDenied:
+            used_s = self.used_s
+            raise
+        finally:
+            self.request_count -= 1
+            self.used_s = used_s or time.monotonic()
+
+
+class Stores:
+    """The callers that are connected, by their secret keys. In a cluster without keys, all callers have the key ""."""
+
+    def __init__(self, target: Target, limits: Limits) -> None:
+        self._target = target
+        self._limits = limits
+        self._own = LoopEngine(target.addresses, PROGRAM, Keychain(target.credentials))
+        self._answered_s = -math.inf
+        self._failure = ""  # Why the last ping failed, if it did.
+        self._callers: dict[str, Caller] = {}
+        self._opening: dict[str, asyncio.Task[Caller]] = {}
+        self._opening_slots = Slots(limits.stores_opening, target.timeout_us / 1e6, "new keys")
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a node has answered lately."""
+        return time.monotonic() - self._answered_s <= self._limits.ready_s
+
+    async def caller(self, key: str) -> Caller:
+        """Return the connections of a key, and open them if necessary. Raises `Overloaded`, and as `connect` does."""
+        caller = self._callers.get(key)
+        if caller is not None and caller.engine.is_open:
+            return caller
+        if key not in self._opening:
+            self._callers.pop(key, None)
+            self._opening[key] = asyncio.create_task(self._open(key))
+        return await asyncio.shield(self._opening[key])
+
+    async def _open(self, key: str) -> Caller:
+        try:
+            async with self._opening_slots.slot():
+                caller = Caller(self._target_of(key))
+                await caller.connect()
+            if len(self._callers) >= self._limits.stores:
+                await caller.engine.close(0)
+                raise Overloaded(
+                    f"the gateway serves {self._limits.stores} other keys; try again, or raise its --stores"
+                )
+            self._callers[key] = caller
+            return caller
+        finally:
+            del self._opening[key]
+
+    def _target_of(self, key: str) -> Target:
+        """Return the target for a caller. Only the key is the caller's, and unencrypted nodes are never accepted."""
+        core = self._own.core
+        addresses = tuple(dict.fromkeys((*self._target.addresses, *core.routing.addresses.values())))
+        own = self._target.credentials
+        if own is None:
+            return replace(self._target, addresses=addresses)
+        pair = KeyPair.of(key)
+        file = ClientFile(own.file.user, pair.public, core.keychain.cluster_keys, insecure=False)
+        return replace(self._target, addresses=addresses, credentials=Credentials("the gateway's file", file, pair))
+
+    async def watch_cluster(self) -> None:
+        """Ping the cluster until cancelled, and log when its state changes."""
+        while True:
+            try:
+                await self._own.start(request_types.get_map(PING_TIMEOUT_US))
+            except RewindError as error:
+                if type(error).__name__ != self._failure:
+                    logger.warning("not ready, and still trying: %s", error)
+                self._failure = type(error).__name__
+            else:
+                if self._failure:
+                    logger.info("ready: the cluster answers")
+                self._answered_s, self._failure = time.monotonic(), ""
+            await asyncio.sleep(PING_INTERVAL_S)
+
+    async def close_idle(self) -> None:
+        """Close the connections of the keys that were not used lately."""
+        oldest_s = time.monotonic() - self._limits.store_idle_s
+        idle = [key for key, each in self._callers.items() if not each.request_count and each.used_s < oldest_s]
+        for caller in [self._callers.pop(key) for key in idle]:
+            await caller.engine.close(0)
+
+    async def close(self) -> None:
+        """Close all connections. Requests in progress fail with what is known of their outcome."""
+        opening = list(self._opening.values())
+        for task in opening:
+            task.cancel()
+        await asyncio.gather(*opening, return_exceptions=True)
+        for engine in (self._own, *(caller.engine for caller in self._callers.values())):
+            await engine.close(0)

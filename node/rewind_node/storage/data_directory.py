@@ -3,6 +3,7 @@
     DATA-DIR/lock               held by the one process that uses the directory; names its PID
     DATA-DIR/shard-0/data.mdb   the LMDB environment, see `layout`; lock.mdb beside it is LMDB's own
     DATA-DIR/shard-0/journal    the commits that LMDB does not have yet, see `journal`
+    DATA-DIR/shard-0.defrag/    the new database during a defragmentation, see `defrag`; deleted at every start
 
 `shard-0` is renamed into place only once its database exists. A `shard-0` without a database has therefore lost it, and
 is never treated as new, because the node would forget its votes.
@@ -22,6 +23,7 @@ from pathlib import Path
 import structlog
 
 from rewind_cluster.errors import DamagedError
+from rewind_node.storage.defrag import draft_path
 from rewind_node.storage.disk_reserve import DiskReserve
 from rewind_node.storage.errors import RESTORE, DataDirectoryInUseError, StorageFailedError, UnknownFormatError
 from rewind_node.storage.journal import JOURNAL_FILE, sync_directory
@@ -113,6 +115,7 @@ class DataDirectory:
             if not (path / SHARD).is_dir():
                 _create_shard(path)
             check_database(path / SHARD)
+            shutil.rmtree(draft_path(path / SHARD), ignore_errors=True)
             engine = LmdbEngine.open(path / SHARD)
             init_or_check_format(engine)
             # Only after the format is written, because an older program must find the format in LMDB itself.

@@ -3,8 +3,8 @@
 When free space falls below the reserve, a node refuses appends before replicating them. That leaves room for the writes
 that it must still make: terms, votes, the indexes of committed entries, and log entries in flight.
 
-The database file never shrinks, but LMDB reuses the pages that deletions have freed. They count as free space, so a
-node accepts appends again after replicas have been moved off it.
+The database file shrinks only with a defragmentation, but LMDB reuses the pages that deletions have freed. They count
+as free space, so a node accepts appends again after replicas have been moved off it.
 """
 
 import os

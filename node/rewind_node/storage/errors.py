@@ -2,6 +2,8 @@
 
     StorageError
     ├── AppendOrderError         an append that does not continue its table; nothing was written
+    ├── DefragmentationError     a defragmentation was abandoned; the database is unchanged
+    │   └── NoRoomError          the same because the disk has no room for a second copy
     ├── StorageFailedError       the disk or the file system failed; the process exits without replying
     │   └── StorageFullError     the same because the disk is full
     ├── DataDirectoryInUseError  another process holds the data directory, or a copy of it
@@ -27,6 +29,14 @@ class StorageError(Exception):
 
 class AppendOrderError(StorageError):
     """Appended keys are not ascending, or not above the table's last key. It is *not* a failure of the disk."""
+
+
+class DefragmentationError(StorageError):
+    """A defragmentation was abandoned, and its new file deleted. It is *not* fatal: the database is unchanged."""
+
+
+class NoRoomError(DefragmentationError):
+    """The disk has no room for a second copy of the data. It is *not* full: appends may still fit."""
 
 
 class StorageFailedError(StorageError):

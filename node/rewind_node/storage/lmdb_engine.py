@@ -27,8 +27,16 @@ from typing import Any
 import lmdb
 
 from rewind_cluster.errors import DamagedError
+from rewind_node.storage.defrag import FileDefragmentation, close_in_background
 from rewind_node.storage.errors import StorageError, StorageFailedError
-from rewind_node.storage.journal import JOURNAL_BYTES, NO_JOURNAL, PAYLOAD_BYTES_MAX, Journal, sync_directory
+from rewind_node.storage.journal import (
+    JOURNAL_BYTES,
+    JOURNAL_FILE,
+    NO_JOURNAL,
+    PAYLOAD_BYTES_MAX,
+    Journal,
+    sync_directory,
+)
 from rewind_node.storage.lmdb_pages import PAGE_HEADER_BYTES
 from rewind_node.storage.lmdb_reader import (
     DATA_FILE,
@@ -46,6 +54,8 @@ FREED_PAGES_MAX = 256  # LMDB commits when deletions have freed more. A page lis
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
 VALUES_WRITTEN = ("append_again", "put")  # The kinds of change that can hold many or large values.
 OWN_PAGES = 3  # Pages that belong to no table of the store: LMDB's two meta pages, and that of the journal's table.
+LOCK_FILE = "lock.mdb"
+DRAFT_MAP_GROWTH = 4  # The map of a defragmentation is this many times the engine's, because it cannot grow.
 FILE_MODE = 0o600  # Only the owner may read events.
 
 
@@ -53,6 +63,12 @@ class LmdbEngine(LmdbWriter):
     """`Tables` on the LMDB environment in one directory, with a journal once `keep_journal` has been called."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
+        self._journal_bytes = 0
+        self._attach(environment)
+
+    def _attach(self, environment: lmdb.Environment) -> None:
+        """Start to use an environment, at first and after each defragmentation."""
+        self._defragmentation: FileDefragmentation | None = None
         # The changes since the last commit, for the journal and for a replay if the map is full.
         self._changes: list[Change] = []
         self._map_bytes = environment.info()["map_size"]
@@ -70,9 +86,7 @@ class LmdbEngine(LmdbWriter):
     @classmethod
     def open(cls, path: Path, map_bytes: int = MAP_BYTES) -> "LmdbEngine":
         """Open or create the environment in directory `path`. The caller must hold the directory's lock."""
-        environment = open_environment(
-            path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=True, writemap=False
-        )
+        environment = _open_for_writing(path, map_bytes)
         try:
             sync_directory(path)
             return cls(environment)
@@ -82,6 +96,7 @@ class LmdbEngine(LmdbWriter):
 
     def keep_journal(self, size_bytes: int = JOURNAL_BYTES) -> None:
         """Start using a journal. The next commit is still LMDB's own, and stores the journal's generation."""
+        self._journal_bytes = size_bytes
         self._journal.create(size_bytes)
 
     @property
@@ -90,6 +105,10 @@ class LmdbEngine(LmdbWriter):
         return bool(self._changes)
 
     def reusable_bytes(self) -> int:
+        """Return the size of the free pages, and of a defragmentation's file, which is deleted if space runs short."""
+        return self._free_page_bytes() + (self._defragmentation.size_bytes if self._defragmentation else 0)
+
+    def _free_page_bytes(self) -> int:
         """Return the size of the file's free pages as of LMDB's last commit, or 0 if damage prevents counting them."""
         if self._reusable_bytes is None:
             try:
@@ -106,7 +125,7 @@ class LmdbEngine(LmdbWriter):
     def append(self, table: str, items: Sequence[Pair]) -> None:
         """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
         if self._attempt(LmdbEngine._append, table, items):
-            self._changes.append(("append_again", table, items))
+            self._remember(("append_again", table, items))
 
     def delete(self, table: str, keys: Iterable[bytes]) -> None:
         """Delete keys, ignoring missing ones."""
@@ -149,8 +168,43 @@ class LmdbEngine(LmdbWriter):
         self._changes.clear()
         self._begin_with_room()
 
+    def defragment(self) -> FileDefragmentation:
+        """Begin to copy all rows into a new file, or raise `DefragmentationError`."""
+        assert self._defragmentation is None or not self._defragmentation.is_running
+        live_bytes = max(0, (self._environment.info()["last_pgno"] + 1) * self._page_bytes - self._free_page_bytes())
+        map_bytes = DRAFT_MAP_GROWTH * max(self._map_bytes, MAP_BYTES)
+        self._defragmentation = FileDefragmentation(self, self._path, live_bytes, map_bytes, self._replace_file)
+        return self._defragmentation
+
+    def _replace_file(self, new_file: Path) -> None:
+        """Rename a complete database over this one, and continue with it. A crash leaves one or the other.
+
+        The journal has deleted bytes too. It is deleted first, because it does not continue the new file.
+        """
+        assert not self._changes
+        self._journal.close()
+        self._flush_journal()
+        self._failed = True  # This is reset when the new file is open.
+        try:
+            (self._path / JOURNAL_FILE).unlink(missing_ok=True)
+            (self._path / LOCK_FILE).unlink(missing_ok=True)  # The old environment still uses it while it closes.
+            sync_directory(self._path)
+            new_file.rename(self._path / DATA_FILE)
+        except OSError as error:
+            raise StorageFailedError(
+                f"the database in {self._path} cannot be replaced: {error.strerror}; check the disk, then start again"
+            ) from error
+        sync_directory(self._path)
+        old_environment = self._environment
+        self._attach(_open_for_writing(self._path, self._map_bytes))
+        close_in_background(old_environment)
+        if self._journal_bytes:
+            self.keep_journal(self._journal_bytes)
+
     def close(self) -> None:
         """Close the files. Committed changes are moved into LMDB if the disk allows; uncommitted ones are lost."""
+        if self._defragmentation is not None:
+            self._defragmentation.abandon()
         self._journal.close()
         if self._journal.in_use:
             with contextlib.suppress(StorageError, DamagedError):  # On failure, the next open replays the journal.
@@ -165,8 +219,13 @@ class LmdbEngine(LmdbWriter):
         else:
             count = self._attempt(operation, *arguments)
         if count:
-            self._changes.append((name, *arguments))
+            self._remember((name, *arguments))
         return count
+
+    def _remember(self, change: Change) -> None:
+        self._changes.append(change)
+        if self._defragmentation is not None:
+            self._defragmentation.repeat(change)
 
     def _count_freed(self, deletion: Callable[..., int], table: str, *arguments: Any) -> int:
         """Run a deletion, and count the pages that it frees."""
@@ -306,3 +365,7 @@ class LmdbEngine(LmdbWriter):
         self._reusable_bytes = None
         self._journal.begin()
         return 1
+
+
+def _open_for_writing(path: Path, map_bytes: int) -> lmdb.Environment:
+    return open_environment(path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=True, writemap=False)

@@ -33,6 +33,28 @@ class _Table:
         del self.keys[bisect_left(self.keys, key)]
 
 
+class MemoryDefragmentation:
+    """A defragmentation with nothing to copy. It takes a slice per table, so that other work comes in between."""
+
+    def __init__(self, engine: "MemoryEngine") -> None:
+        self._engine = engine
+        self._slices_left = len(engine.tables())
+
+    def work(self) -> bool:
+        """Count one slice, and return whether it was the last."""
+        self._slices_left -= 1
+        return self._slices_left <= 0
+
+    def switch(self, table: str, items: Sequence[Pair]) -> None:
+        """Write `items` durably."""
+        assert not self._engine.dirty
+        self._engine.put(table, items)
+        self._engine.commit()
+
+    def abandon(self) -> None:
+        """Do nothing, because there is no copy."""
+
+
 class MemoryEngine:
     """Ordered tables in memory. `crash()` drops what was not committed, as the loss of the process would."""
 
@@ -162,6 +184,10 @@ class MemoryEngine:
     def commit_without_journal(self) -> None:
         """Commit: there is no journal."""
         self.commit()
+
+    def defragment(self) -> MemoryDefragmentation:
+        """Begin a defragmentation."""
+        return MemoryDefragmentation(self)
 
     def crash(self) -> None:
         """Lose everything since the last commit, as a process that is killed does."""

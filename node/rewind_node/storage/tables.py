@@ -72,6 +72,25 @@ class TablesReader(Protocol):
         ...
 
 
+class Defragmentation(Protocol):
+    """A copy of all tables into new storage, which holds nothing that was deleted before the copy began.
+
+    The tables stay in use meanwhile. After a `DefragmentationError` the copy is gone, and the tables are unchanged.
+    """
+
+    def work(self) -> bool:
+        """Do one slice, and return whether `switch` may follow."""
+        ...
+
+    def switch(self, table: str, items: Sequence[Pair]) -> None:
+        """Replace the storage with the copy, and write `items`, atomically and durably. A commit must precede this."""
+        ...
+
+    def abandon(self) -> None:
+        """Delete the copy."""
+        ...
+
+
 class Tables(TablesReader, Protocol):
     """Writable tables. A disk failure raises `StorageFailedError`, after which the process must exit."""
 
@@ -116,6 +135,10 @@ class Tables(TablesReader, Protocol):
 
     def commit_without_journal(self) -> None:
         """Commit to the database file itself, so that another version, which reads only that, sees the changes."""
+        ...
+
+    def defragment(self) -> Defragmentation:
+        """Begin a defragmentation, or raise `DefragmentationError`. An earlier one must have ended."""
         ...
 
 

@@ -1,0 +1,243 @@
+"""Defragmentation: the new database file, into which a node's rows are copied while it keeps serving.
+
+Deleted bytes remain in free pages, in the journal, and in the unused parts of live pages. LMDB's own compacting copy
+keeps some of the latter. A file that is written row by row never sees any of them.
+
+Each table is copied in key order, so the new file holds a prefix of it, and every write to that prefix is repeated
+there. A second pass compares the two files. Nothing here writes to the old file, so any failure only abandons the copy.
+"""
+
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import lmdb
+
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.util.formatting import format_bytes
+from rewind_node.storage.disk_reserve import DiskReserve
+from rewind_node.storage.errors import AppendOrderError, DefragmentationError, NoRoomError, StorageFailedError
+from rewind_node.storage.journal import FILE_MODE, NO_JOURNAL
+from rewind_node.storage.lmdb_reader import (
+    DATA_FILE,
+    JOURNAL_KEY,
+    JOURNAL_TABLE,
+    as_storage_error,
+    open_environment,
+    pack_journal_state,
+)
+from rewind_node.storage.lmdb_writer import Change, LmdbWriter
+from rewind_node.storage.tables import KEY_BYTES_MAX, Pair, TablesReader
+
+DRAFT_SUFFIX = ".defrag"  # The new file is in the folder `shard-0.defrag`, beside `shard-0`.
+SLICE_BYTES = 256 * 1024  # This much is copied or compared at once, which takes about a millisecond.
+ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because even an empty one takes time.
+COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
+SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and those of its journal too.
+SPARE_PERCENT = 10  # The new file may need this much more than the live pages, because writes are repeated in it.
+RESERVES_KEPT = 2  # The file system keeps this many disk reserves free, so that the copy never stops appends.
+TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key.
+
+
+def draft_path(shard: Path) -> Path:
+    """Return the folder of the new file that will replace the one in `shard`."""
+    return shard.with_name(shard.name + DRAFT_SUFFIX)
+
+
+def close_in_background(environment: lmdb.Environment) -> None:
+    """Close a deleted file in a thread, because freeing its blocks takes 0.1 s per GB."""
+    threading.Thread(target=environment.close, name="close-deleted-file").start()
+
+
+def check_room(path: Path, needed_bytes: int) -> None:
+    """Raise `NoRoomError` unless the file system of `path` has `needed_bytes` free, and the reserves besides."""
+    reserve = DiskReserve(path)
+    missing_bytes = needed_bytes + RESERVES_KEPT * reserve.reserve_bytes() - reserve.free_bytes()
+    if missing_bytes > 0:
+        raise NoRoomError(f"the disk lacks {format_bytes(missing_bytes)} for a second copy of the data")
+
+
+class _Draft(LmdbWriter):
+    """The new file, with a write transaction that is always open. Its commits are not synced."""
+
+    def apply(self, change: Change) -> int:
+        """Make a change, and return the number of rows that it affects."""
+        count: int = getattr(self, f"_{change[0]}")(*change[1:])
+        return count
+
+    def commit(self, *, sync: bool) -> None:
+        """Write the transaction's pages to the file, and begin the next."""
+        self._cursors.clear()
+        self._transaction.commit()
+        if sync:
+            self._environment.sync(True)
+        self._begin()
+
+    def finish(self) -> None:
+        """Make this a complete database that no journal continues, sync it and close it."""
+        table = self._environment.open_db(JOURNAL_TABLE.encode(), txn=self._transaction)
+        self._transaction.put(JOURNAL_KEY, pack_journal_state(NO_JOURNAL), db=table)
+        self.commit(sync=True)
+        self.close()
+
+    def discard(self) -> None:
+        """Close the file, which has been deleted."""
+        with suppress(lmdb.Error):  # A failed commit has already ended the transaction.
+            self._abort()
+        close_in_background(self._environment)
+
+    def _failure(self, error: lmdb.Error) -> DamagedError | StorageFailedError:
+        return as_storage_error(error, self._path)
+
+
+class FileDefragmentation:
+    """A `Defragmentation` of the LMDB environment in `shard`, whose engine must pass every change to `repeat`.
+
+    `replace_file` gets the path of the finished file. `size_bytes` is the size of the new file.
+    """
+
+    def __init__(
+        self, source: TablesReader, shard: Path, live_bytes: int, map_bytes: int, replace_file: Callable[[Path], None]
+    ) -> None:
+        self.size_bytes = 0
+        self._source = source
+        self._shard = shard
+        self._path = draft_path(shard)
+        self._replace_file = replace_file
+        self._draft: _Draft | None = None
+        self._error = DefragmentationError("it has ended")  # This is raised whenever there is no draft.
+        self._copied: dict[str, bytes] = {}  # This is the last key copied of each table that was begun.
+        self._compared: dict[str, bytes] = {}
+        self._uncommitted_bytes = self._unsynced_bytes = 0
+        self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.
+        with self._abandoning_on_error():
+            shutil.rmtree(self._path, ignore_errors=True)
+            check_room(shard, live_bytes + live_bytes * SPARE_PERCENT // 100)
+            self._path.mkdir(mode=0o700)
+            # Without `meminit`, heap memory with deleted events would leak into the unused parts of pages.
+            options = {"map_size": map_bytes, "mode": FILE_MODE, "sync": False, "meminit": True}
+            self._draft = _Draft(open_environment(self._path, **options))
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it has been neither abandoned nor switched to."""
+        return self._draft is not None
+
+    def work(self) -> bool:
+        """Copy or compare one slice, and return whether both passes are finished."""
+        with self._abandoning_on_error():
+            draft = self._running_draft()
+            check_room(self._shard, 0)
+            # A slice grows with the load, because the copy must outpace the logs.
+            slice_bytes, self._growth_bytes = SLICE_BYTES + min(self._growth_bytes, SYNC_BYTES), 0
+            if table := self._first_unfinished(self._copied):
+                self._copy(draft, table, slice_bytes)
+            elif table := self._first_unfinished(self._compared):
+                self._compare(draft, table, slice_bytes)
+            return table is None
+
+    def repeat(self, change: Change) -> None:
+        """Repeat a change of the old file. A failure is raised by the next `work`, because the write has succeeded."""
+        if self._draft is not None:
+            with suppress(DefragmentationError), self._abandoning_on_error():
+                self._repeat(self._draft, change)
+
+    def switch(self, table: str, items: Sequence[Pair]) -> None:
+        """Replace the old file with the new one, which also gets `items`."""
+        with self._abandoning_on_error():
+            draft = self._running_draft()
+            for name in self._source.tables():
+                if self._compared.get(name) != TABLE_END or draft.count(name) != self._source.count(name):
+                    raise DefragmentationError(f"table {name} has another number of rows in the new file")
+            check_room(self._shard, 0)
+            draft.apply(("put", table, items))
+            draft.finish()
+            (self._path / DATA_FILE).stat()  # The data directory may have been moved while in use.
+        self._draft, self.size_bytes = None, 0
+        try:
+            self._replace_file(self._path / DATA_FILE)
+        finally:
+            shutil.rmtree(self._path, ignore_errors=True)
+
+    def abandon(self) -> None:
+        """Delete the new file, unless that has been done."""
+        draft, self._draft, self.size_bytes = self._draft, None, 0
+        if draft is not None:
+            shutil.rmtree(self._path, ignore_errors=True)
+            draft.discard()
+
+    def _running_draft(self) -> _Draft:
+        if self._draft is None:
+            raise self._error
+        return self._draft
+
+    @contextmanager
+    def _abandoning_on_error(self) -> Iterator[None]:
+        """Turn any failure into a `DefragmentationError`. If the old file has failed, its next use says so."""
+        try:
+            yield
+        except (DefragmentationError, AppendOrderError, DamagedError, StorageFailedError, lmdb.Error, OSError) as error:
+            self.abandon()
+            self._error = error if isinstance(error, DefragmentationError) else DefragmentationError(str(error))
+            raise self._error from None
+
+    def _first_unfinished(self, progress: dict[str, bytes]) -> str | None:
+        return next((table for table in self._source.tables() if progress.get(table) != TABLE_END), None)
+
+    def _copy(self, draft: _Draft, table: str, slice_bytes: int) -> None:
+        if table not in self._copied:
+            draft.apply(("create", table))
+        rows, self._copied[table] = _rows_after(self._source, table, self._copied.get(table, b""), slice_bytes)
+        draft.apply(("append", table, rows))
+        self._count_written(draft, _cost(rows))
+
+    def _compare(self, draft: _Draft, table: str, slice_bytes: int) -> None:
+        after = self._compared.get(table, b"")
+        expected = _rows_after(self._source, table, after, slice_bytes)
+        if _rows_after(draft, table, after, slice_bytes) != expected:
+            raise DefragmentationError(f"table {table} differs in the new file")
+        self._compared[table] = expected[1]
+
+    def _repeat(self, draft: _Draft, change: Change) -> None:
+        kind, table = change[:2]
+        if kind in ("delete_run", "replace_run"):  # These find rows by their position among corrupt keys.
+            raise DefragmentationError(f"table {table} is being repaired")
+        if table not in self._copied:
+            return
+        if kind in ("put", "append_again"):
+            rows = [row for row in change[2] if row[0] <= self._copied[table]]
+            draft.apply(("put", table, rows))
+            self._growth_bytes += _cost(change[2]) if self._compared.get(table) != TABLE_END else 0
+            self._count_written(draft, _cost(rows))
+        else:
+            # A deletion has the same effect on a prefix, even if it is limited to a count. A row frees a page at most.
+            self._count_written(draft, draft.apply(change) * 4096)
+
+    def _count_written(self, draft: _Draft, size: int) -> None:
+        self._uncommitted_bytes += size
+        if self._uncommitted_bytes >= COMMIT_BYTES:
+            check_room(self._shard, self._uncommitted_bytes)
+            self._unsynced_bytes += self._uncommitted_bytes
+            must_sync = self._unsynced_bytes >= SYNC_BYTES
+            draft.commit(sync=must_sync)
+            self._uncommitted_bytes = 0
+            self._unsynced_bytes = 0 if must_sync else self._unsynced_bytes
+            self.size_bytes = (self._path / DATA_FILE).stat().st_size
+
+
+def _cost(rows: Sequence[Pair]) -> int:
+    return sum(len(value) + ROW_COST_BYTES for _, value in rows)
+
+
+def _rows_after(reader: TablesReader, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:
+    """Return a slice of the rows after a key, and its last key, or `TABLE_END` if no row follows."""
+    rows: list[Pair] = []
+    for row in reader.scan(table, after, TABLE_END):
+        if slice_bytes <= 0:
+            return rows, rows[-1][0]
+        if row[0] != after:
+            rows.append(row)
+            slice_bytes -= len(row[1]) + ROW_COST_BYTES
+    return rows, TABLE_END

@@ -1,0 +1,380 @@
+"""Defragmentation on real files: beside random writes, with crashes during the switch, and on disks that fail it."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from rewind_node.storage import defrag, lmdb_engine
+from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.disk_reserve import DiskReserve
+from rewind_node.storage.errors import DefragmentationError, NoRoomError, StorageFailedError
+from rewind_node.storage.memory_engine import MemoryEngine
+from rewind_node.storage.tables import Defragmentation, Tables
+
+WORD = b"forget-me"
+TABLES = ("a", "b", "c")
+NOTE = [(b"note", b"defragmented")]
+KILLS = int(os.environ.get("DEFRAG_KILLS", "3"))
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(defrag, "SLICE_BYTES", 8 << 10)
+    monkeypatch.setattr(defrag, "COMMIT_BYTES", 64 << 10)
+    monkeypatch.setattr(defrag, "SYNC_BYTES", 256 << 10)
+    yield
+    for thread in threading.enumerate():
+        if thread.name == "close-deleted-file":
+            thread.join()
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Iterator[DataDirectory]:
+    """A directory in which half of the rows had the word, and were deleted or overwritten."""
+    opened = DataDirectory.open(tmp_path / "data")
+    engine = opened.store.engine
+    for table in TABLES:
+        engine.create_table(table)
+        engine.append(table, [(key(n), (WORD if n % 2 else b"keep") * (1 + n * 7 % 300)) for n in range(400)])
+        engine.commit()
+        engine.delete(table, [key(n) for n in range(1, 400, 4)])
+        engine.put(table, [(key(n), b"") for n in range(3, 400, 4)])
+        engine.commit()
+    engine.put("a", [(key(0), WORD)])  # This stays in the journal.
+    engine.commit()
+    engine.put("a", [(key(0), b"")])
+    engine.commit()
+    yield opened
+    opened.close()
+
+
+def key(number: int) -> bytes:
+    return number.to_bytes(4)
+
+
+def contents(engine: Tables, tables: tuple[str, ...] = TABLES) -> dict[str, dict[bytes, bytes]]:
+    return {table: dict(engine.scan(table, b"", b"\xff" * 8)) for table in tables}
+
+
+def files_with_word(path: Path) -> list[str]:
+    return sorted(file.name for file in path.rglob("*") if file.is_file() and WORD in file.read_bytes())
+
+
+def finish(run: Defragmentation, between: Callable[[], None] = lambda: None) -> None:
+    while not run.work():
+        between()
+    run.switch("a", NOTE)
+
+
+def write_randomly(random: Random, *engines: Tables) -> None:
+    table, first, value = random.choice(TABLES), random.randrange(450), random.randbytes(random.randrange(5000))
+    kind, count_max = random.randrange(4), random.choice([None, 1, 3])
+    for engine in engines:
+        if kind == 0:
+            engine.put(table, [(key(first), value), (key(first + 90), value)])
+        elif kind == 1:
+            engine.append(table, [(key(int.from_bytes(engine.last(table)[0]) + 1), value)])
+        elif kind == 2:
+            engine.delete(table, [key(first), key(first + 2)])
+        else:
+            engine.delete_range(table, key(first), key(first + 8), count_max)
+        engine.commit()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_new_file_has_every_row_written_meanwhile_and_no_deleted_byte(directory: DataDirectory, seed: int):
+    engine, model, random = directory.store.engine, MemoryEngine(), Random(seed)
+    for table, rows in contents(engine).items():
+        model.create_table(table)
+        model.put(table, list(rows.items()))
+    assert files_with_word(directory.path) == ["data.mdb", "journal"]
+
+    finish(engine.defragment(), lambda: write_randomly(random, engine, model))
+    model.put("a", NOTE)
+    for _ in range(50):
+        write_randomly(random, engine, model)
+
+    assert files_with_word(directory.path) == []
+    assert sorted(path.name for path in directory.path.iterdir()) == ["lock", "shard-0"]
+    assert contents(engine) == contents(model)
+
+
+def test_the_file_shrinks_each_time_and_later_commits_survive_a_crash(directory: DataDirectory, tmp_path: Path):
+    engine = directory.store.engine
+    for table in ("b", "c"):
+        before_bytes = directory.store_bytes()
+        engine.delete_range(table, b"", b"\xff")
+        engine.commit()
+        finish(engine.defragment())
+        assert directory.store_bytes() < before_bytes - 100_000
+    for number in range(3):
+        engine.put("b", [(key(number), b"later")])
+        engine.commit()
+
+    shutil.copytree(directory.path, tmp_path / "crashed")
+    crashed = DataDirectory.open(tmp_path / "crashed")
+    assert contents(crashed.store.engine) == contents(engine)
+    crashed.close()
+
+
+def test_a_table_that_is_created_during_the_comparison_is_copied_too(directory: DataDirectory):
+    engine = directory.store.engine
+    run = engine.defragment()
+    while not run.work():
+        pass
+
+    engine.create_table("new")
+    engine.put("new", [(b"key", b"value")])
+    engine.commit()
+    finish(run)
+
+    assert engine.get("new", b"key") == b"value"
+
+
+def test_the_copy_outpaces_a_log_that_grows_by_more_than_a_slice(directory: DataDirectory):
+    engine, numbers = directory.store.engine, iter(range(1000, 3000))
+
+    def append() -> None:
+        engine.append("a", [(key(next(numbers)), bytes(4000)) for _ in range(4)])
+        engine.commit()
+
+    finish(engine.defragment(), append)
+
+    assert engine.get("a", b"note") == b"defragmented"
+
+
+def test_a_crash_at_any_step_of_the_switch_leaves_all_rows_and_the_note_only_without_the_word(
+    directory: DataDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    engine, crashes = directory.store.engine, []
+    run = engine.defragment()
+    while not run.work():
+        pass
+    engine.put("b", [(b"last", b"only the journal has this")])
+    engine.commit()
+    expected = contents(engine)
+
+    def crash_around(owner: object, name: str) -> None:
+        function = getattr(owner, name)
+
+        def step(*arguments: object, **options: object) -> object:
+            crashes.append(shutil.copytree(directory.path, tmp_path / f"crash-{len(crashes)}"))
+            result = function(*arguments, **options)
+            crashes.append(shutil.copytree(directory.path, tmp_path / f"crash-{len(crashes)}"))
+            return result
+
+        monkeypatch.setattr(owner, name, step)
+
+    for owner, name in ((Path, "unlink"), (Path, "rename"), (os, "ftruncate"), (engine, "_flush_journal")):
+        crash_around(owner, name)
+    run.switch("a", NOTE)
+    monkeypatch.undo()
+
+    outcomes = []
+    for path in crashes:
+        crashed = DataDirectory.open(path)
+        found = contents(crashed.store.engine)
+        crashed.close()
+        outcomes.append(found["a"].pop(b"note", None) is not None)
+        assert found == expected
+        assert files_with_word(path) == ([] if outcomes[-1] else ["data.mdb"])
+        assert not (path / "shard-0.defrag").exists()
+    assert outcomes == [False] * 7 + [True] * 3
+
+
+def test_the_new_file_and_the_journals_deletion_are_synced_before_the_rename_and_that_before_the_next_commit(
+    directory: DataDirectory, monkeypatch: pytest.MonkeyPatch
+):
+    """A power cut may lose whatever is not synced, in any order."""
+    steps, shard = [], directory.path / "shard-0"
+    run = directory.store.engine.defragment()
+    while not run.work():
+        pass
+    commit = defrag._Draft.commit
+    monkeypatch.setattr(defrag._Draft, "commit", lambda draft, sync: (commit(draft, sync=sync), steps.append(sync)))
+
+    def sync_directory(path: Path) -> None:
+        steps.append((sorted(os.listdir(path)), (shard.with_suffix(".defrag") / "data.mdb").exists()))
+
+    monkeypatch.setattr(lmdb_engine, "sync_directory", sync_directory)
+    run.switch("a", NOTE)
+
+    assert steps == [True, (["data.mdb"], True), (["data.mdb"], False)]
+
+
+@pytest.mark.parametrize("lost", ["put", "delete", "delete_range"])
+@pytest.mark.parametrize("during", ["copy", "comparison"])
+def test_a_write_that_is_not_repeated_abandons_the_run(
+    directory: DataDirectory, monkeypatch: pytest.MonkeyPatch, lost: str, during: str
+):
+    engine = directory.store.engine
+    run = engine.defragment()
+    for _ in range(5 if during == "copy" else 10_000):
+        run.work()
+
+    monkeypatch.setattr(run, "repeat", lambda change: None)
+    if lost == "put":
+        engine.put("a", [(key(2 if during == "copy" else 1), b"changed")])
+    elif lost == "delete":
+        engine.delete("a", [key(2)])
+    else:
+        engine.delete_range("a", key(2), key(5))
+    engine.commit()
+    expected = contents(engine)
+
+    with pytest.raises(DefragmentationError, match="table a"):
+        finish(run)
+    assert contents(engine) == expected
+    assert not (directory.path / "shard-0.defrag").exists()
+
+
+def test_a_repair_abandons_the_run_and_the_next_run_succeeds(directory: DataDirectory):
+    engine = directory.store.engine
+    run = engine.defragment()
+    run.work()
+
+    engine.delete_run("c", b"", 1)
+    engine.commit()
+
+    with pytest.raises(DefragmentationError, match="being repaired"):
+        run.work()
+    finish(engine.defragment())
+    assert files_with_word(directory.path) == []
+
+
+def test_rows_behind_a_corrupt_key_are_not_lost_silently(tmp_path: Path):
+    opened = DataDirectory.open(tmp_path)
+    opened.store.engine.create_table("a")
+    opened.store.engine.put("a", [(b"row-%03d" % number, bytes(500)) for number in range(100)])
+    opened.store.commit()
+    opened.close()
+    file = tmp_path / "shard-0" / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"row-050", b"Row-050"))
+    opened = DataDirectory.open(tmp_path)
+
+    with pytest.raises(DefragmentationError):
+        finish(opened.store.engine.defragment())
+
+    assert opened.store.engine.count("a") == 100
+    opened.close()
+
+
+def set_free_bytes(monkeypatch: pytest.MonkeyPatch, directory: DataDirectory, beyond_two_reserves: int) -> None:
+    free_bytes = 2 * directory.reserve.reserve_bytes() + beyond_two_reserves
+    monkeypatch.setattr(DiskReserve, "free_bytes", lambda _: free_bytes)
+
+
+def test_a_run_needs_room_for_the_live_pages_only(directory: DataDirectory, monkeypatch: pytest.MonkeyPatch):
+    engine = directory.store.engine
+    set_free_bytes(monkeypatch, directory, 300_000)
+    with pytest.raises(NoRoomError, match="the disk lacks"):
+        engine.defragment()
+    assert not (directory.path / "shard-0.defrag").exists()
+
+    for table in TABLES:
+        engine.delete_range(table, key(10), b"\xff")
+    engine.commit_without_journal()
+
+    finish(engine.defragment())
+
+
+def test_the_new_file_counts_as_free_space_and_is_deleted_when_the_disk_fills(
+    directory: DataDirectory, monkeypatch: pytest.MonkeyPatch
+):
+    engine = directory.store.engine
+    free_page_bytes, run = engine.reusable_bytes(), engine.defragment()
+    for _ in range(30):
+        run.work()
+    assert engine.reusable_bytes() - free_page_bytes == (directory.path / "shard-0.defrag/data.mdb").stat().st_size
+
+    set_free_bytes(monkeypatch, directory, -1)
+    engine.put("a", [(key(0), bytes(100_000))])  # Repeating this would take more room.
+    engine.commit()
+
+    assert not (directory.path / "shard-0.defrag").exists()
+    assert engine.get("a", key(0)) == bytes(100_000)
+    with pytest.raises(NoRoomError):
+        run.work()
+
+
+def test_a_data_directory_that_is_moved_meanwhile_stays_in_use(directory: DataDirectory, tmp_path: Path):
+    engine = directory.store.engine
+    run = engine.defragment()
+    while not run.work():
+        pass
+
+    directory.path.rename(tmp_path / "moved")
+
+    with pytest.raises(DefragmentationError):
+        run.switch("a", NOTE)
+    engine.put("a", NOTE)
+    engine.commit()
+
+
+def test_a_failed_rename_stops_the_engine_and_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    opened = DataDirectory.open(tmp_path)
+    engine = opened.store.engine
+    engine.create_table("a")
+    engine.put("a", [(b"key", b"value")])
+    engine.commit()
+
+    def fail(*_: object) -> None:
+        raise OSError(5, "Input/output error")
+
+    monkeypatch.setattr(Path, "rename", fail)
+    with pytest.raises(StorageFailedError, match="cannot be replaced"):
+        finish(engine.defragment())
+    opened.close()
+
+    opened = DataDirectory.open(tmp_path)
+    assert contents(opened.store.engine, ("a",)) == {"a": {b"key": b"value"}}
+    opened.close()
+
+
+# This program defragments without pause, and prints the number of each row that it has committed.
+WRITER = """
+import sys
+from pathlib import Path
+from rewind_node.storage.data_directory import DataDirectory
+
+engine = DataDirectory.open(Path(sys.argv[1])).store.engine
+engine.create_table("a")
+number = int.from_bytes((engine.last("a") or [b""])[0])
+while True:
+    run, is_ready = engine.defragment(), False
+    while not is_ready:
+        number += 1
+        engine.append("a", [(number.to_bytes(4), number.to_bytes(4) * 500)])
+        engine.delete_range("a", b"", max(0, number - 199).to_bytes(4))
+        engine.commit()
+        print(number, flush=True)
+        is_ready = run.work()
+    run.switch("node", [])
+"""
+
+
+@pytest.mark.slow
+def test_no_commit_is_lost_when_a_process_is_killed_during_defragmentations(tmp_path: Path):
+    random = Random(1)
+    for _ in range(KILLS):
+        with subprocess.Popen([sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE) as process:
+            lines = [process.stdout.readline() for _ in range(random.randrange(30, 120))]
+            threading.Event().wait(random.random() * 0.05)  # The kill must also hit moments without a commit.
+            process.kill()
+            committed = int((lines + process.stdout.readlines())[-1])
+        assert process.returncode == -signal.SIGKILL
+
+        opened = DataDirectory.open(tmp_path)
+        rows = contents(opened.store.engine, ("a",))["a"]
+        opened.close()
+        last = int.from_bytes(max(rows))
+        assert last >= committed
+        assert rows == {key(number): key(number) * 500 for number in range(max(1, last - 199), last + 1)}

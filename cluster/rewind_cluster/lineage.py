@@ -83,6 +83,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
 
     `term_starts`: its latest terms, each with the index of its first entry. `raft_term`: the replica's current term.
     `voter`: the log is intact, and a voter's or restored. `damaged`: it is reported only up to its first damage.
+    `incomplete`: it ends before the snapshot that its compacted entries need, so it is reported as damaged and empty.
     """
 
     partition: Number
@@ -97,6 +98,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     applied_timestamp: Number
     voter: bool
     damaged: bool
+    incomplete: bool = False
 
     @property
     def last_term(self) -> int:

@@ -49,12 +49,24 @@ class Copier:
         """The size of the entries that it has copied."""
         return self.writer.entry_bytes - self._bytes_before
 
-    def copy(self, cut: LogCut, on_progress: OnProgress) -> Steps[None]:
-        """Copy the logs up to a cut. The last entries stay in memory until `write_recovery_point`."""
+    def copy(self, cut: LogCut, on_progress: OnProgress) -> Steps[LogCut]:
+        """Copy the logs up to a cut, and return it. The last entries stay in memory until `write_recovery_point`.
+
+        A log that was compacted meanwhile needs a snapshot after the cut. A later cut is then copied and returned.
+        """
+        while True:
+            yield from self._copy_up_to(cut, on_progress)
+            if all(end.is_complete_at(cut.timestamp) for end in self.writer.ends):
+                return cut
+            cut = yield from self._source.cut()
+            if any(index < end.horizon for end, index in zip(self.writer.ends, cut.indexes, strict=True)):
+                raise BackupError("a log ends before a snapshot that it had: run again, and see `rewind status`")
+
+    def _copy_up_to(self, cut: LogCut, on_progress: OnProgress) -> Steps[None]:
         ends = [end.index for end in self.writer.ends]
         waiting = deque(partition for partition, index in enumerate(cut.indexes) if ends[partition] < index)
         reads: deque[tuple[int, Future[LogChunk]]] = deque()
-        done, total = 0, sum(cut.indexes) - sum(ends)
+        done, total = 0, sum(cut.indexes[partition] - ends[partition] for partition in waiting)
 
         def start_read(partition: int) -> None:
             reads.append((partition, self._source.read_log(partition, ends[partition] + 1, cut.indexes[partition])))
@@ -64,7 +76,7 @@ class Copier:
                 start_read(waiting.popleft())
             partition, future = reads.popleft()
             chunk = yield from wait(future)
-            done += chunk.last_index - ends[partition]
+            done += min(chunk.last_index, cut.indexes[partition]) - ends[partition]
             ends[partition] = chunk.last_index
             if chunk.last_index < cut.indexes[partition]:
                 start_read(partition)  # The node reads the next chunk while this one is compressed.

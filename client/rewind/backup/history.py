@@ -4,6 +4,10 @@ A cluster whose disks were all rolled back keeps its ID, and reuses log indexes.
 the lost events, so nothing may be added to it or deleted from it. Each entry's digest covers all earlier ones, so it is
 enough to compare the backup's last entry of each log.
 
+If compaction has put that entry inside a gap, its digest is lost. The gap must then have the entry's term, and the
+entry before the gap must not be stamped later than it. A rolled-back cluster elects anew, and stamps new entries
+later.
+
 The cut must be taken *after* the listing, or a concurrent run's newer file would look like a rollback.
 """
 
@@ -20,6 +24,7 @@ from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import BackupFile, read_header
 from rewind_cluster.backups.repository import Repository
+from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.util.formatting import shown_time
 
@@ -59,7 +64,7 @@ def check_time(cut: LogCut, backup_time_us: int) -> None:
 
 
 def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd]) -> Steps[None]:
-    """Raise `RolledBackError` unless each log reaches the backup's last entry, and has the same digest there."""
+    """Raise `RolledBackError` unless each log reaches the backup's last entry, and has the same entry there."""
     if len(ends) != len(cut.indexes):
         raise RolledBackError(f"it has {len(cut.indexes) - 1} partitions, and the backup {len(ends) - 1}")
     for partition, (end, index) in enumerate(zip(ends, cut.indexes, strict=True)):
@@ -70,13 +75,30 @@ def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd]) -> Steps[Non
         batch = used[start : start + READS_IN_FLIGHT]
         reads = [source.read_log(partition, end.index, end.index) for partition, end in batch]
         for (partition, end), read in zip(batch, reads, strict=True):
-            chunk = yield from wait(read)
-            if _digests(partition, chunk.data) != [end.digest]:
+            entry = _first_entry(partition, (yield from wait(read)).data)
+            if not (yield from _is_same_history(source, partition, entry, end)):
                 raise RolledBackError(f"entry {end.index} of partition {partition} differs from the backup's")
 
 
-def _digests(partition: int, data: bytes) -> list[bytes]:
+def _is_same_history(source: Source, partition: int, entry: Entry, end: LogEnd) -> Steps[bool]:
+    """Compare the backup's last entry with the cluster's entry that covers its index."""
+    if entry.index == end.index:
+        return entry.digest == end.digest
+    if not entry.first_index <= end.index < entry.index or entry.term != end.term:
+        return False
+    if entry.first_index == 1:
+        return True
+    chunk = yield from wait(source.read_log(partition, entry.first_index - 1, entry.first_index - 1))
+    before = _first_entry(partition, chunk.data)
+    if before.index >= entry.first_index:  # Another replica has answered, which has compacted more.
+        return (yield from _is_same_history(source, partition, before, end))
+    return before.last_timestamp <= end.timestamp
+
+
+def _first_entry(partition: int, data: bytes) -> Entry:
     try:
-        return [entry.digest for entry in split_entries(data)]
+        if not (entries := split_entries(data)):
+            raise DamagedError("it is empty")
+        return entries[0]
     except DamagedError as error:
         raise BackupError(f"a node sent a corrupt entry of partition {partition} ({error}): run again") from None

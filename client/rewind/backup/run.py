@@ -203,10 +203,11 @@ class Backup:
         # The previous chain gets the new one's first recovery point too, so that it ends where the new one begins.
         cut = yield from self._source.cut()
         yield from self._check_history(writer, cut)
-        yield from copier.copy(cut, self._show_progress)
+        cut = yield from copier.copy(cut, self._show_progress)
         if self._current is not None:
             yield from self._check_history(self._current, cut)
-            yield from self._copy_increment(cut)
+            _, cut = yield from self._copy_increment(cut)
+            cut = yield from copier.copy(cut, self._show_progress)
         yield from copier.write_recovery_point(cut)
         return copier
 
@@ -238,18 +239,21 @@ class Backup:
         yield from check_logs(self._source, cut, writer.ends)
         check_time(cut, writer.last.time_us if writer.last else 0)
 
-    def _copy_increment(self, cut: LogCut) -> Steps[Copier]:
-        """Continue the current chain to a cut. It is no longer current, because an error leaves its writer unusable."""
+    def _copy_increment(self, cut: LogCut) -> Steps[tuple[Copier, LogCut]]:
+        """Continue the current chain to a cut or a later one, and return that too.
+
+        The chain is no longer current, because an error leaves its writer unusable.
+        """
         writer, self._current = self._current, None
         assert writer is not None
         copier = Copier(self._runtime, self._source, self._repository, writer)
-        yield from copier.copy(cut, self._show_progress)
+        cut = yield from copier.copy(cut, self._show_progress)
         yield from copier.write_recovery_point(cut)
-        return copier
+        return copier, cut
 
     def _increment(self, cut: LogCut) -> Steps[RecoveryPoint | None]:
         """Continue the current chain to a cut. Return the recovery point, or None if it may not be reported."""
-        copier = yield from self._copy_increment(cut)
+        copier, cut = yield from self._copy_increment(cut)
         writer, base = copier.writer, copier.base
         assert base is not None
         # Later files of this chain, its markers and all newer chains sort after the base file.

@@ -29,6 +29,11 @@ class LogCut(NamedTuple):
     time_us: int
     indexes: tuple[int, ...]
 
+    @property
+    def timestamp(self) -> int:
+        """The last timestamp that the cut covers."""
+        return ((self.time_us + 1) << COUNTER_BITS) - 1
+
 
 class LogChunk(NamedTuple):
     """Consecutive entries of one log, concatenated. `bootstrap_record` comes with those of partition 0."""
@@ -63,10 +68,13 @@ class Source:
         return LogCut(microseconds(cut.timestamp), tuple(cut.rows[partition].position for partition in partitions))
 
     def read_log(self, partition: int, first: int, last: int) -> Future[LogChunk]:
-        """Start a read of committed entries, which returns those from `first` on that fit into one response."""
+        """Start a read of committed entries, which returns those from `first` on that fit into one response.
+
+        Gaps are returned whole, so the first may begin before `first`, and the last may end after `last`.
+        """
 
         def accept(message: LogIs, frames: Sequence[Frame]) -> LogChunk:
-            if len(frames) != 1 or not first <= message.last <= last:
+            if len(frames) != 1 or message.last < first:
                 raise ProtocolError("a node sent other entries than were asked for")
             return LogChunk(message.last, frames[0], message.bootstrap_record)
 

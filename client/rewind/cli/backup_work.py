@@ -199,14 +199,14 @@ def _chain_fields(summary: Summary) -> dict[str, Any]:
         "source_cluster": header and header.source_cluster,
         "chain": chain.name,
         "partitions": header and header.partitions,
-        "since": None,
+        "since": _time(header.since_us or None) if header else None,
         "until": _time(chain.until_us),
         "events": header and header.events,
         "files": len(chain.sizes),
         "stored_bytes": chain.stored_bytes,
         "key_id": header and header.key_id,
         "ok": summary.ok,
-        "gone_before": None,
+        "gone_before": _time(header.gone_before_us or None) if header else None,
     }
 
 

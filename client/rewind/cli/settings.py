@@ -23,6 +23,8 @@ key-age        users' keys that are older need attention: 90d, never
 clock-lead     event timestamps that are further ahead of a node's
                clock need attention: 65s, 100d, never
 backup-max-age an older backup, or none, needs attention: 1h, never
+defrag-every   a node rewrites its database to remove deleted data
+               at most this often: 7d, never
 balance        no: cancel the rebalancing in progress
 """
 

@@ -1,11 +1,14 @@
 """The uncompressed form of a block: whole log entries, one after the other."""
 
+from collections.abc import Iterable
 from struct import Struct
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.records import RecordKind, iterate_body
 
 _BODY_LENGTH = Struct(">36xI")
+_TOMBSTONE_TYPES = (b"$deleted", b"$truncated", b"$erased")
 
 
 def split_entries(data: bytes) -> list[Entry]:
@@ -19,3 +22,10 @@ def split_entries(data: bytes) -> list[Entry]:
         entries.append(Entry.decode(data[start:end]))
         start = end
     return entries
+
+
+def count_deletions(entries: Iterable[Entry]) -> int:
+    """Return the number of `DELETION` records. Each follows its tombstone, so entries without one are not decoded."""
+    likely = (entry for entry in entries if b"$" in entry.data and any(map(entry.data.__contains__, _TOMBSTONE_TYPES)))
+    records = (record for entry in likely if entry.event_count for record in iterate_body(entry.body))
+    return sum(record.kind == RecordKind.DELETION for record in records)

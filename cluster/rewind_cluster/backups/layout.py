@@ -29,7 +29,11 @@ T = TypeVar("T")
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
-    """The unencrypted part of a file. `events` and `entry_bytes` count the chain up to and including this file."""
+    """The unencrypted part of a file. `events` and `entry_bytes` count the chain up to and including this file.
+
+    `since_us`: the logs up to here were compacted, so that they restore no earlier time. `gone_before_us`: the chain
+    has nothing that was deleted before this time. Each is 0 for none.
+    """
 
     path: str
     salt: Annotated[bytes, Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
@@ -41,6 +45,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     until_us: Time | None  # It is None unless this file ends at a recovery point.
     events: Number
     entry_bytes: Number
+    since_us: Time = 0
+    gone_before_us: Time = 0
 
     @property
     def source_cluster(self) -> str | None:
@@ -55,19 +61,48 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LogEnd(msgspec.Struct, frozen=True, array_like=True):
-    """The last entry of a log; the defaults describe an empty one."""
+    """The last entry of a log; the defaults describe an empty one.
+
+    `horizon` is the highest of any compacted entry. `since` is the timestamp of the entry at that index, once the log
+    has reached it.
+    """
 
     index: Number = 0
     digest: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)] = NO_DIGEST
+    term: Number = 0
+    timestamp: Number = 0
+    horizon: Number = 0
+    since: Number = 0
+
+    def is_complete_at(self, timestamp: int) -> bool:
+        """Return whether the entries up to a timestamp have the snapshot that the compacted ones depend on."""
+        return self.horizon <= self.index and self.since <= timestamp
+
+    def continuation(self, entries: list[Entry]) -> list[Entry]:
+        """Return those of some consecutive entries that lie beyond this end. A gap that covers it is trimmed.
+
+        Raises `DamagedError` if that gap has another term, because it then belongs to another history.
+        """
+        new = [entry for entry in entries if entry.index > self.index]
+        if new and new[0].first_index <= self.index:
+            if new[0].term != self.term:
+                raise DamagedError(f"entry {self.index} has the term {self.term}, and the gap over it {new[0].term}")
+            new[0] = new[0].trimmed(self.index + 1, self.digest)
+        return new
 
     def after(self, entries: list[Entry]) -> "LogEnd":
         """Return the end of the log with these entries added, or raise `DamagedError` if they do not continue it."""
-        index, digest = self.index, self.digest
+        if not entries:
+            return self
+        index, digest, horizon, since = self.index, self.digest, self.horizon, self.since
         for entry in entries:
-            if entry.index != index + 1 or entry.previous_digest != digest:
+            if entry.first_index != index + 1 or entry.previous_digest != digest:
                 raise DamagedError(f"entry {entry.index} does not continue the log that ends at entry {index}")
             index, digest = entry.index, entry.digest
-        return LogEnd(index, digest)
+            horizon = max(horizon, entry.horizon)
+            if index == horizon:
+                since = entry.timestamp
+        return LogEnd(index, digest, entries[-1].term, entries[-1].last_timestamp, horizon, since)
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +115,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
     entry_bytes: Annotated[int, Meta(ge=0, le=BLOCK_BYTES_MAX)]
     offset: Size
     stored_bytes: Size
+    deletions: Number = 0  # The entries have this many `DELETION` records.
 
 
 class Table(msgspec.Struct, frozen=True, array_like=True):

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 from zstandard import ZstdCompressor
 
-from rewind_cluster.backups.entries import split_entries
+from rewind_cluster.backups.entries import count_deletions, split_entries
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import (
     BLOCK_BYTES_MAX,
@@ -23,6 +23,7 @@ from rewind_cluster.backups.names import ID_BYTES, NO_PARENT, FileName, RandomBy
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.sealing import Seal
 from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.clock import microseconds
 from rewind_cluster.errors import TooLargeError
 
 COMPRESSION_LEVEL = 1  # Level 3 saves 3 % more, at two thirds of the speed.
@@ -42,7 +43,8 @@ class ChainWriter:
     """The writer of one chain's next files. After a failed write to the repository, it must not be used again.
 
     `ends` has the end of each log, indexed by partition. It, `events` and `entry_bytes` cover the whole chain, and
-    include entries that are in no file yet. `last` is the newest finished file.
+    include entries that are in no file yet. `last` is the newest finished file. `gone_before_us` is the cluster's at
+    the start of the chain.
     """
 
     def __init__(
@@ -54,6 +56,7 @@ class ChainWriter:
         self.ends = [LogEnd()] * (partitions + 1)
         self.events = 0
         self.entry_bytes = 0
+        self.gone_before_us = 0
         self.last: FileName | None = None
         self._random_bytes = random_bytes
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
@@ -66,6 +69,7 @@ class ChainWriter:
         writer = cls(file.name.cluster_id, file.name.chain, file.header.partitions, file.key, random_bytes)
         writer.ends = list(file.table.ends)
         writer.events, writer.entry_bytes = file.header.events, file.header.entry_bytes
+        writer.gone_before_us = file.header.gone_before_us
         writer.last = file.name
         return writer
 
@@ -80,7 +84,7 @@ class ChainWriter:
         return not self._blocks
 
     def add(self, partition: int, data: bytes) -> None:
-        """Add about 1 MiB of concatenated entries as one block.
+        """Add about 1 MiB of concatenated entries as one block. The first may be a gap that covers the log's end.
 
         Raises `DamagedError`, and adds nothing, if they are corrupt or do not continue the partition's log.
         """
@@ -89,10 +93,15 @@ class ChainWriter:
             raise TooLargeError(f"a block of {len(data)} bytes is over the limit of {BLOCK_BYTES_MAX}")
         if not (entries := split_entries(data)):
             return
-        self.ends[partition] = self.ends[partition].after(entries)
+        end = self.ends[partition]
+        if entries[0].first_index <= end.index < entries[0].index:
+            entries = end.continuation(entries)
+            data = b"".join(entry.data for entry in entries)
+        self.ends[partition] = end.after(entries)
         compressed = self._compressor.compress(data)
         first, stored_bytes = entries[0], len(compressed) + TAG_BYTES
-        block = Block(partition, first.index, entries[-1].index, first.timestamp, len(data), 0, stored_bytes)
+        indexes = first.first_index, entries[-1].index
+        block = Block(partition, *indexes, first.timestamp, len(data), 0, stored_bytes, count_deletions(entries))
         self._blocks.append((block, compressed))
         self._blocks_bytes += stored_bytes
         self.events += sum(entry.event_count for entry in entries)
@@ -119,6 +128,8 @@ class ChainWriter:
             until_us=until_us,
             events=self.events,
             entry_bytes=self.entry_bytes,
+            since_us=microseconds(max(end.since for end in self.ends)),
+            gone_before_us=self.gone_before_us,
         )
         packed_header = header.pack()
         seal, offset = Seal(packed_header, header.salt, self.key), len(packed_header)

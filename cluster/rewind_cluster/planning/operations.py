@@ -36,7 +36,7 @@ from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_m
 from rewind_cluster.util.formatting import format_bytes, listed
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
-_SETTINGS_OF_V0_3 = ("clock-lead", "backup-max-age")
+_SETTINGS_OF_V0_3 = ("clock-lead", "backup-max-age", "defrag-every")
 
 
 def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -> list[Change]:

@@ -76,6 +76,8 @@ class LogReads:
         state, message, commit = self._state, read.message, replica.raft.commit
         assert state.bootstrap_record is not None
         entries = replica.raft.log.slice(message.first, min(message.last, commit), RESPONSE_BYTES_MAX)
+        if entries[0].is_trimmed:  # A backup needs to know where the gap begins, to compare its history.
+            entries[0] = replica.raft.log.entry(message.first)
         bootstrap_record = state.bootstrap_record.pack() if message.partition == CONTROL else b""
         response = LogIs(message.request, entries[-1].index, bootstrap_record)
         state.outbox.send(read.client, response, b"".join([entry.data for entry in entries]))

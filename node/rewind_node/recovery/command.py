@@ -173,6 +173,11 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
     known = {text for node in report.nodes for text in (node.name, node.id)}
     if report.nodes and (unknown := sorted(set(report.lost) - known)):
         yield f"warning: this directory knows no node named {listed(unknown)}; check --lost"
+    if incomplete := [log.partition for log in report.logs if log.incomplete]:
+        yield (
+            f"warning: this directory counts as having no log of {partition_list(incomplete)}, even with "
+            "--accept-loss: the log is compacted, and ends before the snapshot that it needs"
+        )
     if missing := sorted(set(document["missing"]) - set(report.accept_loss)):
         yield (
             f"warning: no survivor should have an intact log of {partition_list(missing)}. Add a seed that is restored "

@@ -2,11 +2,16 @@
 
 Only the entries that are not applied yet are read, and the few that show where terms begin. Partition 0's log is read
 whole. A log in which that finds damage is verified from its start, and counts up to the damage.
+
+A log that ends before its horizon counts as empty. It lacks the state and the tombstones of its compacted entries, and
+a replica that leads with it would wait for its snapshot for ever.
 """
 
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.cluster_map import ClusterMap
@@ -127,13 +132,26 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
             if state.applied <= log.last_index:
                 applied = log.last_index if is_restored else state.applied
                 context = _last_context(store, partition, log, state.applied)
+                if max(store.snapshot_row(partition).horizon, _horizon_after(log, state.applied)) > log.last_index:
+                    return _Log(_incomplete_end(store, partition, max(state.term, log.last_term)), context)
                 return _Log(_end(partition, log, state.term, applied, voter=is_voter, damaged=False), context)
     if intact_index is None:
         intact_index = verify_log(store, partition)
     log = RaftLog(store.log_store(partition) if intact_index is None else _Prefix(store, partition, intact_index))
     term, applied = (state.term, min(state.applied, log.last_index)) if state else (0, 0)
     context = _last_context(store, partition, log, applied)
+    if _horizon_after(log, 0) > log.last_index:
+        return _Log(_incomplete_end(store, partition, max(term, log.last_term)), context)
     return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context)
+
+
+def _horizon_after(log: RaftLog, index: int) -> int:
+    return max((entry.horizon for entry in _entries_after(log, index)), default=0)
+
+
+def _incomplete_end(store: Store, partition: int, term: int) -> LogEnd:
+    empty = RaftLog(_Prefix(store, partition, 0))
+    return replace(_end(partition, empty, term, 0, voter=False, damaged=True), incomplete=True)
 
 
 def _replica_state(store: Store, partition: int) -> ReplicaState | None:

@@ -67,8 +67,8 @@ class RestoredLogs:
         Raises `HistoryError` if they do not continue the log, and `DamagedError` if they cannot be applied.
         """
         log = self._logs[partition]
-        new = [entry for entry in entries if entry.index > log.end.index and entry.timestamp <= until]
         try:
+            new = log.end.continuation([entry for entry in entries if entry.timestamp <= until])
             log.end = log.end.after(new)
         except DamagedError as error:
             raise HistoryError(f"in partition {partition}, {error}") from None
@@ -106,7 +106,7 @@ class RestoredLogs:
             self._commit()
         index = None if partition == CONTROL else EventIndex(partition, store, applied)
         waiting = list(map(Entry.decode, self._progress.waiting.get(partition, ())))
-        end = (LogEnd(last.index, last.digest) if last else LogEnd()).after(waiting)
+        end = (LogEnd(last.index, last.digest, last.term) if last else LogEnd()).after(waiting)
         log = self._logs[partition] = _Log(end, index)
         for entries in stored_entries(store, partition, applied + 1) if index else ():
             self._apply(log, entries)
@@ -115,10 +115,12 @@ class RestoredLogs:
     def _truncate(self, partition: int, until: int) -> Entry | None:
         """Delete entries from a log's end until it ends as a restore to `until` must, and return its last entry."""
         store = self._store
-        for index in range(store.last_index(partition), 0, -1):
-            entry = Entry.decode(store.entry(partition, index))
-            if entry.kind is RECORDS and entry.timestamp <= until:
+        while last := store.last_index(partition):
+            entry = Entry.decode(store.entry(partition, last))
+            # A compacted entry cannot be the last, because its snapshot follows it.
+            if entry.kind is RECORDS and entry.timestamp <= until and not entry.horizon:
                 return entry
+            index = entry.first_index
             if store.known_state(partition).applied >= index:
                 self._put_state(partition, 0)  # This makes `_open` drop and rebuild the index.
             store.truncate(partition, index)
@@ -188,5 +190,5 @@ def stored_entries(store: Store, partition: int, first: int) -> Iterator[list[En
     last = store.last_index(partition)
     while first <= last:
         entries = [Entry.decode(data) for data in store.entries(partition, first, last, SLICE_BYTES)]
-        first += len(entries)
+        first = entries[-1].index + 1
         yield entries

@@ -77,7 +77,7 @@ class Output:
             if names:
                 lines.append(f"These {kind} have access again that was revoked later: {listed(list(names))}.")
         if restored.undone.deletions:
-            lines.append(f"Contexts that were deleted later exist again: {restored.undone.deletions}.")
+            lines.append(f"Later deletions and erasures that are undone: {restored.undone.deletions}. Repeat them.")
         if not self._follows:
             lines.append("Next: restore the other seeds to the same time, then start all nodes.")
         return "\n".join(lines)

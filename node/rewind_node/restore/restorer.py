@@ -29,6 +29,7 @@ from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, st
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.source import Source
 from rewind_node.restore.state import (
+    Progress,
     Restored,
     Undone,
     check_directory,
@@ -111,15 +112,22 @@ class Restorer:
         if not self._options.force and self._row is None:
             self.catalog.check_descendants()
         failures: list[BackupError] = []
+        compacted_until: list[int] = []
         for chain, point in self.catalog.points_covering(until_us):
             if failures:
                 self._observer.warned(f"{failures[-1]}; trying {point.path} and its ancestors instead")
             try:
-                self._copy(self._source(chain, point), until_us)
+                source = self._source(chain, point)
+                if source.last_file.header.since_us > until_us:
+                    compacted_until.append(source.last_file.header.since_us)
+                    continue
+                self._copy(source, until_us)
             except (DamagedFileError, WrongKeyError, NewerFormatError) as error:
                 failures.append(error)
             else:
                 return self._finish(until_us)
+        if compacted_until and not failures:
+            raise self._compacted_error(until_us, min(compacted_until))
         raise self._failure(failures, until_us)
 
     def advance(self) -> Restored | None:
@@ -138,6 +146,9 @@ class Restorer:
         # The partitions of an earlier run are continued too, because all logs must end at the same time.
         earlier = self._store.partitions() if self._progress.entry_bytes else ()
         partitions = sorted({*self._options.partitions(self._store, record.partitions), *earlier})
+        if self._progress.since_us > until_us:  # An interrupted run to a later time has stored compacted entries.
+            self._progress, self._logs = Progress(), None
+        self._progress.since_us = max(self._progress.since_us, source.last_file.header.since_us)
         goes_back = self._row is not None and until < self._row.until
         self._row = Restore(record.partitions, tuple(record.ancestors), until)
         if self._logs is None or goes_back:
@@ -185,17 +196,20 @@ class Restorer:
         return restored
 
     def _find_undone(self, until_us: int) -> Undone:
-        """Compare partition 0 with the rest of the backup, as far as that is intact."""
+        """Compare partition 0 with the rest of the backup, and count its deletions, as far as that is intact."""
         newest_us = compared_us = self.catalog.newest_us
         if until_us == newest_us:
             return Undone()
         changes = UndoneChanges(chained.from_iterable(stored_entries(self._store, CONTROL, 1)))
+        deletions = 0
         problems: list[ClusterError] = [*self.catalog.listed_damage(newest_us)]
         unusable: set[str] = set()
         while (found := self.catalog.last_intact(unusable)) and (compared_us := found[1].time_us) > until_us:
             chain, point = found
             try:
-                self._compare(changes, self._source(chain, point), last_timestamp(compared_us))
+                source = self._source(chain, point)
+                self._compare(changes, source, last_timestamp(compared_us))
+                deletions = source.count_deletions(last_timestamp(until_us))
                 break
             except DamagedFileError as error:
                 problems.append(error)
@@ -205,7 +219,7 @@ class Restorer:
                 unusable.add(chain.path_to(point)[0].path)
         if found is None or compared_us < newest_us:
             self._observer.warned(f"more users may have been revoked after that time than are listed: {problems[0]}")
-        return changes.result
+        return changes.result(deletions)
 
     def _compare(self, changes: UndoneChanges, source: Source, later: int) -> None:
         ends = {CONTROL: LogEnd(self._store.last_index(CONTROL))}
@@ -230,6 +244,16 @@ class Restorer:
                 f"needs {f'{format_bytes(entry_bytes)} and room for indexes' if entry_bytes else 'more'}: enlarge it, "
                 "then run this again to resume"
             )
+
+    def _compacted_error(self, until_us: int, since_us: int) -> UsageError:
+        """Return the error for a time that lies before a compaction, but after the last backup before that."""
+        points = (file.time_us for chain in self.catalog.chains for file in chain.reachable)
+        earlier_us = max((time_us for time_us in points if time_us < until_us), default=0)
+        nearest = " or ".join(shown_time(time_us) for time_us in (earlier_us, since_us) if time_us)
+        return UsageError(
+            f"no backup covers {shown_time(until_us)}, because the logs were compacted before they were backed up: "
+            f"the nearest that --until can have is {nearest}"
+        )
 
     def _failure(self, failures: Sequence[BackupError], until_us: int) -> BackupError:
         """Return the error to report. Another key or program comes first, because that loses nothing."""

@@ -6,6 +6,7 @@ from concurrent.futures import Executor, Future
 from typing import NamedTuple, TypeVar
 
 from rewind_cluster.backups.chains import Chain
+from rewind_cluster.backups.entries import count_deletions
 from rewind_cluster.backups.errors import DamagedFileError
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import Block, LogEnd
@@ -73,6 +74,20 @@ class Source:
         for file, blocks, data in self._map(lambda pair: (*pair, pair[0].fetch(pair[1])), ranges, RANGES_AHEAD):
             for block, entries in file.decode(blocks, data):
                 yield file.name, block, entries
+
+    def count_deletions(self, after: int) -> int:
+        """Return the number of deletions and erasures in streams that are stamped after a timestamp."""
+        count = 0
+        for file in self._files_backwards():
+            if isinstance(file, DamagedFileError):
+                raise file
+            if all(end.timestamp <= after for end in file.table.ends):
+                break
+            blocks = [block for block in file.table.blocks if block.deletions]
+            count += sum(block.deletions for block in blocks if block.first_timestamp > after)
+            for _, entries in file.read_blocks(block for block in blocks if block.first_timestamp <= after):
+                count += count_deletions([entry for entry in entries if entry.timestamp > after])
+        return count
 
     def _files_backwards(self) -> Iterator[BackupFile | DamagedFileError]:
         def open_or_error(name: FileName) -> BackupFile | DamagedFileError:

@@ -20,7 +20,7 @@ from rewind_node.storage.store import Store
 
 
 class Undone(msgspec.Struct, frozen=True):
-    """The later changes that a restore reverts: revoked users and tokens, and the number of deleted contexts."""
+    """The later changes that a restore reverts: revoked users and tokens, and deletions of contexts and events."""
 
     users: tuple[str, ...] = ()
     tokens: tuple[str, ...] = ()
@@ -33,7 +33,8 @@ class Progress(msgspec.Struct, array_like=True):
     `finished_us` is the latest time that was completed, for the `finished_partitions`.
 
     `waiting` has, by partition, the entries without records that follow the stored log. Without them, a later run would
-    have to search the backup as far back as an idle partition's last election.
+    have to search the backup as far back as an idle partition's last election. `since_us`: the logs have
+    compacted entries, and restore no earlier time.
     """
 
     events: int = 0
@@ -42,6 +43,7 @@ class Progress(msgspec.Struct, array_like=True):
     finished_partitions: tuple[int, ...] = ()
     undone: Undone = Undone()
     waiting: dict[int, list[bytes]] = {}
+    since_us: int = 0
 
 
 class Restored(msgspec.Struct, frozen=True):

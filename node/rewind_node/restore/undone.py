@@ -26,10 +26,9 @@ class UndoneChanges:
                 elif isinstance(change := unpack_change(kind, payload), AccessChange):
                     self._access.apply(entry.index, entry.timestamp, change)
 
-    @property
-    def result(self) -> Undone:
-        """The users and tokens that later lost a key or a permission, and the contexts that were later deleted."""
-        return Undone(tuple(sorted(self._users)), tuple(sorted(self._tokens)), len(self._deleted))
+    def result(self, stream_deletions: int) -> Undone:
+        """Return the users and tokens that later lost a key or a permission, and the number of later deletions."""
+        return Undone(tuple(sorted(self._users)), tuple(sorted(self._tokens)), len(self._deleted) + stream_deletions)
 
     def add_later(self, entry: Entry) -> None:
         """Compare with an entry after the time of the restore."""

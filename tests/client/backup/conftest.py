@@ -44,6 +44,8 @@ class Logs:
         self.ahead_us = [0] * (PARTITIONS + 1)  # of the leaders' wall clocks
         self.reported_us = 0
         self.reads = 0
+        self.term = 1
+        self.gaps = {}  # by partition
         self.routing = Routing()
         self.routing.partitions = tuple(range(1, PARTITIONS + 1))
         for partition in range(PARTITIONS + 1):
@@ -63,7 +65,7 @@ class Logs:
             for _ in range(count):
                 entry = Entry.build(
                     EntryKind.RECORDS,
-                    term=1,
+                    term=self.term,
                     index=len(log) + 1,
                     timestamp=self._read_clock(number),
                     previous_digest=log[-1].digest if log else NO_DIGEST,
@@ -71,6 +73,20 @@ class Logs:
                     event_count=1 if number else 0,
                 )
                 log.append(entry)
+
+    def compact(self, partition, first, last):
+        """Add an entry that stands for a snapshot, and let readers get a gap in place of some entries."""
+        self.append(partition)
+        log = self.entries[partition]
+        self.gaps[partition] = log[last - 1].as_gap(first, log[first - 1].previous_digest, len(log))
+
+    def _read(self, partition, first, last):
+        gap, entries = self.gaps.get(partition), self.entries[partition][first - 1 : last]
+        served = {
+            each.index: each
+            for each in (gap if gap and gap.first_index <= e.index <= gap.index else e for e in entries)
+        }
+        return list(served.values())[:ENTRIES_PER_READ]
 
     def until(self, time_us):
         return [[entry for entry in log if microseconds(entry.timestamp) <= time_us] for log in self.entries]
@@ -86,7 +102,7 @@ class Logs:
             return request.accept(BackupNoted(1), [])
         if isinstance(message, ReadLog):
             self.reads += 1
-            entries = self.entries[message.partition][message.first - 1 : message.last][:ENTRIES_PER_READ]
+            entries = self._read(message.partition, message.first, message.last)
             node = NodeInfo("0" * 32, "n1", "host:7070", "host:7071", "host:7072", {})
             record = b"" if message.partition else BootstrapRecord(self.cluster_id, PARTITIONS, 1, (node,)).pack()
             return request.accept(LogIs(1, entries[-1].index, record), [b"".join(entry.data for entry in entries)])

@@ -239,10 +239,11 @@ def test_a_file_can_be_read_by_the_format_page_alone():
         return cipher.decrypt(offset.to_bytes(12), data[offset : offset + size], header + offset.to_bytes(12))
 
     blocks, ends, record = msgpack.unpackb(part(len(header), table_length))
-    *row, offset, size = blocks[1]
+    *row, offset, size, deletions = blocks[1]
     assert (magic, file_format, path, record) == (b"REWINDBK", 1, file.name.path, RECORD)
     assert header[-16:] == xxh3_128_digest(header[:-16])
-    assert ends == [[2, LOGS[0][1].digest], [0, NO_DIGEST], [2, LOGS[2][1].digest]]
+    assert ends == [[2, LOGS[0][1].digest, 1, 3, 0, 0], [0, NO_DIGEST, 0, 0, 0, 0], [2, LOGS[2][1].digest, 1, 3, 0, 0]]
+    assert deletions == 0
     assert row == [2, 1, 2, 1, len(joined(LOGS[2][:2]))]
     assert zstandard.decompress(part(len(header) + table_length + offset, size)) == joined(LOGS[2][:2])
 

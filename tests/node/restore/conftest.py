@@ -12,10 +12,12 @@ from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.control_records import KINDS
+from rewind_cluster.deletion.records import Deletion, pack_deletion
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry, EntryKind
 from rewind_cluster.lineage import Ancestor, ForkPoint, Lineage
 from rewind_cluster.records import NO_SESSION, RecordBatch, RecordKind, pack_record, pack_run, pack_session
 from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.snapshots import pack_snapshot
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 
@@ -33,6 +35,7 @@ class History:
         self.now_us = source.now_us if source else START_US
         self.logs = [[] for _ in range(partitions + 1)]
         self._counts = Counter()
+        self._streams = STREAMS
         fork_points = (ForkPoint(0, NO_DIGEST, 0, 1, (0,)),) * len(self.logs)
         lineage = (
             [Lineage((Ancestor(source.cluster_id, 0, (0,) * len(self.logs)),), fork_points, 0, 1, (), (b"",))]
@@ -51,7 +54,13 @@ class History:
         previous = log[-1].digest if log else NO_DIGEST
         log.append(
             Entry.build(
-                kind, term=1, index=len(log) + 1, timestamp=timestamp, previous_digest=previous, body=body, **fields
+                kind,
+                term=1,
+                index=log[-1].index + 1 if log else 1,
+                timestamp=timestamp,
+                previous_digest=previous,
+                body=body,
+                **fields,
             )
         )
 
@@ -68,7 +77,7 @@ class History:
 
     def append(self, partition, context=1):
         """Add an entry with events in a few streams, and a mark."""
-        streams = self.random.sample(STREAMS, self.random.randint(1, 4))
+        streams = self.random.sample(self._streams, self.random.randint(1, 4))
         count, counts = len(streams), self._counts
         versions = [counts[partition, context, stream] + 1 for stream in streams]
         run = RecordBatch(2, counts[partition] + 1, 1, 0, streams, versions, None, None)
@@ -78,6 +87,37 @@ class History:
         place = {"context": context, "first_position": counts[partition, context] + 1, "event_count": count}
         self._add(partition, RECORDS, pack_run(run, events) + mark, **place)
         counts.update({partition: count, (partition, context): count} | {(partition, context, s): 1 for s in streams})
+
+    def delete_stream(self, partition, stream, context=1):
+        """Add a tombstone and its deletion."""
+        counts = self._counts
+        version = counts[partition, context, stream] + 1
+        run = RecordBatch(2, counts[partition] + 1, 1, 0, [stream], [version], None, None)
+        body = pack_run(run, pack_events(Events(bytes(16), ["$deleted"], [b"{}"], [None])))
+        place = {"context": context, "first_position": counts[partition, context] + 1, "event_count": 1}
+        self._add(partition, RECORDS, body + pack_deletion(Deletion(stream, version, version, (), True)), **place)
+        counts.update([partition, (partition, context), (partition, context, stream)])
+
+    def applied(self, partition):
+        """Return the state of a replica that has applied a log."""
+        store = Store(MemoryEngine())
+        store.create_partition(partition)
+        store.append_entries(partition, self.logs[partition])
+        index = EventIndex(partition, store, 0)
+        for entry in self.logs[partition]:
+            index.apply(entry)
+        return index
+
+    def compact(self, partition, first):
+        """Add a snapshot, and replace the entries from `first` to the last but one with events by a gap."""
+        self._streams = [f"{name}-{self.now_us}" for name in STREAMS]  # The gap leaves no hole in a stream.
+        self.append(partition, 1)
+        self.append(partition, 2)
+        log = self.logs[partition]
+        (body,) = pack_snapshot(self.applied(partition).snapshot(), log[-1].index + 1)
+        self._add(partition, RECORDS, body)
+        start = next(place for place, entry in enumerate(log) if entry.first_index == first)
+        log[start:-3] = [log[-4].as_gap(first, log[start].previous_digest, log[-1].index)]
 
     def grow(self, entries):
         """Add appends and elections at random."""
@@ -94,7 +134,7 @@ class History:
     def back_up(self, chain, until_us=...) -> FileName:
         """Write all new entries as one file, in blocks of a few. By default it ends at a recovery point of now."""
         for partition, log in enumerate(self.logs):
-            while entries := log[chain.ends[partition].index :][: self.random.randint(1, 5)]:
+            while entries := [e for e in log if e.index > chain.ends[partition].index][: self.random.randint(1, 5)]:
                 chain.add(partition, b"".join(entry.data for entry in entries))
         file = chain.finish(self.now_us if until_us is ... else until_us, self.record.pack())
         self.repository.write(file.name.path, file.data)

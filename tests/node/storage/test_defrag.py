@@ -38,7 +38,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[DataDirectory]:
-    """A directory in which half of the rows had the word, and were deleted or overwritten."""
+    """Return a directory in which half of the rows had the word, and were deleted or overwritten."""
     opened = DataDirectory.open(tmp_path / "data")
     engine = opened.store.engine
     for table in TABLES:
@@ -202,7 +202,7 @@ def test_the_new_file_and_the_journals_deletion_are_synced_before_the_rename_and
     monkeypatch.setattr(defrag._Draft, "commit", lambda draft, sync: (commit(draft, sync=sync), steps.append(sync)))
 
     def sync_directory(path: Path) -> None:
-        steps.append((sorted(os.listdir(path)), (shard.with_suffix(".defrag") / "data.mdb").exists()))
+        steps.append(([file.name for file in path.iterdir()], (shard.with_suffix(".defrag") / "data.mdb").exists()))
 
     monkeypatch.setattr(lmdb_engine, "sync_directory", sync_directory)
     run.switch("a", NOTE)
@@ -220,7 +220,7 @@ def test_a_write_that_is_not_repeated_abandons_the_run(
     for _ in range(5 if during == "copy" else 10_000):
         run.work()
 
-    monkeypatch.setattr(run, "repeat", lambda change: None)
+    monkeypatch.setattr(run, "repeat", lambda _: None)
     if lost == "put":
         engine.put("a", [(key(2 if during == "copy" else 1), b"changed")])
     elif lost == "delete":

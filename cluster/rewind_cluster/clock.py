@@ -7,8 +7,9 @@ Wrong wall clocks break neither Raft nor resolved timestamps.
 
 COUNTER_BITS = 12
 CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # A client's wrong clock may advance ours by a minute at most.
-SET_BACK_MIN = 1_000_000 << COUNTER_BITS  # beyond that minute: more than the nodes' limits differ by
-CLIENT_STEP_MAX = 1 << 20  # per message: more events than other nodes stamp between two heartbeats
+# The nodes' limits differ by less, so no client pushes a clock this far beyond its limit.
+SET_BACK_MIN = 1_000_000 << COUNTER_BITS
+CLIENT_STEP_MAX = 1 << 20  # This is more events than other nodes stamp between two heartbeats.
 TIMESTAMP_MAX = (1 << 64) - 1
 # This is the year 2103. Later clocks are ignored, so that timestamps cannot overflow.
 CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)

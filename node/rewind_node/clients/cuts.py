@@ -25,9 +25,9 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.state import State, is_map_current
 
-REQUESTS_MAX = 8192  # waiting at one node: two for each client that it admits
-CLIENT_INTERVAL_US = 500  # between rounds, per client that the last one served: five times what its request costs
-CLIENTS_COUNTED_MAX = 1000  # so that rounds are at most half a second apart
+REQUESTS_MAX = 8192  # Each of the clients that a node admits may have two requests waiting.
+CLIENT_INTERVAL_US = 500  # Each client of a round delays the next by five times the cost of its request.
+CLIENTS_COUNTED_MAX = 1000  # This keeps rounds at most half a second apart.
 
 
 @dataclass(slots=True, eq=False)
@@ -37,7 +37,7 @@ class _Request:
     client: Client
     message: Cut
     rows: list[CutRow] = field(default_factory=list)
-    unfinished: int = 0  # partitions that have neither a row nor failed
+    unfinished: int = 0  # It counts the partitions that have neither given a row nor failed.
 
 
 @dataclass(slots=True, eq=False)
@@ -55,15 +55,16 @@ class Cuts:
     """The handler of `Cut` requests, for all partitions that a node leads."""
 
     def __init__(self, state: State) -> None:
-        self.deadline_us = FOREVER_US  # when `work` is due
+        self.deadline_us = FOREVER_US
         self._state = state
         self._unanswered = 0
-        self._queued: dict[int, list[_Request]] = {}  # for the next round, by partition
-        self._pending: dict[int, _Proposal] = {}  # the newest unresolved one, by partition
-        self._resolved: dict[int, tuple[int, int]] = {}  # term and timestamp, by partition
-        self._awaiting_disk: list[int] = []  # partitions whose round began before its timestamp was on this disk
-        self._round_us = -FOREVER_US  # when the last round began
-        self._served: set[bytes] = set()  # the routes of the clients that it has served
+        self._queued: dict[int, list[_Request]] = {}  # They wait for the next round, by partition.
+        self._pending: dict[int, _Proposal] = {}  # Each partition has its newest unresolved proposal here.
+        self._resolved: dict[int, tuple[int, int]] = {}  # Each partition has its last term and timestamp here.
+        # The rounds of these partitions began before their timestamp was on this disk.
+        self._awaiting_disk: list[int] = []
+        self._round_us = -FOREVER_US  # The last round began at this time.
+        self._served: set[bytes] = set()  # The last round has served the clients with these routes.
 
     def handle(self, client: Client, message: Cut) -> None:
         """Answer a request from memory, or let it wait for the current or the next round."""
@@ -73,7 +74,8 @@ class Cuts:
             return
         state.metrics.cuts += 1
         state.observe_client(message.clock)
-        request = _Request(client, message, unfinished=1)  # held open until all its partitions are counted
+        # The extra count keeps it open until all its partitions are counted.
+        request = _Request(client, message, unfinished=1)
         self._unanswered += 1
         for replica in self._led(dict.fromkeys(message.partitions)):
             if message.context == WHOLE_LOG or isinstance(replica, DataPartition):
@@ -132,7 +134,7 @@ class Cuts:
         """Serve a request by an earlier round that reaches its timestamp; return False if there is none."""
         wanted = request.message.clock
         if not wanted:
-            return False  # only a later round covers all that was acknowledged before the request
+            return False  # Only a later round covers all that was acknowledged before the request.
         term, resolved = self._resolved.get(replica.partition, (0, 0))
         pending = self._pending.get(replica.partition)
         if term == replica.led_term and wanted <= resolved:
@@ -158,7 +160,7 @@ class Cuts:
         for replica in led:
             last_index = replica.raft.log.last_index
             self._propose(_Proposal(replica, replica.led_term, timestamp, last_index, queued.pop(replica.partition)))
-        for requests in queued.values():  # this node has stopped leading their partitions
+        for requests in queued.values():  # This node has stopped leading their partitions.
             for request in requests:
                 self._finish(request)
 

@@ -10,7 +10,7 @@ from rewind_node.storage import layout
 from rewind_node.storage.store import Store
 
 CLOCK_KEY = "clock"
-MARGIN = 200_000 << COUNTER_BITS  # 0.2 s: less than any restart takes, and saves a write in most commits
+MARGIN = 200_000 << COUNTER_BITS  # This is less than any restart takes, and saves a write in most commits.
 
 
 class StoredClock:
@@ -21,7 +21,7 @@ class StoredClock:
         loaded = _load(store)
         self.was_corrupt = loaded is None
         self.durable = self._written = loaded or 0
-        self.required = 0  # the highest resolved timestamp that this node proposes, or confirms for another
+        self.required = 0  # This is the highest resolved timestamp that the node proposes or confirms.
 
     def require(self, timestamp: int) -> None:
         """Have this turn commit, unless the bound on disk reaches `timestamp` already."""

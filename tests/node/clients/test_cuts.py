@@ -12,8 +12,8 @@ from rewind_cluster.ranges import WHOLE_LOG, Cut, CutIs, CutRow
 from rewind_node.clients import cuts
 from rewind_node.storage.layout import NODE
 
-DEFAULT = 1  # the context
-NOW = 0  # as the clock of a request
+DEFAULT = 1  # This is the number of the default context.
+NOW = 0  # A request with this clock asks for the node's time.
 STREAM = "order-1"
 
 
@@ -140,7 +140,7 @@ def test_a_row_waits_for_an_append_that_is_not_committed_yet(cluster, named):
     writer.session(1)
     reader = connected(cluster, leader)
     for host in followers_of(cluster):
-        host.exhausted = True  # it answers heartbeats, but takes no events
+        host.exhausted = True  # It answers heartbeats, but takes no events.
     writer.send_append(leader, 1, [AppendRequest(1, False, (AppendPart(STREAM, ANY_VERSION, named("a")),))])
     cluster.turns(3)
 
@@ -194,7 +194,7 @@ def test_a_sole_voter_answers_only_after_it_has_stored_the_promise(start):
     client, wanted = connected(cluster, host), seconds_ahead(cluster, 30)
 
     send(client, host, wanted)
-    cluster.turns(1)  # the replies of this turn are sent before its commit
+    cluster.turns(1)  # The replies of this turn are sent before its commit.
     assert not [message for _, message, _ in client.received if isinstance(message, CutIs)]
     assert host.core.deadline_us <= cluster.now_us
 

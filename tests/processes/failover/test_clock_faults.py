@@ -19,7 +19,7 @@ from rewind_node.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 
-DEFAULT = 1  # the context
+DEFAULT = 1  # This is the number of the default context.
 
 
 class UnreplicatedCluster(RealCluster):
@@ -68,7 +68,7 @@ def test_effects_are_stamped_above_their_causes_after_all_wall_clocks_were_set_b
         effects_below_their_causes(cluster)
         cluster.kill_all()
         for node in cluster.nodes:
-            cluster.start_node(node)  # with the right time
+            cluster.start_node(node)  # It now has the right time.
         cluster.wait_serving()
 
         assert effects_below_their_causes(cluster) == 0

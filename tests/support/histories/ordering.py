@@ -65,7 +65,7 @@ class OrderedScanDone:
 
 class _Event(NamedTuple):
     key: OrderKey
-    index: int  # of its entry
+    index: int
     context: int
     stream: str
     type: str
@@ -73,15 +73,22 @@ class _Event(NamedTuple):
 
 
 def check_order(
-    history: History, cuts: Sequence[CutDone], scans: Sequence[OrderedScanDone], logs: Sequence[StoredLog]
+    history: History,
+    cuts: Sequence[CutDone],
+    scans: Sequence[OrderedScanDone],
+    logs: Sequence[StoredLog],
+    causal_until_us: float,
 ) -> list[Violation]:
-    """Return all violations. The logs must have timestamps, which those of a dump lack."""
+    """Return all violations. The logs must have timestamps, which those of a dump lack.
+
+    Appends that began after `causal_until_us` need not be stamped above their causes.
+    """
     events = sorted(_events(logs))
     acknowledged = [append for append in history.appends if append.outcome is Outcome.OK]
     found = [
         *(_check_row(cut, row, events, acknowledged) for cut in cuts for row in cut.rows),
         *(_check_scan(scan, events, acknowledged) for scan in scans),
-        *_check_causes(history, events),
+        *_check_causes(history, events, causal_until_us),
     ]
     return [violation for violation in found if violation is not None]
 
@@ -174,9 +181,9 @@ def _check_start(scan: OrderedScanDone, events: Sequence[_Event], newest: OrderK
 # Causes and effects.
 
 
-def _check_causes(history: History, events: Sequence[_Event]) -> Iterator[Violation]:
+def _check_causes(history: History, events: Sequence[_Event], until_us: float) -> Iterator[Violation]:
     received = _received(history)
-    causes: dict[str, tuple[int, AppendDone]] = {}  # by the ID of the effect
+    causes: dict[str, tuple[int, AppendDone]] = {}  # The key is the effect's ID.
     for append in history.appends:
         times_us, timestamps = received.get(append.client, ((), ()))
         count = bisect_left(times_us, append.begun_us)
@@ -186,7 +193,7 @@ def _check_causes(history: History, events: Sequence[_Event]) -> Iterator[Violat
             causes[event_id] = cause, append
     for event in events:
         cause, append = causes.get(event.id, (0, None))
-        if append is not None and event.key.timestamp <= cause:
+        if append is not None and append.begun_us < until_us and event.key.timestamp <= cause:
             text = f"its writer had received an event stamped {cause} before it appended {_shown(event.key)}"
             yield Violation(Kind.CAUSALITY, text, (append,))
 

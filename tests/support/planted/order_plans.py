@@ -9,7 +9,7 @@ from simulator.plan import Fault, Operation, Plan, Shape
 
 from rewind_cluster import feature_levels
 
-Scheduled = list[tuple[int, int, str, dict[str, Any]]]  # the time, the client, the kind and the arguments
+Scheduled = list[tuple[int, int, str, dict[str, Any]]]  # Each has a time, a client, a kind and arguments.
 
 SHAPE = Shape(
     flavour="one order",
@@ -28,11 +28,11 @@ SHAPE = Shape(
 )
 FIRST_US = 1_500_000
 APPEND_INTERVAL_US = 40_000
-APPENDS = (  # to partitions 1 and 2; they differ, so that the partitions do not advance in step
+APPENDS = (  # They go to partitions 1 and 2, and differ so that these do not advance in step.
     {"parts": [["account-4", 1, "any"]], "padding_bytes": 0},
     {"parts": [["account-1", 3, "any"]], "padding_bytes": 50},
 )
-READER = 2  # a client of its own, which carries no timestamps between the writers
+READER = 2  # A client of its own carries no timestamps between the writers.
 COMMON = {"context": "default", "timeout_ms": 3_000, "choice": 0, "types": None, "prefix": ""}
 
 

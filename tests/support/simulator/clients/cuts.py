@@ -25,7 +25,7 @@ class CutRecorder:
 
     def __init__(self, machine: ClientMachine) -> None:
         self._world = machine.world
-        self._requests: dict[tuple[str, int], CutDone] = {}  # by the node's address and the request's number
+        self._requests: dict[tuple[str, int], CutDone] = {}  # The key is the node's address and the request's number.
 
     def overhear(self, address: str, frame: bytes) -> None:
         """Record a message to or from a node, if it belongs to a cut."""

@@ -16,7 +16,7 @@ from simulator.plan import Shape
 
 ORDER_KINDS = ("cut", "ordered_read", "ordered_subscribe")
 ORDER_CHANCE = 0.5
-PUSH_CHANCE = 0.3  # of those runs: cuts push the clocks ahead, which then count, so that equal timestamps are common
+PUSH_CHANCE = 0.3  # In such a run, cuts push the clocks ahead, which makes equal timestamps common.
 CUTS, READS, SUBSCRIPTIONS = (20, 40), (9, 18), (0, 2)
 SMALL_RUN_DIVISOR = 3
 TIMES_MS = (-3_000, -200, -1, 0, 0, 50, 300)

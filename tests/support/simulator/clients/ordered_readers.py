@@ -129,7 +129,7 @@ class OrderedSubscriber(Subscriber):
 
     def __init__(self, application: "Application", operation: Operation) -> None:
         super().__init__(application, operation)
-        self._after_time = 0  # of the life that is beginning
+        self._after_time = 0
         self._after_ms = operation.arguments.get("after_ms", 0)
 
     def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> StartPosition:
@@ -137,7 +137,7 @@ class OrderedSubscriber(Subscriber):
         self._after_time = 0
         if after is None and arguments["after"] == "time":
             self._after_time = _cluster_time(self._application.world, self._after_ms)
-            self._after_ms = min(self._after_ms, -1)  # a retry must not wait for the clocks again
+            self._after_ms = min(self._after_ms, -1)  # A retry must not wait for the clocks again.
             after = _as_datetime(self._after_time)
         timeout, from_leaders = arguments["timeout_ms"] / 1000, arguments["from_leaders"]
         wanted = arguments["types"], arguments["prefix"]

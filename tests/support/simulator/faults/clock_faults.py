@@ -10,11 +10,11 @@ from simulator.faults.fault_actions import DAY_US, ActiveFault
 from simulator.host import Host
 from simulator.plan import Fault, Shape
 
-SET_BACK_US = (120_000_000, 3_600_000_000, DAY_US)  # all beyond the limit on clients' clocks
-CUT_AHEAD_US = 10_000_000  # longer than a restart and an election, so that the wall clock keeps no promise by chance
+SET_BACK_US = (120_000_000, 3_600_000_000, DAY_US)  # All exceed the limit on clients' clocks.
+CUT_AHEAD_US = 10_000_000  # A restart and an election take less, so the wall clock keeps no promise by chance.
 RESTART_US = 100_000
-DISK_SLOWNESS = 20  # so that the answer to a cut can overtake a commit that it should have waited for
-FIRST_US = 1_500_000  # after the bootstrap
+DISK_SLOWNESS = 20  # It lets the answer to a cut overtake a commit that it should have waited for.
+FIRST_US = 1_500_000  # The cluster has bootstrapped by then.
 LONG_US = 4_000_000
 COUNTS = (0, 1, 1, 2)
 
@@ -51,7 +51,8 @@ def crash_after_cut(it: ActiveFault) -> None:
     for host in slowed:
         host.engine.slowness = DISK_SLOWNESS
     asker, *others = reversed(world.clients)
-    silenced = [(host, client) for host in world.hosts for client in others]  # else they would keep the promise
+    # Otherwise these clients would learn the timestamp, and keep the promise for the nodes.
+    silenced = [(host, client) for host in world.hosts for client in others]
     for pair in silenced:
         world.network.cut(*pair)
 

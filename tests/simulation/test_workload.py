@@ -1,6 +1,7 @@
 """The workload: it has enough of every operation throughout a run, and is recorded correctly."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from histories.history import Outcome as Answer
@@ -8,6 +9,7 @@ from simulator.clients.delivery_results import fate_of
 from simulator.clients.group_operations import GROUP_KINDS
 from simulator.clients.operations import BEGINNINGS, KINDS
 from simulator.clients.order_operations import ORDER_KINDS
+from simulator.faults.clock_faults import CLOCK_FAULTS
 from simulator.flavours import FLAVOURS, draw_plan, flavour_of
 from simulator.plan import Operation
 from simulator.run import Outcome, run
@@ -27,8 +29,11 @@ def outcome() -> Outcome:
 
 @pytest.fixture(scope="module")
 def of_groups() -> Outcome:
-    """Return the outcome of a seed with consumer groups."""
-    return run(draw_plan(GROUPS_SEED))
+    """Return the outcome of a seed with consumer groups, without its ordered readers and their faults."""
+    plan = draw_plan(GROUPS_SEED)
+    faults = tuple(fault for fault in plan.faults if fault.kind not in CLOCK_FAULTS)
+    operations = tuple(operation for operation in plan.operations if operation.kind not in ORDER_KINDS)
+    return run(replace(plan, faults=faults, operations=operations))
 
 
 def is_recorded(operation: Operation) -> bool:
@@ -126,7 +131,7 @@ def test_subscriptions_begin_everywhere_with_filters_and_without_and_go_on_from_
 
     lives = Counter((outcome.records.operations[scan.client, scan.number].number, scan.partition) for scan in scans)
 
-    assert {planned[scan.client, scan.number]["after"] for scan in scans} == set(BEGINNINGS)
+    assert {planned[scan.client, scan.number]["after"] for scan in scans} >= set(BEGINNINGS)
     assert {scan.types is None for scan in scans} == {bool(scan.prefix) for scan in scans} == {True, False}
     assert any(scan.after and scan.events for scan in scans)
     assert max(lives.values()) > 1

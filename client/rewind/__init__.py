@@ -30,6 +30,8 @@ from rewind.errors import (
     CrossPartition,
     DeadlineExceeded,
     DuplicateEventId,
+    EventsDeleted,
+    GroupBehind,
     InvalidArgument,
     OutcomeUnknown,
     Overloaded,
@@ -42,12 +44,13 @@ from rewind.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
-from rewind.events import ANY, NO_STREAM, AppendResult, Context, Event, NewEvent
+from rewind.events import ALL, ANY, NO_STREAM, AppendResult, Context, Event, NewEvent
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind.tokens import has_reached
 from rewind_cluster.status import Status
 
 __all__ = [
+    "ALL",
     "ANY",
     "NOW",
     "NO_STREAM",
@@ -69,7 +72,9 @@ __all__ = [
     "DuplicateEventId",
     "Event",
     "EventReader",
+    "EventsDeleted",
     "Group",
+    "GroupBehind",
     "GroupMember",
     "GroupPartition",
     "GroupStatus",

@@ -35,6 +35,7 @@ RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
 # An iterable may be endless, so only this many items are read. That is far above any argument's limit.
 ITEMS_MAX = 1 << 16
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
+AGE_MAX = timedelta(days=365_250)  # in microseconds, this still fits into 64 bits
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -161,6 +162,15 @@ def check_fresh(consistency: object) -> bool:
     if not isinstance(consistency, str) or consistency not in ("linearizable", "any"):
         raise InvalidArgument(f'consistency {shown(consistency)} is neither "linearizable" nor "any"')
     return consistency == "linearizable"
+
+
+def check_retention(max_age: object, max_events: object) -> tuple[int, int]:
+    """Return the limits of a retention policy: the age in microseconds and the number of events, 0 for no limit."""
+    if max_age is not None and (not isinstance(max_age, timedelta) or not timedelta(0) < max_age <= AGE_MAX):
+        raise InvalidArgument(f"max_age {shown(max_age)} is not a positive timedelta of up to 1000 years, or None")
+    if max_events is not None and (type(max_events) is not int or not 1 <= max_events <= VERSION_MAX):
+        raise InvalidArgument(f"max_events {shown(max_events)} is not a number of events: give 1 or more, or None")
+    return (0 if max_age is None else max_age // timedelta(microseconds=1)), max_events or 0
 
 
 def check_max_attempts(max_attempts: object) -> int:

@@ -8,11 +8,13 @@
     ├── CrossPartition         the streams of one append live in several partitions; nothing was written
     ├── WrongExpectedVersion   the stream has another version; nothing was written, nor ever will be
     ├── StaleMark              a mark is already at or past the value; nothing was written, nor ever will be
+    ├── EventsDeleted          the events to read, or to compare a retry with, were deleted or have expired
     ├── ContextNotFound        the cluster has no context of this name
     ├── AccessDenied           the credentials do not allow it
     ├── Unavailable            not done in time, surely not written: try again      ┐
     ├── Overloaded             rejected by backpressure, surely not written        ├ retriable
-    ├── StorageFull            rejected for a full disk, surely not written        ┘
+    ├── StorageFull            rejected for a full disk, surely not written        │
+    ├── GroupBehind            a group has yet to process the events to delete     ┘
     ├── OutcomeUnknown         an append that may or may not have been written
     ├── DeadlineExceeded       a read that got no answer in time: try again        (retriable)
     ├── ProtocolError          a node violated the protocol
@@ -115,6 +117,40 @@ class StaleMark(RewindError):  # noqa: N818
         return (
             f"cannot advance mark {self.name!r} to {self.value}: it is already at {self.actual}; "
             f"nothing was written; resume after {self.actual}"
+        )
+
+
+class EventsDeleted(RewindError):  # noqa: N818
+    """Events that the call needs were deleted or erased, or have expired.
+
+    From a read of one stream, or an append: `first_version` is the stream's first remaining version. The append was not
+    written now, but an earlier attempt may have been. From `read_all` or a subscription that retention has overtaken:
+    `checkpoint` is where to continue. An attribute that does not apply is None.
+    """
+
+    def __init__(self, text: str, first_version: int | None = None, checkpoint: str | None = None) -> None:
+        super().__init__(text, first_version, checkpoint)
+        self.first_version = first_version
+        self.checkpoint = checkpoint
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class GroupBehind(RewindError):  # noqa: N818
+    """The consumer groups in `groups` had not processed the events to delete by the deadline. Nothing was written."""
+
+    retriable = True
+
+    def __init__(self, stream: str, groups: Sequence[str]) -> None:
+        super().__init__(stream, groups)
+        self.stream = stream
+        self.groups = tuple(groups)
+
+    def __str__(self) -> str:
+        return (
+            f"deletion in stream {self.stream!r}: groups have not processed its events: {', '.join(self.groups)}; "
+            "nothing was written: try again when they have, or force the deletion"
         )
 
 

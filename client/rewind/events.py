@@ -5,6 +5,7 @@ An event that was read keeps its ID and metadata in packed form, and decodes the
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -14,14 +15,25 @@ from rewind.new_events import NewEvent
 from rewind.tokens import Origin, make_token
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.clock import microseconds
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.names import NO_STREAM as _NO_STREAM
 
-__all__ = ["ANY", "NO_STREAM", "AppendResult", "Context", "Event", "NewEvent", "time_of"]
+__all__ = ["ALL", "ANY", "NO_STREAM", "All", "AppendResult", "Context", "Event", "NewEvent", "time_of"]
 
 ANY: Final = ANY_VERSION
 """`expected` of an append that accepts any version of the stream."""
 NO_STREAM: Final = _NO_STREAM
 """`expected` of an append that must be the stream's first."""
+
+
+class All(Enum):
+    """The type of `ALL`."""
+
+    ALL = "all"
+
+
+ALL: Final = All.ALL
+"""`versions` of `erase` for every event that the stream has so far."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -77,6 +89,11 @@ class Event(NamedTuple):
         """The time of the append by the leader's clock, in UTC."""
         return time_of(self.timestamp)
 
+    @property
+    def erased(self) -> bool:
+        """Whether the event's content was erased. Its `data` is then empty, and its `id` is the nil UUID."""
+        return self.packed_metadata == ERASED_METADATA and self.packed_id == ERASED_ID and not self.data
+
     def __repr__(self) -> str:
         return (
             f"Event(stream={self.stream!r}, version={self.version}, type={self.type!r}, data={self.data!r}, "
@@ -123,6 +140,7 @@ class Context:
     """A context: a namespace of streams.
 
     An ordered context lives entirely in one partition, `partition`. For other contexts `partition` is None.
+    `max_age` and `max_events` are the limits of its retention, None for no limit.
 
     >>> context = store.create_context("journal", ordered=True)
     >>> (context.name, context.ordered, context.partition is None)
@@ -132,6 +150,8 @@ class Context:
     name: str
     number: int
     partition: int | None
+    max_age: timedelta | None = None
+    max_events: int | None = None
 
     @property
     def ordered(self) -> bool:

@@ -62,6 +62,7 @@ class ParkedEvent:
     """An event that a consumer group has given up (a dead letter), from `Store.parked`.
 
     `attempts`: how often it has failed. `replaying`: a replay was requested and is not acknowledged yet.
+    If the event was deleted or has expired, `event` has only its partition and position, and `event.erased` is true.
     """
 
     event: Event

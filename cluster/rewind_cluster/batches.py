@@ -7,6 +7,9 @@ already answered appends takes several runs.
 
 An append that sets tracking marks is a run of its own, with a map of the marks after `parts`. It may have no parts, and
 then has no events. Nodes below feature level 4 would ignore the marks, so it is never sent to them.
+
+A deletion is a run of its own too: one tombstone event, with a `DeletionRequest` after the marks. Nodes below feature
+level 5 would store only the event, so it is never sent to them.
 """
 
 from collections.abc import Sequence
@@ -16,6 +19,7 @@ import msgspec
 
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.columns import COLUMN_ITEMS_MAX, Column, Counts, Events, pack_events, starts
+from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.wire import ENCODER, UINT_MAX, Frame
 
@@ -39,6 +43,7 @@ class _Head(msgspec.Struct, array_like=True):
     counts: Column[Positive] | None
     parts: Column[Positive] | None
     marks: Annotated[dict[str, int], msgspec.Meta(min_length=1, max_length=COLUMN_ITEMS_MAX)] | None = None
+    deletion: DeletionRequest | None = None
 
 
 _DECODER = msgspec.msgpack.Decoder(_Head)
@@ -59,6 +64,7 @@ class AppendRun(msgspec.Struct):
     parts: Counts
     events: bytes
     marks: dict[str, int] | None = None
+    deletion: DeletionRequest | None = None
     append_count: int = 0
     event_count: int = 0
     last_sequence: int = 0
@@ -108,7 +114,10 @@ def pack_runs(runs: Sequence[AppendRun]) -> list[Frame]:
     frames: list[Frame] = []
     for run in runs:
         head = (run.first_sequence, run.opens, run.streams, run.expected, run.counts, run.parts)
-        frames += (ENCODER.encode(head if run.marks is None else (*head, run.marks)), run.events)
+        if run.deletion is not None:
+            frames += (ENCODER.encode((*head, run.marks, run.deletion)), run.events)
+        else:
+            frames += (ENCODER.encode(head if run.marks is None else (*head, run.marks)), run.events)
     return frames
 
 
@@ -141,6 +150,10 @@ def _unpack_run(packed_head: Frame, events: Frame) -> AppendRun:
     run = AppendRun(
         head.first_sequence, head.opens, head.streams, head.expected, head.counts, head.parts, events, head.marks
     )
+    if head.deletion is not None:
+        if run.marks or run.event_count != 1:
+            raise ProtocolError("a deletion must be a run of one tombstone, without marks")
+        run.deletion = head.deletion
     length, counts, parts = len(run.streams), run.counts, run.parts
     if (
         len(run.expected) != length

@@ -15,7 +15,7 @@ import msgspec
 from rewind_cluster.columns import Column
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.feature_levels import FIRST
-from rewind_cluster.wire import ENCODER, Codec, Frame, Text, message
+from rewind_cluster.wire import ENCODER, Codec, Frame, Number, Text, message
 
 CLIENT_CODEC = Codec()
 ANY_VERSION = -1  # `expected` of an append that takes any version
@@ -51,6 +51,7 @@ class Code(IntEnum):
     HELD = 21  # another member holds the partition and is alive: ask again later
     GROUP_NOT_FOUND = 22  # the group has no state in this partition
     STALE_MARK = 23  # final: a mark has this value already, or a higher one
+    EVENTS_DELETED = 24  # final: the version after the expected one is deleted or erased, so a retry cannot be matched
 
 
 @message(CLIENT_CODEC, 1)
@@ -58,7 +59,7 @@ class Hello:
     """First message of a client's connection. `cluster_id` is empty until the client knows it.
 
     `client` is an ID that the client draws at random for all its connections: its sessions belong to it.
-    `credentials`: a packed `ClientFile`.
+    `credentials`: a packed `ClientFile`. `level`: the feature level that the client supports.
     """
 
     versions: list[int]
@@ -68,6 +69,7 @@ class Hello:
     limits: dict[str, Any]
     credentials: bytes | None
     client: str = ""
+    level: int = FIRST
 
 
 @message(CLIENT_CODEC, 2)
@@ -142,6 +144,7 @@ class MapIs:
     replicas: list[Any]  # [[partition, [node ID, …]], …]
     level: int = FIRST  # the cluster's feature level
     ancestors: tuple[Text, ...] = ()  # the IDs of the clusters that it was restored or recovered from
+    expiring: tuple[Number, ...] = ()  # the contexts that have or have had a retention policy
 
 
 @message(CLIENT_CODEC, 12)
@@ -164,12 +167,14 @@ class FindContext:
 
 @message(CLIENT_CODEC, 14)
 class ContextIs:
-    """A context. `partition` is None where its streams are spread over all partitions."""
+    """A context and its retention. `partition` is None where its streams are spread over all partitions."""
 
     request: int
     number: int
     name: str
     partition: int | None
+    max_age_us: int = 0
+    max_events: int = 0
 
 
 @message(CLIENT_CODEC, 15)
@@ -193,7 +198,7 @@ class ListContexts:
 
 @message(CLIENT_CODEC, 17)
 class ContextsAre:
-    """All contexts: [[number, name, partition or nil], …]."""
+    """All contexts: [[number, name, partition or nil, maximum age in µs, maximum events], …]."""
 
     request: int
     contexts: list[Any]
@@ -214,6 +219,17 @@ class ContextDeleted:
     """The context is gone, by this request or an earlier one."""
 
     request: int
+
+
+@message(CLIENT_CODEC, 84)
+class SetRetention:
+    """Asks partition 0's leader to set both limits of a context's retention, 0 for none. The reply is `ContextIs`."""
+
+    request: int
+    name: str
+    max_age_us: int
+    max_events: int
+    deadline_us: int
 
 
 @message(CLIENT_CODEC, 20)
@@ -266,6 +282,8 @@ class AppendsDone:
     `logged` applies to every attempt with that sequence number; otherwise it applies to this attempt alone, and is
     final only if no other attempt is unanswered. STALE_MARK works the same way: mark, value, actual, logged. `logged`
     may be followed by the hex ID of an event that is stored where the append expects it, but with different content.
+    EVENTS_DELETED has stream, expected, the stream's first remaining version, logged. A deletion of a version that the
+    stream has not reached gets WRONG_VERSION, although `expected` is `actual` or any version.
     """
 
     partition: int
@@ -304,6 +322,9 @@ class StreamIs:
     each event, and the events as in `rewind_cluster.columns`. The first and last row may hold events beyond what was
     asked for. `more`: ask again from the last version on. `version` is the stream's, `position` the context's newest in
     this partition, when the chunk was read.
+
+    The events below `first_version` are missing, and the chunk skips them. Those below `truncated` were deleted, and
+    the others have expired. `expired` is the context's low watermark: the position of its last expired event.
     """
 
     request: int
@@ -311,6 +332,9 @@ class StreamIs:
     position: int
     more: bool
     clock: int = 0
+    first_version: int = 1
+    truncated: int = 1
+    expired: int = 0
 
 
 @message(CLIENT_CODEC, 32)
@@ -353,13 +377,14 @@ class ListStreams:
 
 @message(CLIENT_CODEC, 35)
 class StreamsAre:
-    """Names of streams. `more`: ask again after the last."""
+    """Names of streams. `more`: ask again after `last_examined`, or if that is "" after the last of `names`."""
 
     request: int
     names: list[Any]
     position: int
     more: bool
     clock: int = 0
+    last_examined: str = ""
 
 
 @message(CLIENT_CODEC, 40)
@@ -447,6 +472,11 @@ class Failed:
     text: str
     node_id: str
     term: int
+
+
+def upgrade_for_deletions(what: str) -> str:
+    """Return the error text for a client below feature level 5 that has reached a missing event of `what`."""
+    return f"{what}: events were deleted here; upgrade this client"
 
 
 def elsewhere(partition: int, leader: str) -> str:

@@ -82,7 +82,8 @@ class ClusterMap:
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # The highest context number ever assigned.
         self.deleted_at: dict[int, int] = {}  # The timestamp of each deleted context's deletion, by number.
-        self.retentions: dict[int, Retention] = {}  # The policies that have a limit, by context number.
+        # The retention policies, by context number. A lifted one stays without limits, because events may have expired.
+        self.retentions: dict[int, Retention] = {}
         self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # The names of permanently removed nodes, by ID.
         replicas = odd(bootstrap_record.replication_factor)
@@ -172,15 +173,9 @@ class ClusterMap:
                 self.retentions.pop(change.number, None)
                 self.deleted_at[change.number] = self.timestamp
             case Retention():
-                self._apply_retention(change)
+                self.retentions[change.context] = change
             case _:
                 self.access.apply(index, self.timestamp, change, self.client_addresses())
-
-    def _apply_retention(self, retention: Retention) -> None:
-        if retention.max_age_us or retention.max_events:
-            self.retentions[retention.context] = retention
-        else:
-            self.retentions.pop(retention.context, None)
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:

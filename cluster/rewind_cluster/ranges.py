@@ -7,6 +7,9 @@ receiver checks that each range begins where the last one ended, which detects a
 A row holds a run's events as columns, see `rewind_cluster.columns`: all of them as stored, or those that match a filter
 or that a range begins with. Rows hold only events of their range, and come in the requested order; the events within a
 row always ascend.
+
+A range also covers deleted and expired positions, and counts them. It lies either wholly above the context's low
+watermark, the position of its last expired event, or wholly at or below it.
 """
 
 from collections.abc import Sequence
@@ -51,7 +54,8 @@ class EventsAre:
 
     It continues the previous range, or `Subscribe`. Without rows it is a heartbeat, sent at least once a second, that
     shows how far the filter has scanned. `position` is the context's newest at this replica, which may lag the leader.
-    `last_timestamp` as in `AllIs`.
+    `last_timestamp` and `deleted` as in `AllIs`. `expired` is the low watermark if the range had expired before the
+    node read it, and otherwise 0.
     """
 
     subscription: int
@@ -60,6 +64,8 @@ class EventsAre:
     position: int
     clock: int = 0
     last_timestamp: int = 0
+    expired: int = 0
+    deleted: int = 0
 
 
 @message(CLIENT_CODEC, 26)
@@ -113,6 +119,7 @@ class AllIs:
     """The reply to `ReadAll`: a range of a context. The second frame holds its rows, perhaps none.
 
     `position` is the context's newest in this partition when it was read. If `more`, ask again after `through`.
+    `expired` is the low watermark, and `deleted` the number of positions in the range whose events are missing.
     """
 
     request: int
@@ -122,6 +129,8 @@ class AllIs:
     more: bool
     clock: int = 0
     last_timestamp: int = 0
+    expired: int = 0
+    deleted: int = 0
 
 
 @message(CLIENT_CODEC, 38)
@@ -138,11 +147,16 @@ class GetPosition:
 
 @message(CLIENT_CODEC, 39)
 class PositionIs:
-    """A context's newest position in one partition, 0 where it has no event there."""
+    """A context's newest position in one partition, 0 where it has no event there.
+
+    `expired` is the low watermark, and `due` the last position that has expired or is due to expire.
+    """
 
     request: int
     position: int
     clock: int = 0
+    expired: int = 0
+    due: int = 0
 
 
 @message(CLIENT_CODEC, 80)

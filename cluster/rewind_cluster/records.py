@@ -113,7 +113,8 @@ class Refusal(NamedTuple):
 
     If `of_mark` (from feature level 4 on), `stream` names a tracking mark, which could not be advanced to `expected`
     because it was at `actual`. `duplicate_id` is the hex ID of an event in the append that is already stored with other
-    content. Older nodes ignore it.
+    content. Older nodes ignore it. If `is_deleted` (from feature level 5 on), the events after `expected` are deleted
+    or erased, and `actual` is the stream's first remaining version.
     """
 
     session: int
@@ -124,6 +125,7 @@ class Refusal(NamedTuple):
     actual: int
     of_mark: bool = False
     duplicate_id: str = ""
+    is_deleted: bool = False
 
 
 class Marking(NamedTuple):
@@ -174,7 +176,10 @@ def pack_run(run: RecordBatch, events: bytes) -> bytes:
 
 def pack_refusal(refusal: Refusal) -> bytes:
     """Return the bytes of a refusal's record."""
-    fields = len(refusal) if refusal.duplicate_id else REFUSAL_FIELDS + refusal.of_mark
+    # Trailing fields that have their default are left out.
+    fields = max(
+        (number + 1 for number in range(REFUSAL_FIELDS, len(refusal)) if refusal[number]), default=REFUSAL_FIELDS
+    )
     return pack_record(RecordKind.REFUSAL, refusal[:fields])
 
 
@@ -230,9 +235,9 @@ def unpack_refusal(payload: Sequence[Any]) -> Refusal:
     """Return a refusal from its record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < REFUSAL_FIELDS:
         raise DamagedError(f"a refusal's record is no array of {REFUSAL_FIELDS} or more")
-    of_mark, duplicate_id, *_ = [*payload, False, ""][REFUSAL_FIELDS:]
+    of_mark, duplicate_id, is_deleted, *_ = [*payload, None, None, None][REFUSAL_FIELDS:]
     duplicate_id = duplicate_id if type(duplicate_id) is str and _HEX_ID.fullmatch(duplicate_id) else ""
-    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, duplicate_id))
+    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, duplicate_id, is_deleted is True))
     if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:6]))) != _INTEGERS_ONLY:
         raise DamagedError("a refusal's record holds other things than numbers and a stream")
     if min(refusal.session, refusal.sequence, refusal.low) < 0:

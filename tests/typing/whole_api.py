@@ -7,7 +7,7 @@ an unnecessary one, so a signature that has become too wide is found as well.
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, assert_type
 from uuid import UUID, uuid4
 
@@ -202,6 +202,23 @@ def administering_groups(store: Store) -> None:
     store.delete_group("mailer", timeout=1)
 
 
+def deleting(store: Store) -> None:
+    assert_type(store.delete_stream("cart-7", expected=3, force=True, timeout=1), AppendResult | None)
+    assert_type(store.truncate_stream("account-7", before=101), AppendResult | None)
+    assert_type(store.erase("person-7", versions=[1, 3], expected=ANY), AppendResult | None)
+    assert_type([event.erased for event in store.read("person-7", after=None)], list[bool])
+    clicks = store.set_retention("clicks", max_age=timedelta(days=30), max_events=None)
+    assert_type((clicks.max_age, clicks.max_events), tuple[timedelta | None, int | None])
+    store.erase("person-7", versions="all")  # type: ignore[arg-type]
+    try:
+        store.delete_stream("cart-7")
+        list(store.read_all(skip_expired=False))
+    except rewind.GroupBehind as error:
+        assert_type(error.groups, tuple[str, ...])
+    except rewind.EventsDeleted as error:
+        assert_type((error.first_version, error.checkpoint), tuple[int | None, str | None])
+
+
 def the_cluster(store: Store) -> None:
     assert_type(store.create_context("ledger", ordered=True, timeout=1), Context)
     assert_type(store.with_context("ledger", timeout=1), Store)
@@ -290,6 +307,13 @@ async def administering_groups_async(store: AsyncStore) -> None:
     assert_type(await store.discard_parked("mailer", [(1, 17), parked[0].event], timeout=1), int)
     assert_type(await store.reset_group("mailer", after=NOW, timeout=1), bool)
     await store.delete_group("mailer", timeout=1)
+
+
+async def deleting_async(store: AsyncStore) -> None:
+    assert_type(await store.delete_stream("cart-7", force=True), AppendResult | None)
+    assert_type(await store.truncate_stream("account-7", before=101), AppendResult | None)
+    assert_type(await store.erase("person-7", rewind.ALL), AppendResult | None)
+    assert_type(await store.set_retention("clicks", max_events=1000), Context)
 
 
 async def the_cluster_async(store: AsyncStore) -> None:

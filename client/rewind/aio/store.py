@@ -1,10 +1,10 @@
 """The asyncio store: the same names as the blocking store's, awaitable, on the event loop that connects."""
 
 import asyncio
-from collections.abc import AsyncIterator, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Generator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from os import PathLike
 from types import TracebackType
 from typing import Any, NoReturn, Self
@@ -17,14 +17,16 @@ from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.feed import Now
 from rewind.core.keychain import Keychain
+from rewind.core.requests import Call, Request
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.clock import time_limit
+from rewind.engine.deleting import StreamDeletion, delete_request, erase_request, run_steps_async, truncate_request
 from rewind.engine.group_admin import Chosen, GroupAdmin, run_async
 from rewind.engine.loop import LoopEngine
 from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, now_us
 from rewind.errors import RewindError
-from rewind.events import ANY, AppendResult, Context
+from rewind.events import ANY, All, AppendResult, Context
 from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
@@ -263,13 +265,91 @@ class AsyncStore:
             del append  # avoids a reference cycle through the error's traceback
             raise
 
+    # ── deletion ────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    async def delete_stream(
+        self, stream: str, expected: int = ANY, *, force: bool = False, timeout: float | None = None
+    ) -> AppendResult | None:
+        """Delete all events of a stream permanently, and append the tombstone `$deleted`.
+
+        Arguments, result and errors are those of `Store.delete_stream`.
+
+        >>> added = await store.append("cart-7", NewEvent("Added", b"{}"))
+        >>> (await store.delete_stream("cart-7")).version
+        2
+        >>> [event.type async for event in store.read("cart-7", after=None)]
+        ['$deleted']
+        """
+        self._engine.check_open()
+        deletion = StreamDeletion(self._calls, stream, delete_request(), expected, force, timeout)
+        return await run_steps_async(deletion.steps(), self._execute)
+
+    async def truncate_stream(
+        self, stream: str, before: int, expected: int = ANY, *, force: bool = False, timeout: float | None = None
+    ) -> AppendResult | None:
+        """Delete a stream's events below version `before` permanently, and append the tombstone `$truncated`.
+
+        Arguments, result and errors are those of `Store.truncate_stream`.
+
+        >>> closed = await store.append("account-7", [NewEvent("Paid", b"5"), NewEvent("BooksClosed", b"5")])
+        >>> tombstone = await store.truncate_stream("account-7", before=closed.version)
+        >>> [(event.version, event.type) async for event in store.read("account-7", after=None)]
+        [(2, 'BooksClosed'), (3, '$truncated')]
+        """
+        self._engine.check_open()
+        deletion = StreamDeletion(self._calls, stream, truncate_request(before), expected, force, timeout)
+        return await run_steps_async(deletion.steps(), self._execute)
+
+    async def erase(
+        self, stream: str, versions: Iterable[int] | All, expected: int = ANY, *, timeout: float | None = None
+    ) -> AppendResult | None:
+        """Erase the data, metadata and IDs of events permanently, and append the tombstone `$erased`.
+
+        Arguments, result and errors are those of `Store.erase`.
+
+        >>> registered = await store.append("person-7", NewEvent("Registered", b'{"name": "Ada"}'))
+        >>> tombstone = await store.erase("person-7", versions=[1])
+        >>> [(event.type, event.data, event.erased) async for event in store.read("person-7")]
+        [('Registered', b'', True), ('$erased', b'{"versions":[1]}', False)]
+        """
+        self._engine.check_open()
+        deletion = StreamDeletion(self._calls, stream, erase_request(versions), expected, True, timeout)
+        return await run_steps_async(deletion.steps(), self._execute)
+
+    async def set_retention(
+        self,
+        context: str,
+        *,
+        max_age: timedelta | None = None,
+        max_events: int | None = None,
+        timeout: float | None = None,
+    ) -> Context:
+        """Set how long a context keeps its events, and return the context.
+
+        Arguments, result and errors are those of `Store.set_retention`.
+
+        >>> from datetime import timedelta
+        >>> context = await store.create_context("clicks")
+        >>> (await store.set_retention("clicks", max_age=timedelta(days=30))).max_age.days
+        30
+        """
+        request = self._calls.set_retention(context, max_age, max_events, timeout)
+        return await self._engine.start(request)  # type: ignore[no-any-return]
+
+    def _execute(self, call: Call) -> Awaitable[Any]:
+        if isinstance(call, Request):
+            return self._engine.start(call)
+        assert isinstance(call, Append)
+        self._engine.check_open()
+        return self._append(call)
+
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def read(
         self,
         stream: str,
         *,
-        after: int = 0,
+        after: int | None = 0,
         limit: int | None = None,
         reverse: bool = False,
         consistency: Consistency = "linearizable",
@@ -306,6 +386,7 @@ class AsyncStore:
         timeout: float | None = None,
         ordered: bool = False,
         until: datetime | int | None = None,
+        skip_expired: bool = False,
     ) -> AsyncContextReader:
         """Return an async iterator over the context's events after a checkpoint, None for all.
 
@@ -322,7 +403,7 @@ class AsyncStore:
         old = self._calls.old_tokens(timeout)
         after, at_least = old.convert("checkpoint", after), old.convert("token", at_least)
         read = self._calls.read_all(
-            after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until
+            after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until, skip_expired
         )
         return self._ownership.share(AsyncContextReader(self._engine, read, old))
 
@@ -335,6 +416,7 @@ class AsyncStore:
         from_leaders: bool = False,
         timeout: float | None = None,
         ordered: bool = False,
+        skip_expired: bool = False,
     ) -> AsyncSubscription:
         """Return an async iterator over the context's events after a checkpoint, past ones first, then live.
 
@@ -355,12 +437,24 @@ class AsyncStore:
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
         start_position = self._calls.subscribe(
-            old.convert("checkpoint", after), types, prefix, timeout, from_leaders=from_leaders, ordered=ordered
+            old.convert("checkpoint", after),
+            types,
+            prefix,
+            timeout,
+            from_leaders=from_leaders,
+            ordered=ordered,
+            skip_expired=skip_expired,
         )
         return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us, old))
 
     def subscribe_stream(
-        self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
+        self,
+        stream: str,
+        after: int | Now | None = 0,
+        *,
+        from_leaders: bool = False,
+        timeout: float | None = None,
+        skip_expired: bool = False,
     ) -> AsyncSubscription:
         """Return an async iterator over one stream's events with versions above `after`: past ones first, then live.
 
@@ -373,7 +467,9 @@ class AsyncStore:
         ['OrderPaid', 'OrderSent']
         """
         self._engine.check_open()
-        start_position = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
+        start_position = self._calls.subscribe_stream(
+            stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired
+        )
         return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
 
     def group(
@@ -385,6 +481,7 @@ class AsyncStore:
         types: Iterable[str] | None = None,
         prefix: str = "",
         timeout: float | None = None,
+        skip_expired: bool = False,
     ) -> AsyncGroup:
         """Return a member of a consumer group: an async iterator over its deliveries, without end.
 
@@ -402,7 +499,9 @@ class AsyncStore:
         """
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
-        pending_member = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
+        pending_member = self._calls.group(
+            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
+        )
         return self._ownership.adopt(AsyncGroup(self._engine, pending_member, self._target.timeout_us, old))
 
     async def version(
@@ -576,7 +675,7 @@ class AsyncStore:
         return await self._engine.start(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
     async def delete_context(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a context permanently. Its name can be reused; its data stays on the nodes' disks.
+        """Delete a context permanently, with its events, groups and marks. Its name can be reused.
 
         Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
         `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from os import PathLike
 from types import TracebackType
 from typing import NoReturn, Self
@@ -17,12 +17,13 @@ from rewind.core.feed import Now, StartPosition
 from rewind.core.keychain import Keychain
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.deduplication import this_caller
+from rewind.engine.deleting import StreamDeletion, delete_request, erase_request, run_steps, truncate_request
 from rewind.engine.group_admin import Chosen, GroupAdmin, run
 from rewind.engine.old_tokens import OldTokens
 from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, Engine, now_us
 from rewind.errors import RewindError
-from rewind.events import ANY, AppendResult, Context
+from rewind.events import ANY, All, AppendResult, Context
 from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
@@ -239,13 +240,93 @@ class Store:
             del append  # avoids a reference cycle through the error's traceback
             raise
 
+    # ── deletion ────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def delete_stream(
+        self, stream: str, expected: int = ANY, *, force: bool = False, timeout: float | None = None
+    ) -> AppendResult | None:
+        """Delete all events of a stream permanently, and append the tombstone `$deleted`.
+
+        Its version stays, and the next append continues after the tombstone. Returns the tombstone's result, or None if
+        the stream does not exist. `expected` is that of `append`. The call first waits until every consumer group has
+        acknowledged or parked the events, unless `force` is true.
+
+        Raises `GroupBehind`, and the errors of `append`. After `OutcomeUnknown`, call again.
+
+        >>> added = store.append("cart-7", NewEvent("Added", b"{}"))
+        >>> store.delete_stream("cart-7").version
+        2
+        >>> [event.type for event in store.read("cart-7", after=None)]
+        ['$deleted']
+        """
+        self._engine.check_open()
+        deletion = StreamDeletion(self._calls, stream, delete_request(), expected, force, timeout)
+        return run_steps(deletion.steps(), self._engine.execute)
+
+    def truncate_stream(
+        self, stream: str, before: int, expected: int = ANY, *, force: bool = False, timeout: float | None = None
+    ) -> AppendResult | None:
+        """Delete a stream's events below version `before` permanently, and append the tombstone `$truncated`.
+
+        Versions do not change. `before` is at most the stream's version + 1. The result, the other arguments and the
+        errors are those of `delete_stream`.
+
+        >>> closed = store.append("account-7", [NewEvent("Paid", b"5"), NewEvent("BooksClosed", b"5")])
+        >>> tombstone = store.truncate_stream("account-7", before=closed.version)
+        >>> [(event.version, event.type) for event in store.read("account-7", after=None)]
+        [(2, 'BooksClosed'), (3, '$truncated')]
+        """
+        self._engine.check_open()
+        deletion = StreamDeletion(self._calls, stream, truncate_request(before), expected, force, timeout)
+        return run_steps(deletion.steps(), self._engine.execute)
+
+    def erase(
+        self, stream: str, versions: Iterable[int] | All, expected: int = ANY, *, timeout: float | None = None
+    ) -> AppendResult | None:
+        """Erase the data, metadata and IDs of events permanently, and append the tombstone `$erased`.
+
+        The events keep their stream, version, type, position and time. `versions`: up to 4,096, or `rewind.ALL` for all
+        events so far. It does not wait for groups. The result and the other errors are those of `delete_stream`.
+
+        >>> registered = store.append("person-7", NewEvent("Registered", b'{"name": "Ada"}'))
+        >>> tombstone = store.erase("person-7", versions=[1])
+        >>> [(event.type, event.data, event.erased) for event in store.read("person-7")]
+        [('Registered', b'', True), ('$erased', b'{"versions":[1]}', False)]
+        """
+        self._engine.check_open()
+        deletion = StreamDeletion(self._calls, stream, erase_request(versions), expected, True, timeout)
+        return run_steps(deletion.steps(), self._engine.execute)
+
+    def set_retention(
+        self,
+        context: str,
+        *,
+        max_age: timedelta | None = None,
+        max_events: int | None = None,
+        timeout: float | None = None,
+    ) -> Context:
+        """Set how long a context keeps its events, and return the context.
+
+        An event expires when it is older than `max_age`, or when `max_events` newer positions follow it in its
+        partition. Each call sets both limits; None is no limit. Expired events cannot be brought back.
+
+        Raises `ContextNotFound`, `InvalidArgument`, `AccessDenied`, `Unavailable`, `OutcomeUnknown`.
+
+        >>> from datetime import timedelta
+        >>> context = store.create_context("clicks")
+        >>> store.set_retention("clicks", max_age=timedelta(days=30)).max_age.days
+        30
+        """
+        request = self._calls.set_retention(context, max_age, max_events, timeout)
+        return self._engine.execute(request)  # type: ignore[no-any-return]
+
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def read(
         self,
         stream: str,
         *,
-        after: int = 0,
+        after: int | None = 0,
         limit: int | None = None,
         reverse: bool = False,
         consistency: Consistency = "linearizable",
@@ -258,7 +339,8 @@ class Store:
         `at_least`, a token, it has caught up that far. `timeout` applies to each chunk of about 1,000 events.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`
-        covers what it has read.
+        covers what it has read. It raises `EventsDeleted` at an event that was deleted or has expired; `after=None`
+        reads the events that are left.
 
         >>> result = store.append("order-2", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> [(event.version, event.type) for event in store.read("order-2")]
@@ -287,6 +369,7 @@ class Store:
         timeout: float | None = None,
         ordered: bool = False,
         until: datetime | int | None = None,
+        skip_expired: bool = False,
     ) -> ContextReader:
         """Return an iterator over the context's events after a checkpoint, None for all.
 
@@ -301,7 +384,8 @@ class Store:
         leaders of all partitions. `reverse`, with `ordered` or in an ordered context: newest first, down to `after`.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again; its `checkpoint`
-        includes the event just yielded.
+        includes the event just yielded. It skips deleted events. It raises `EventsDeleted` if events after its
+        checkpoint have expired; with `skip_expired` it logs a warning and continues.
 
         >>> placed = store.append("order-3", NewEvent("OrderPlaced", b"{}"))
         >>> events = store.read_all(types=["OrderPlaced"], prefix="order-")
@@ -317,7 +401,7 @@ class Store:
         old = self._calls.old_tokens(timeout)
         after, at_least = old.convert("checkpoint", after), old.convert("token", at_least)
         read = self._calls.read_all(
-            after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until
+            after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until, skip_expired
         )
         self._verify(old)
         return self._ownership.share(ContextReader(self._engine, read))
@@ -331,6 +415,7 @@ class Store:
         from_leaders: bool = False,
         timeout: float | None = None,
         ordered: bool = False,
+        skip_expired: bool = False,
     ) -> Subscription:
         """Return an iterator over the context's events after a checkpoint, past ones first, then live, without end.
 
@@ -344,7 +429,7 @@ class Store:
         `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
 
         Raises `InvalidArgument`, for a checkpoint beyond the newest event too, `DeadlineExceeded`, and `Overloaded` if
-        the store has too many subscriptions.
+        the store has too many subscriptions. `EventsDeleted` and `skip_expired` are as in `read_all`.
 
         >>> placed = store.append("order-4", NewEvent("OrderPlaced", b"{}"))
         >>> with store.subscribe(prefix="order-") as subscription:
@@ -359,7 +444,13 @@ class Store:
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
         start_position = self._calls.subscribe(
-            old.convert("checkpoint", after), types, prefix, timeout, from_leaders=from_leaders, ordered=ordered
+            old.convert("checkpoint", after),
+            types,
+            prefix,
+            timeout,
+            from_leaders=from_leaders,
+            ordered=ordered,
+            skip_expired=skip_expired,
         )
         self._verify(old)
         return self._subscribe(start_position)
@@ -369,13 +460,21 @@ class Store:
             old.verify(self._engine.execute_all(old.requests()))
 
     def subscribe_stream(
-        self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
+        self,
+        stream: str,
+        after: int | Now | None = 0,
+        *,
+        from_leaders: bool = False,
+        timeout: float | None = None,
+        skip_expired: bool = False,
     ) -> Subscription:
         """Return an iterator over one stream's events with versions above `after`: past ones first, then live.
 
         The stream need not exist, and the subscription waits for a future version. `NOW` is the stream's version when
         the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
         partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
+        Deleted events are skipped. At expired ones the iterator raises `EventsDeleted`, unless `skip_expired` is true;
+        `after=None` starts with the first event that is left.
 
         Raises `InvalidArgument`, `TooLarge`, `Overloaded`, and with `NOW` `DeadlineExceeded`.
 
@@ -386,7 +485,9 @@ class Store:
         ['OrderPaid', 'OrderSent']
         """
         self._engine.check_open()
-        return self._subscribe(self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders))
+        return self._subscribe(
+            self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired)
+        )
 
     def _subscribe(self, start_position: StartPosition) -> Subscription:
         deadline_us = now_us() + start_position.timeout_us
@@ -406,6 +507,7 @@ class Store:
         types: Iterable[str] | None = None,
         prefix: str = "",
         timeout: float | None = None,
+        skip_expired: bool = False,
     ) -> Group:
         """Become a member of a consumer group and return an iterator over its deliveries, without end.
 
@@ -415,7 +517,9 @@ class Store:
         group's state. `after`: where a new group starts, as in `subscribe`. `types` and `prefix`, as in `read_all`,
         should be the same for all members. `timeout`: seconds to find the start position; the iteration has no timeout.
 
-        Raises `InvalidArgument`, for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
+        Raises `InvalidArgument`, for a checkpoint beyond the newest event too, and `DeadlineExceeded`. If events expire
+        before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
+        logs a warning and continues.
 
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> with store.group("mailer") as group:
@@ -425,7 +529,9 @@ class Store:
         """
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
-        pending_member = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
+        pending_member = self._calls.group(
+            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
+        )
         self._verify(old)
         for partition, newest in self._engine.execute_all(pending_member.start_position.requests()):
             pending_member.start_position.accept(partition, newest)
@@ -613,7 +719,7 @@ class Store:
         return self._engine.execute(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
     def delete_context(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a context permanently. Its name can be reused; its data stays on the nodes' disks.
+        """Delete a context permanently, with its events, groups and marks. Its name can be reused.
 
         Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
         `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.

@@ -33,6 +33,7 @@ PERMISSION_OPTIONS = {
     Permission.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
     Permission.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
     Permission.CONSUME: ("CONTEXT/GROUP", "Be a member of the group, and read."),
+    Permission.DELETE: ("CONTEXT", "Delete, truncate and erase streams, and read and append."),
     Permission.ADMINISTER: ("CONTEXT", "Everything in the context; with '*' also users and nodes."),
 }
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial, reduce
 from itertools import accumulate, chain, repeat
 from operator import add, attrgetter, iadd
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import ref
 
 from rewind.core.requests import Call
@@ -20,11 +20,14 @@ from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.columns import Counts, Events, pack_events
 from rewind_cluster.fast import native_fast_path
 
+if TYPE_CHECKING:
+    from rewind_cluster.deletion.requests import DeletionRequest
+
 RUN_BYTES_TARGET = 64 * 1024  # a larger run is closed, because a node decodes a whole run to read one event
 NAMES_SHOWN_MAX = 3  # an error names at most this many streams and marks; an append may have thousands
 ANSWER_US = 50_000  # an answer nearly always comes sooner, with slow disks and busy nodes too
 
-_SIZE, _OPEN, _SINGLE, _MARKS = map(attrgetter, ("size", "open", "single", "marks"))
+_SIZE, _OPEN, _SINGLE, _MARKS, _DELETION = map(attrgetter, ("size", "open", "single", "marks", "deletion"))
 _RESULT = partial(tuple.__new__, AppendResult)  # like `AppendResult._make`, without the cost of a Python call
 
 Part = tuple[str, int, Events]  # stream, expected version, events
@@ -63,6 +66,7 @@ class Append(Call):
 
     __slots__ = (
         "_parts",
+        "deletion",
         "given",
         "idempotent",
         "many",
@@ -102,6 +106,7 @@ class Append(Call):
         self.many = many
         self.idempotent = False  # see `rewind.core.idempotency`
         self.marks: dict[str, int] | None = None
+        self.deletion: DeletionRequest | None = None  # set if its only event is a tombstone
         self.size = size
         self.given = given
         self.previous_attempt: AppendAttempt | None = None  # set for a retry after `OutcomeUnknown`
@@ -141,6 +146,8 @@ class Append(Call):
     def describe(self) -> str:
         """Return a description for error messages."""
         streams = [f"stream {stream!r}" for stream, _, _ in self.parts]
+        if self.deletion is not None:
+            return f"deletion in {streams[0]}"
         return "append to " + first_few([*streams, *(f"mark {name!r}" for name in self.marks or ())])
 
 
@@ -167,10 +174,11 @@ def results_of(
 def runs_of(appends: Sequence[Append]) -> list[AppendRun]:
     """Return appends as runs of consecutive numbers, none much larger than `RUN_BYTES_TARGET`.
 
-    An append with marks is a run of its own.
+    An append with marks, and a deletion, is a run of its own.
     """
     are_consecutive = appends[-1].sequence - appends[0].sequence == len(appends) - 1
-    if are_consecutive and sum(map(_SIZE, appends)) < RUN_BYTES_TARGET and not any(map(_MARKS, appends)):
+    is_plain = not any(map(_MARKS, appends)) and not any(map(_DELETION, appends))
+    if are_consecutive and is_plain and sum(map(_SIZE, appends)) < RUN_BYTES_TARGET:
         return [_run(appends)]
     return list(_split(appends))
 
@@ -184,7 +192,9 @@ def _split(appends: Sequence[Append]) -> Iterator[AppendRun]:
             or appends[stop].sequence != append.sequence + 1
             or size >= RUN_BYTES_TARGET
             or append.marks
+            or append.deletion
             or appends[stop].marks
+            or appends[stop].deletion
         ):
             yield _run(appends[start:stop])
             start, size = stop, 0
@@ -222,4 +232,5 @@ def _run_of_parts(appends: Sequence[Append], in_doubt_flags: bytes) -> AppendRun
         None if len(parts) <= len(appends) else [len(append.parts) for append in appends],
         pack_events(events),
         appends[0].marks,
+        appends[0].deletion,
     )

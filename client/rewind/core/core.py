@@ -92,7 +92,7 @@ class Core:
         self._writers = Writers(
             self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
         )
-        self._idempotent = IdempotentAppends(self.append, self.request)
+        self._idempotent = IdempotentAppends(self.append, self.request, self.routing)
         self._in_flight = 0  # calls that were submitted, and that `take` has not returned as completed
         self._has_new_requests = False
         self._check_us = 0  # the next check for unresponsive nodes and unknown leaders; 0 if none is scheduled

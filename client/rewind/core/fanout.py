@@ -13,6 +13,7 @@ A follower gets no batch for events that it does not want. To advance its checkp
 are in their receive buffers.
 """
 
+import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -20,13 +21,14 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Protocol
 
+from rewind.core.expiry import check_overtaken
 from rewind.core.feed import MESSAGE_BYTES, Batch, SubscriptionState
 from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
 from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, get_position, read_chunk, read_range
 from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AFTER_US
 from rewind.core.rows import EventList, Filter, Rows
-from rewind.errors import DeadlineExceeded, ProtocolError, RewindError
+from rewind.errors import DeadlineExceeded, EventsDeleted, ProtocolError, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
 
@@ -42,6 +44,8 @@ READ_BYTES_MAX = 128 * 1024
 READ_TIMEOUT_US = WARN_AFTER_US
 
 Key = str | tuple[str, str | None]  # an index key: a stream, or a prefix and a type (None for all types)
+
+logger = logging.getLogger("rewind.client")
 
 
 class FeedHost(Protocol):
@@ -94,15 +98,20 @@ class Follower:
     `through`: everything up to here was delivered; while it is attached, up to the shared feed's `through` as well.
     `version`: in a subscription to one stream, the version of the last delivered event.
     `head`: the partition's newest position when the subscription began, None until that is known.
+
+    Retention can make a stream start again at version 1. So once the stream `has_reached_version`, the follower selects
+    its events by position. In a context with expired events it then also `reads_by_position`.
     """
 
     __slots__ = (
         "budget",
         "buffered_bytes",
+        "has_reached_version",
         "head",
         "is_busy",
         "is_first",
         "partition",
+        "reads_by_position",
         "shared",
         "subscription",
         "through",
@@ -118,6 +127,8 @@ class Follower:
         self.shared = shared
         self.through = subscription.positions[partition]
         self.version = subscription.version
+        self.has_reached_version = False
+        self.reads_by_position = not subscription.stream
         self.head = subscription.newest.get(partition)
         self.buffered_bytes = 0  # delivered, but not consumed yet
         self.is_busy = False  # the follower is attached, or waits for something other than its consumer
@@ -138,6 +149,8 @@ class Follower:
             self.subscription.event_filter.prefix,
             self.subscription.event_filter.types,
         )
+        if stream and self.has_reached_version:
+            return [event for event in events if event.stream == stream and event.position > through]
         if stream:
             return [event for event in events if event.stream == stream and event.version > self.version]
         return [
@@ -251,8 +264,13 @@ class SharedFeed:
 
     # ── live events ─────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def accept(self, batch: Batch) -> None:
-        """Deliver a range of the feed to the attached followers, and keep it in the history."""
+    def accept(self, batch: Batch, expired: int = 0) -> None:
+        """Deliver a range of the feed to the attached followers, and keep it in the history.
+
+        `expired` is the partition's low watermark.
+        """
+        if self._through < min(expired, batch.through):
+            self._skip_expired(batch.through)
         events = list(batch.rows.events())
         for follower, (found, size) in self._index.match(events).items():
             if follower.buffered_bytes >= self._fanout.window(follower):
@@ -268,6 +286,14 @@ class SharedFeed:
         early, self._ahead = self._ahead, []
         for follower in early:
             self.schedule(follower)
+
+    def _skip_expired(self, through: int) -> None:
+        """Detach all followers before an expired range, so that each finds out by reading whether it is overtaken."""
+        for follower in [each for each in self.followers if each in self._index]:
+            self._detach(follower)
+            self.schedule(follower)
+        self._history.clear()
+        self._history_bytes, self._oldest = 0, through
 
     def put(self, batch: Batch) -> None:
         """Publish the end of a range; the shell calls this after it has put the followers' batches."""
@@ -292,7 +318,7 @@ class SharedFeed:
         self, follower: Follower, events: list[Event], through: int, size: int, *, attached: bool = False
     ) -> None:
         if events and follower.subscription.stream:
-            follower.version = events[-1].version
+            follower.version, follower.has_reached_version = events[-1].version, True
         self._deliver(follower, EventList(follower.partition, events, len(events)), through, size, attached=attached)
 
     def _deliver(self, follower: Follower, rows: Rows | EventList, through: int, size: int, *, attached: bool) -> None:
@@ -343,7 +369,7 @@ class SharedFeed:
             source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders
         )
         self.subscription.window = first.subscription.window
-        self.subscription.consumer = self
+        self.subscription.consumer, self.subscription.is_shared_feed = self, True
         self._host.add(self.subscription, now_us)
 
     def _replay(self, follower: Follower) -> None:
@@ -389,12 +415,9 @@ class SharedFeed:
         size = min(READ_BYTES_MAX, budget_bytes // 2)
         follower.budget.used += size
         accept: Callable[[Any], None]
-        if subscription.stream:
+        if not follower.reads_by_position:
             after = follower.version
-            read = StreamRead(
-                *where, subscription.stream, consistency, READ_TIMEOUT_US, after=after, limit=None, reverse=False
-            )
-            accept = partial(self._accept_chunk, follower, read)
+            accept = partial(self._accept_chunk, follower)
             make_request = partial(
                 read_chunk, *where, subscription.stream, consistency, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX
             )
@@ -415,19 +438,45 @@ class SharedFeed:
         if error is None and follower in self.followers:
             try:
                 accept(request.result)
-            except ProtocolError as protocol_error:
-                error = protocol_error
+            except (ProtocolError, EventsDeleted) as rejection:
+                error = rejection
         follower.budget.release(size)
         self._resume(follower, error)
 
     def _accept_range(self, follower: Follower, found: ContextRange) -> None:
         if not follower.through == found.after < found.through:
             raise ProtocolError(f"a node sent positions {found.after} to {found.through} after {follower.through}")
-        size = MESSAGE_BYTES + sum(len(row.events) for row, _ in found.rows.rows)
-        self._deliver(follower, found.rows, found.through, size, attached=False)
+        subscription, partition = follower.subscription, follower.partition
+        check_overtaken(
+            subscription.origin,
+            {partition: found.after},
+            {partition: found.expired},
+            skip_expired=subscription.skip_expired,
+        )
+        if subscription.stream:  # The filter is a prefix, which other streams may have too.
+            events = follower.select(list(found.rows.events()))
+            self._deliver_events(follower, events, found.through, _size(events))
+        else:
+            size = MESSAGE_BYTES + sum(len(row.events) for row, _ in found.rows.rows)
+            self._deliver(follower, found.rows, found.through, size, attached=False)
 
-    def _accept_chunk(self, follower: Follower, read: StreamRead, chunk: StreamChunk) -> None:
-        events = read.accept(chunk)
+    def _accept_chunk(self, follower: Follower, chunk: StreamChunk) -> None:
+        subscription = follower.subscription
+        if chunk.expired and follower.has_reached_version:
+            follower.reads_by_position = True
+            return
+        may_skip = subscription.skip_expired or subscription.starts_at_oldest
+        # Deleted events are skipped in any case, because the tombstone reports them.
+        after = max(follower.version, (chunk.first_version if may_skip else chunk.truncated) - 1)
+        consistency = ReadConsistency(fresh=False, at_least=0)
+        where = subscription.origin, follower.partition, subscription.stream
+        events = StreamRead(*where, consistency, READ_TIMEOUT_US, after=after, limit=None, reverse=False).accept(chunk)
+        if subscription.skip_expired and max(follower.version + 1, chunk.truncated) < chunk.first_version:
+            logger.warning(
+                "the events of stream %r before version %d expired before they were read; skipping them",
+                subscription.stream, chunk.first_version,
+            )  # fmt: skip
+        follower.has_reached_version = chunk.version >= follower.version
         self._deliver_events(follower, events, events[-1].position if chunk.more else chunk.position, _size(events))
 
     def _resume(self, follower: Follower, error: RewindError | None) -> None:
@@ -437,6 +486,8 @@ class SharedFeed:
             self.schedule(follower)
         elif isinstance(error, DeadlineExceeded | ProtocolError):
             self._fanout.retry(follower, error)
+        elif isinstance(error, EventsDeleted):
+            self._host.fail(follower.subscription, error)
         else:
             self._host.fail(follower.subscription, type(error)(f"subscription: {error}"))
 

@@ -21,6 +21,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from rewind.core.connection import Connection
+from rewind.core.expiry import check_overtaken
 from rewind.core.request_types import ReadConsistency, get_position, get_version
 from rewind.core.requests import Request
 from rewind.core.retrying import Backoff
@@ -118,10 +119,13 @@ class SubscriptionState:
         self.ahead: dict[int, int] = {}
         self.newest: dict[int, int] = {}  # each partition's newest position at the start, if it was requested
         self.may_share = False  # whether shared feeds may serve it, which needs a `ReceiveBuffer` as consumer
+        self.is_shared_feed = False
         self.ordered = False  # its partitions are merged, see `rewind.core.order`
         self.start_cut: int | None = None  # the timestamp of a cut, if one was taken to find its start
+        self.skip_expired = False  # whether it goes on when retention has overtaken it
         self.stream = ""  # the stream's name, in a subscription to a single stream
         self.version = 0  # the version of that stream after which the subscription starts
+        self.starts_at_oldest = False  # whether that stream's first events may have expired
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
@@ -243,12 +247,24 @@ class PartitionFeed:
     def accept(self, message: EventsAre, frames: Sequence[Frame], now_us: int) -> Batch | None:
         """Validate a range and return the batch to deliver, if any.
 
-        Raises `ProtocolError` or `DamagedError` if it is not contiguous with the last one, or not what was requested.
+        Raises `ProtocolError` or `DamagedError` if it is not contiguous with the last one, or not what was requested,
+        and `EventsDeleted` if it has expired.
         """
         if message.after != self.through or message.through < message.after:
             kind = "leaves a hole" if message.after > self.through else "overlaps"
             raise ProtocolError(f"it sent {message.after} to {message.through} after {self.through}, which {kind}")
-        rows = accept_rows(self.partition, frames, message.after, message.through, self.subscription.event_filter)
+        subscription, partition, after = self.subscription, self.partition, message.after
+        rows = accept_rows(
+            partition, frames, after, message.through, subscription.event_filter, deleted=message.deleted
+        )
+        # A shared feed goes on, because each of the subscriptions that it serves decides for itself.
+        if after < min(message.expired, message.through) and not subscription.is_shared_feed:
+            check_overtaken(
+                subscription.origin,
+                {partition: after},
+                {partition: message.expired},
+                skip_expired=subscription.skip_expired,
+            )
         self.received_us = now_us
         self.was_served = True
         self.refused_us.clear()
@@ -291,8 +307,11 @@ class StartPosition:
         *,
         from_leaders: bool = False,
         seek: Seek | None = None,
+        skip_expired: bool = False,
     ) -> None:
         self._origin = origin
+        self._skip_expired = skip_expired
+        self._watermarks: dict[int, int] = {}
         self._seek = seek
         self._ahead: dict[int, int] = {}
         self._newest: dict[int, int] = {}
@@ -316,7 +335,7 @@ class StartPosition:
         position = self._positions[partition]
         self._newest[partition] = newest.newest if isinstance(newest, SeekResult) else newest
         if isinstance(newest, SeekResult):
-            self._positions[partition] = newest.after
+            self._positions[partition], self._watermarks[partition] = newest.after, newest.expired
             if newest.after > newest.newest:
                 self._ahead[partition] = newest.newest
         elif position is None:
@@ -328,8 +347,11 @@ class StartPosition:
             )
 
     def subscription(self) -> SubscriptionState:
-        """Return the subscription."""
+        """Return the subscription. Raises `EventsDeleted` if its start has expired."""
+        if not self._skip_expired:
+            check_overtaken(self._origin, self.positions(), self._watermarks, skip_expired=False)
         subscription = SubscriptionState(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
+        subscription.skip_expired = self._skip_expired
         subscription.ahead, subscription.newest, subscription.may_share = self._ahead, self._newest, True
         return subscription
 
@@ -339,12 +361,32 @@ class StartPosition:
 
 
 class StreamStartPosition(StartPosition):
-    """The start position of a subscription to one stream: after `version`, or with None after its current version."""
+    """The start position of a subscription to one stream: after `version`, or with None after its current version.
+
+    `starts_at_oldest`: it starts at the first event that is left, although earlier ones may have expired.
+    """
 
     def __init__(
-        self, origin: Origin, partition: int, stream: str, version: int | None, timeout_us: int, *, from_leaders: bool
+        self,
+        origin: Origin,
+        partition: int,
+        stream: str,
+        version: int | None,
+        timeout_us: int,
+        *,
+        from_leaders: bool,
+        starts_at_oldest: bool = False,
+        skip_expired: bool = False,
     ) -> None:
-        super().__init__(origin, {partition: 0}, Filter(None, stream), timeout_us, from_leaders=from_leaders)
+        super().__init__(
+            origin,
+            {partition: 0},
+            Filter(None, stream),
+            timeout_us,
+            from_leaders=from_leaders,
+            skip_expired=skip_expired,
+        )
+        self._starts_at_oldest = starts_at_oldest
         self._partition = partition
         self._stream = stream
         self._version = version
@@ -369,4 +411,5 @@ class StreamStartPosition(StartPosition):
         assert self._version is not None
         subscription = super().subscription()
         subscription.stream, subscription.version = self._stream, self._version
+        subscription.starts_at_oldest = self._starts_at_oldest
         return subscription

@@ -4,7 +4,10 @@ Invariant: events are sent with expected version V only after a search has shown
 they are written once, despite other clients and however late a retry arrives. If the stream has grown, the new events
 are searched and the append is tried again, until its deadline.
 
-Stored events never change, so the IDs that were read are cached, and the next search reads only new events.
+The search covers only the events that are left, so a retry whose original was deleted or erased may be written again.
+
+The IDs that were read are cached, and the next search reads only new events. Contexts with retention have no cache,
+because a forgotten stream reuses its versions.
 Idempotent appends of one client to one stream run one after the other, because they would only refuse each other.
 """
 
@@ -16,13 +19,15 @@ from uuid import UUID
 
 from rewind.core.append import Append
 from rewind.core.reads import StreamRead
-from rewind.core.refusals import not_accepted
+from rewind.core.refusals import not_accepted, retry_unverifiable
 from rewind.core.request_types import ReadConsistency
 from rewind.core.requests import Call, Request
+from rewind.core.routing import Routing
 from rewind.errors import (
     Closed,
     DeadlineExceeded,
     DuplicateEventId,
+    EventsDeleted,
     RewindError,
     Unavailable,
     WrongExpectedVersion,
@@ -77,15 +82,18 @@ class _Operation:
         self._cache = cache
         self._ids = [each for (each,) in iter_unpack(f"{ID_BYTES}s", self._events.ids)]
         self._searched = 0  # the stream does not hold the IDs up to this version
+        self._first_version = 1  # the stream's first event that is left
 
     def _run(self) -> Steps[AppendResult]:
         found = self._search(self._cache.get(self.key)) or (yield from self._search_new_events())
         while not found:
+            if ANY < self._expected < self._first_version - 1:
+                raise retry_unverifiable(self._stream, self._expected, self._first_version)
             if self._expected not in (ANY, self._searched):
                 raise WrongExpectedVersion(self._stream, self._expected, self._searched)
             try:
                 result: AppendResult = yield self._conditional_append()
-            except WrongExpectedVersion:
+            except (WrongExpectedVersion, EventsDeleted):
                 self.conflicts += 1
             else:
                 self._cache.extend(self.key, self._searched, self._events.ids)
@@ -107,7 +115,13 @@ class _Operation:
     def _search_new_events(self) -> Steps[bool]:
         read = self._read(limit=None)
         while (request := read.next_request()) is not None:
-            ids = b"".join([event.packed_id for event in read.accept((yield request))])
+            chunk = yield request
+            self._first_version = chunk.first_version
+            if chunk.version < self._searched or self._searched + 1 < chunk.first_version:
+                self._searched = chunk.first_version - 1  # The stream was forgotten, or has lost its beginning.
+                read = self._read(limit=None)
+                continue
+            ids = b"".join([event.packed_id for event in read.accept(chunk)])
             self._cache.extend(self.key, self._searched, ids)
             if self._search(ids):
                 return True
@@ -120,6 +134,8 @@ class _Operation:
         stored: list[Event] = []  # without their data: others' events may be large
         while (request := read.next_request()) is not None:
             for event in read.accept((yield request)):
+                if event.erased:
+                    raise retry_unverifiable(self._stream, self._searched, self._first_version)
                 if contents.get(event.packed_id, (event.type, event.data)) != (event.type, event.data):
                     raise DuplicateEventId(self._stream, event.id, event.version, "with other content")
                 stored.append(event._replace(data=b"", packed_metadata=None))
@@ -157,7 +173,10 @@ class IdempotentAppends:
     `submit_append` and `submit` send a step through the core. The core passes completed steps to `advance`.
     """
 
-    def __init__(self, submit_append: Callable[[Append, int], None], submit: Callable[[Request, int], None]) -> None:
+    def __init__(
+        self, submit_append: Callable[[Append, int], None], submit: Callable[[Request, int], None], routing: Routing
+    ) -> None:
+        self._routing = routing
         # Each stream with a running append has an entry here: the appends that wait behind it.
         self.queues: dict[Key, deque[_Operation]] = {}
         self._submit_append = submit_append
@@ -172,7 +191,7 @@ class IdempotentAppends:
 
     def add(self, append: Append, now_us: int) -> None:
         """Begin an append that has its deadline, or queue it behind the others to its stream."""
-        operation = _Operation(append, self._cache)
+        operation = _Operation(append, IdCache() if append.origin.context in self._routing.expiring else self._cache)
         if operation.key in self.queues:
             self.queues[operation.key].append(operation)
         else:

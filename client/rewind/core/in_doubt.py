@@ -33,7 +33,9 @@ def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> 
         deduplicator, caller = append.submitter
         deduplicator.record_unknown(append, caller)
     again = "append the same event objects again within a minute, or this error's parts"
-    if append.idempotent:
+    if append.deletion:
+        advice = "call again"
+    elif append.idempotent:
         advice = "append it again with idempotent=True, at any time and from anywhere, and it takes effect once"
     elif append.marks:
         advice = "append it again with the same marks, and it takes effect once: StaleMark says that they are set"
@@ -48,7 +50,9 @@ def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> 
     tried = (
         f"{append.describe()} (partition {append.partition}): sent, and no answer within {append.timeout_us / 1e6:g} s"
     )
-    return OutcomeUnknown(f"{tried} ({reason}); it may have been written: {advice}", append.parts)
+    return OutcomeUnknown(
+        f"{tried} ({reason}); it may have been written: {advice}", () if append.deletion else append.parts
+    )
 
 
 class OutcomeProbe(Append):

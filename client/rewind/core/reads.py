@@ -20,6 +20,7 @@ import heapq
 from collections import deque
 from collections.abc import Iterator
 
+from rewind.core.expiry import check_overtaken
 from rewind.core.request_types import (
     ContextRange,
     Names,
@@ -31,8 +32,8 @@ from rewind.core.request_types import (
 )
 from rewind.core.requests import Request
 from rewind.core.rows import Cursor, Filter
-from rewind.core.seek import Seek, SeekResult
-from rewind.errors import InvalidArgument, ProtocolError
+from rewind.core.seek import Seek, SeekResult, positions_and_watermarks
+from rewind.errors import EventsDeleted, InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
 from rewind_cluster.wire import UINT_MAX
@@ -42,7 +43,10 @@ CHUNK_BYTES_TARGET = 1024 * 1024
 
 
 class StreamRead:
-    """One read of a stream. `next_request` and `accept` alternate until `next_request` returns None."""
+    """One read of a stream. `next_request` and `accept` alternate until `next_request` returns None.
+
+    With `after` None it reads the events that are left. Otherwise it raises `EventsDeleted` at a missing event.
+    """
 
     def __init__(
         self,
@@ -52,7 +56,7 @@ class StreamRead:
         consistency: ReadConsistency,
         timeout_us: int,
         *,
-        after: int,
+        after: int | None,
         limit: int | None,
         reverse: bool,
     ) -> None:
@@ -61,10 +65,12 @@ class StreamRead:
         self._stream = stream
         self._consistency = consistency
         self._timeout_us = timeout_us
-        self._after = after
+        self._after = after or 0
+        self._reads_what_is_left = after is None
         self._remaining = limit
         self._reverse = reverse
         self._last_version: int | None = None  # the version of the last event returned
+        self._last_position = 0
         self._ended = limit == 0
         self._seen_position = consistency.at_least
 
@@ -95,7 +101,10 @@ class StreamRead:
         )
 
     def accept(self, chunk: StreamChunk) -> list[Event]:
-        """Return the requested events of a chunk, in order. A `ProtocolError` leaves the read unchanged."""
+        """Return the requested events of a chunk, in order. An error leaves the read unchanged."""
+        if (chunk.first_version > 1 or chunk.expired) and self._ends_at_missing_events(chunk):
+            self._ended = True
+            return []
         low, high = self._after, UINT_MAX  # the requested range is low < version <= high
         if self._last_version is not None:
             low, high = (low, self._last_version - 1) if self._reverse else (self._last_version, high)
@@ -107,13 +116,31 @@ class StreamRead:
         if self._last_version is None:
             self._begin(chunk)
         if events:
-            self._last_version = events[-1].version
+            self._last_version, self._last_position = events[-1].version, events[-1].position
         if self._remaining is not None:
             self._remaining -= len(events)
         self._seen_position = max(self._seen_position, chunk.position)
         first = self._after + 1 if self._reverse else None
         self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == first
         return events
+
+    def _ends_at_missing_events(self, chunk: StreamChunk) -> bool:
+        """Handle the chunk of a stream that may lack events: return whether the read ends, or raise `EventsDeleted`."""
+        if self._last_version is None:
+            if self._reads_what_is_left:
+                self._after = chunk.first_version - 1
+            is_missing = not self._reverse and self._after + 1 < chunk.first_version
+        else:
+            # Once the last event has expired, the stream may have been forgotten, and the chunk may be its successor's.
+            upcoming = self._last_version + (-1 if self._reverse else 1)
+            is_missing = upcoming < chunk.first_version or self._last_position <= chunk.expired
+        if is_missing and not (self._reverse and self._reads_what_is_left):
+            raise EventsDeleted(
+                f"reading stream {self._stream!r}: events were deleted or have expired, and the first one left is "
+                f"version {chunk.first_version}; give after=None to read what is left",
+                chunk.first_version,
+            )
+        return is_missing
 
     def _begin(self, chunk: StreamChunk) -> None:
         """Require later replicas to have reached this position: one that lags would end the read early."""
@@ -155,8 +182,10 @@ class ContextRead:
         limit: int | None,
         reverse: bool,
         seek: Seek | None = None,
+        skip_expired: bool = False,
     ) -> None:
         self._origin = origin
+        self._skip_expired = skip_expired
         self._seek = seek
         self._starts: dict[int, SeekResult] = {}
         self._cursor = Cursor(origin, positions)
@@ -205,7 +234,7 @@ class ContextRead:
         )
 
     def accept(self, partition: int, chunk: ContextRange | SeekResult) -> None:
-        """Accept a chunk. A `ProtocolError` leaves the read unchanged: call `put_back`, or accept another."""
+        """Accept a chunk. An error leaves the read unchanged: call `put_back`, or accept another."""
         if isinstance(chunk, SeekResult):
             self._start(partition, chunk)
             return
@@ -216,6 +245,9 @@ class ContextRead:
         ended = self._has_ended(partition, chunk)
         if not ended and chunk.through == chunk.after:
             raise ProtocolError(f"{self._describe(partition)}: a node sent nothing where there is more; try again")
+        if chunk.expired and chunk.through != chunk.after:
+            reached = max(min(chunk.after, chunk.through), self._lowest[partition])
+            self._check_overtaken({**self._cursor.positions, partition: reached}, {partition: chunk.expired})
         self._in_flight -= 1
         if partition not in self._newest:
             self._begin(partition, chunk)
@@ -226,6 +258,9 @@ class ContextRead:
         if self._remaining is not None:
             self._remaining -= min(self._remaining, chunk.rows.count)
 
+    def _check_overtaken(self, positions: dict[int, int], watermarks: dict[int, int]) -> None:
+        check_overtaken(self._origin, positions, watermarks, skip_expired=self._skip_expired)
+
     def put_back(self, partition: int) -> None:
         """Record that a chunk will not arrive, so that it is requested again before others."""
         self._in_flight -= 1
@@ -233,8 +268,11 @@ class ContextRead:
 
     def _start(self, partition: int, start: SeekResult) -> None:
         """Record a partition's start position. Once all are known, schedule the partitions that have events."""
-        self._in_flight -= 1
         self._starts[partition] = start
+        if len(self._starts) == len(self._lowest) and not (self._skip_expired or self._reverse):
+            # Checking all partitions at once gives the error a checkpoint that is valid in all of them.
+            self._check_overtaken(*positions_and_watermarks(self._starts))
+        self._in_flight -= 1
         self._lowest[partition] = self._cursor.positions[partition] = start.after
         self._through[partition] = None if self._reverse else start.after
         self._consistencies[partition] = self._consistencies[partition].from_here(start.newest)
@@ -317,16 +355,19 @@ class StreamList:
 
     def accept(self, partition: int, chunk: Names) -> None:
         """Accept a chunk of names from a partition."""
+        if chunk.last_examined or chunk.names:
+            self._after[partition] = chunk.last_examined or chunk.names[-1]
         if chunk.names:
-            self._after[partition] = chunk.names[-1]
             self._names[partition].extend(chunk.names)
             heapq.heappush(self._heap, (chunk.names[0], partition))
-        if not chunk.more or not chunk.names:
+        if not chunk.more or not (chunk.last_examined or chunk.names):
             self._unfinished.discard(partition)
 
     def pop(self) -> list[str]:
         """Return the next names in order, until a partition that may have more runs out."""
         popped: list[str] = []
+        if not all(self._names[partition] for partition in self._unfinished):
+            return popped  # A page had only deleted streams, so that partition's next name is still unknown.
         while self._heap:
             name, partition = heapq.heappop(self._heap)
             popped.append(name)

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 
 from rewind.arguments import TIMEOUT_MAX_S
+from rewind.core.expiry import with_consumer_checkpoint
 from rewind.core.feed import Batch, FeedProgress
 from rewind.core.rows import Cursor
 from rewind.errors import Closed, InvalidArgument, RewindError
@@ -93,8 +94,8 @@ class BaseBuffer(ABC):
         """End the subscription, with an error or because the consumer has closed it."""
         if not self.ended:
             self.ended = True
-            self.error = error
             self._discard()
+            self.error = error and with_consumer_checkpoint(error, self.checkpoint)
 
 
 class ReceiveBuffer(BaseBuffer):

@@ -13,6 +13,7 @@ from rewind.errors import (
     AccessDenied,
     ContextNotFound,
     CrossPartition,
+    EventsDeleted,
     InvalidArgument,
     Overloaded,
     RewindError,
@@ -31,7 +32,7 @@ FINAL: dict[int, type[RewindError]] = {
     Code.ACCESS_DENIED: AccessDenied,
     Code.CONTEXT_NOT_FOUND: ContextNotFound,
 }
-CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK)
+CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK, Code.EVENTS_DELETED)
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
 KNOWN_CODES = frozenset(map(int, Code))
 
@@ -59,7 +60,18 @@ def conflict(answer: list[Any]) -> RewindError:
     _, code, name, expected, actual, _, *more = answer
     if code == Code.STALE_MARK:
         return StaleMark(name, expected, actual)
+    if code == Code.EVENTS_DELETED:
+        return retry_unverifiable(name, expected, actual)
     return WrongExpectedVersion(name, expected, actual, UUID(more[0]) if more and type(more[0]) is str else None)
+
+
+def retry_unverifiable(stream: str, expected: int, first_version: int) -> EventsDeleted:
+    """Return the error of an append that may be a retry, but whose stored events are no longer there to compare."""
+    return EventsDeleted(
+        f"append to stream {stream!r} expected version {expected}, and events after that were deleted or erased: "
+        "nothing was written now, but an earlier attempt may have been; read the stream with after=None",
+        first_version,
+    )
 
 
 def not_accepted(append: Append, refusal: tuple[int | None, str], reason: str) -> RewindError:

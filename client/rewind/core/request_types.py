@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 from msgspec import Struct
@@ -27,6 +28,7 @@ from rewind_cluster.client_messages import (
     OpenSession,
     ReadStream,
     SessionIs,
+    SetRetention,
     StatusIs,
     StreamIs,
     StreamsAre,
@@ -69,11 +71,18 @@ class ReadConsistency(Struct, frozen=True):
 
 
 class StreamChunk(Struct, frozen=True):
-    """One page of a stream: the events of whole appends, the context's newest position, and whether more follow."""
+    """One page of a stream: the events of whole appends, the context's newest position, and whether more follow.
+
+    The other fields are those of `StreamIs`.
+    """
 
     events: list[Event]
     position: int
     more: bool
+    version: int = 0
+    first_version: int = 1
+    truncated: int = 1
+    expired: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +92,7 @@ class ContextRange:
     It covers the positions above `after` up to `through`. In a reverse read `through` is the lower, exclusive bound.
 
     `last_timestamp`: that of the event at which the range ends, filtered or not; 0 from a node before 0.3.0.
+    `expired`: the partition's low watermark.
     """
 
     after: int
@@ -90,14 +100,16 @@ class ContextRange:
     position: int
     rows: Rows
     last_timestamp: int = 0
+    expired: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """One page of stream names, and whether more follow."""
+    """One page of stream names, and whether more follow. `last_examined` is set if deleted streams were left out."""
 
     names: list[str]
     more: bool
+    last_examined: str = ""
 
 
 def get_map(timeout_us: int) -> Request:
@@ -158,16 +170,34 @@ def delete_context(context: Context, timeout_us: int) -> Request:
     )
 
 
+def set_retention(name: str, max_age_us: int, max_events: int, timeout_us: int) -> Request:
+    """Return a request to set a context's retention; 0 is no limit. Its result is the context."""
+    return Request(
+        f"setting the retention of context {name!r}",
+        timeout_us,
+        lambda number, deadline_us: SetRetention(number, name, max_age_us, max_events, deadline_us),
+        ContextIs,
+        _accept_context,
+        kind=RequestKind.WRITE,
+        level=feature_levels.V0_3,
+    )
+
+
 def _accept_context(message: ContextIs, _: Frames) -> Context:
-    return Context(message.name, message.number, message.partition)
+    return _context(message.number, message.name, message.partition, message.max_age_us, message.max_events)
+
+
+def _context(number: int, name: str, partition: int | None = None, max_age_us: int = 0, max_events: int = 0) -> Context:
+    if type(max_age_us) is not int or type(max_events) is not int or min(max_age_us, max_events) < 0:
+        raise ProtocolError("a context's retention has a limit that is no number")
+    return Context(name, number, partition, timedelta(microseconds=max_age_us) or None, max_events or None)
 
 
 def list_contexts(timeout_us: int, *, at_least: int | None = None) -> Request:
     """Return a request for all contexts. With `at_least`, any node answers whose map has reached that index."""
 
     def accept(message: ContextsAre, _: Frames) -> list[Context]:
-        rows = [check_shape("a context", row, int, str) for row in message.contexts]
-        return [Context(row[1], row[0], row[2] if len(row) > 2 else None) for row in rows]  # noqa: PLR2004 - partition
+        return [_context(*check_shape("a context", row, int, str)[:5]) for row in message.contexts]
 
     return Request(
         "listing contexts",
@@ -246,7 +276,15 @@ def read_chunk(
         )
 
     def accept(message: StreamIs, frames: Frames) -> StreamChunk:
-        return StreamChunk(accept_chunk(partition, stream, frames, reverse=reverse), message.position, message.more)
+        return StreamChunk(
+            accept_chunk(partition, stream, frames, reverse=reverse),
+            message.position,
+            message.more,
+            message.version,
+            message.first_version,
+            message.truncated,
+            message.expired,
+        )
 
     return Request(
         f"reading stream {stream!r} (partition {partition})",
@@ -274,7 +312,7 @@ def list_streams(
     def accept(message: StreamsAre, _: Frames) -> Names:
         if not all(type(name) is str for name in message.names):
             raise ProtocolError("a stream's name is not a text")
-        return Names(message.names, message.more)
+        return Names(message.names, message.more, message.last_examined)
 
     def make(number: int, deadline_us: int) -> ListStreams:
         return ListStreams(
@@ -333,8 +371,9 @@ def read_range(
     def accept(message: AllIs, frames: Frames) -> ContextRange:
         if message.after != message.through and (message.through < message.after) != reverse:
             raise ProtocolError(f"a range from {message.after} to {message.through} goes the wrong way")
-        rows = accept_rows(partition, frames, message.after, message.through, event_filter, reverse=reverse)
-        return ContextRange(message.after, message.through, message.position, rows, message.last_timestamp)
+        after, through = message.after, message.through
+        rows = accept_rows(partition, frames, after, through, event_filter, reverse=reverse, deleted=message.deleted)
+        return ContextRange(after, through, message.position, rows, message.last_timestamp, message.expired)
 
     return Request(
         f"reading the context's events (partition {partition})",

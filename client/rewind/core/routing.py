@@ -46,6 +46,7 @@ class Routing:
         self.index = -1
         self.level = feature_levels.FIRST  # the cluster's feature level
         self.ancestors: tuple[str, ...] = ()  # the IDs of the clusters that it was restored or recovered from
+        self.expiring: frozenset[int] = frozenset()  # the contexts whose events may expire, or may have expired
         self.slots: Slots | None = None
         self.partitions: tuple[int, ...] = ()
         self.addresses: dict[str, str] = {}  # this and `names` are keyed by node ID
@@ -109,4 +110,5 @@ class Routing:
         self.replicas = {partition: tuple(node_ids) for partition, node_ids in replicas}
         self.level = message.level
         self.ancestors = message.ancestors
+        self.expiring = frozenset(message.expiring)
         self.index = message.index

@@ -3,8 +3,8 @@
 Nodes send events in *rows*: groups of events, stored together and encoded in columns (`rewind_cluster.ranges`). A
 *range* is all rows between two positions of a partition.
 
-Rows must match the request exactly: within its range, in order, without gaps unless there is a filter, and without
-events that the filter excludes. The reader can then treat the whole range as seen.
+Rows must match the request exactly: within its range, in order, without gaps unless there is a filter or the node
+counts them as deleted, and without events that the filter excludes. The reader can then treat the whole range as seen.
 
 A checkpoint includes the last delivered event. If that is the last of its range, the checkpoint covers the whole range,
 including the filtered events.
@@ -124,9 +124,19 @@ def accept_chunk(partition: int, stream: str, frames: Sequence[Frame], *, revers
 
 
 def accept_rows(
-    partition: int, frames: Sequence[Frame], after: int, through: int, event_filter: Filter, *, reverse: bool = False
+    partition: int,
+    frames: Sequence[Frame],
+    after: int,
+    through: int,
+    event_filter: Filter,
+    *,
+    reverse: bool = False,
+    deleted: int = 0,
 ) -> Rows:
-    """Return the rows of a range, or raise `ProtocolError`, or `DamagedError` for events that cannot be read."""
+    """Return the rows of a range, or raise `ProtocolError`, or `DamagedError` for events that cannot be read.
+
+    `deleted`: the number of its positions whose events the node reports as missing.
+    """
     low, high = sorted((after, through))
     rows = unpack_rows(frames[0], low + 1, high) if frames else []
     last = low
@@ -136,7 +146,7 @@ def accept_rows(
             raise ProtocolError(f"a row begins with position {lowest}, which is not beyond {last}")
         last = row.position + (row.offsets[-1] if row.offsets else row.event_count - 1)
     count = sum(row.event_count for row in rows)
-    if event_filter.takes_all and count != high - low:
+    if event_filter.takes_all and count + deleted != high - low:
         raise ProtocolError(f"{count} events came for the {high - low} positions after {low}")
     return Rows(partition, [(row, _unpack(row, event_filter)) for row in rows], count, reverse)
 

@@ -1,6 +1,10 @@
-"""Seeking: asking each partition for the start position of a read or subscription that has no checkpoint."""
+"""Seeking: asking each partition for the start position of a read or subscription.
 
-from collections.abc import Callable
+That is needed if it starts at a time or a position. In a context with retention it is always needed, because the start
+may have expired.
+"""
+
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from rewind.core.request_types import ReadConsistency, get_position
@@ -11,14 +15,26 @@ from rewind_cluster.ranges import FindTime, TimeIs
 
 
 class SeekResult(NamedTuple):
-    """The position after which to start in a partition, and its newest position, which may be lower."""
+    """The position after which to start in a partition, and its newest position, which may be lower.
+
+    `expired`: the partition's low watermark, if it was asked for.
+    """
 
     after: int
     newest: int
+    expired: int = 0
 
 
 # Builds a request from origin, partition, consistency and timeout. The request's result is a `SeekResult`.
 Seek = Callable[[Origin, int, ReadConsistency, int], Request]
+
+
+def positions_and_watermarks(starts: Mapping[int, SeekResult]) -> tuple[dict[int, int], dict[int, int]]:
+    """Return the start positions and the low watermarks of partitions."""
+    return (
+        {partition: start.after for partition, start in starts.items()},
+        {partition: start.expired for partition, start in starts.items()},
+    )
 
 
 def seek_position(
@@ -26,7 +42,22 @@ def seek_position(
 ) -> Request:
     """Return a request for the start at a position, which the context need not have reached."""
     request = get_position(origin, partition, consistency, timeout_us)
-    request.accept = lambda message, _: SeekResult(position, message.position)
+    request.accept = lambda message, _: SeekResult(position, message.position, message.expired)
+    return request
+
+
+def seek_checkpoint(
+    positions: Mapping[int, int], origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int
+) -> Request:
+    """Return a request for the start at a checkpoint, whose position must exist."""
+    existing = ReadConsistency(consistency.fresh, max(consistency.at_least, positions[partition]))
+    return seek_position(positions[partition], origin, partition, existing, timeout_us)
+
+
+def seek_oldest(origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int) -> Request:
+    """Return a request for the start at the oldest event that is not due to expire."""
+    request = get_position(origin, partition, consistency, timeout_us)
+    request.accept = lambda message, _: SeekResult(message.due, message.position, message.expired)
     return request
 
 

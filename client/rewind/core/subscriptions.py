@@ -28,7 +28,7 @@ from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.routing import Routing
-from rewind.errors import Overloaded, RewindError, TooLarge
+from rewind.errors import EventsDeleted, Overloaded, RewindError, TooLarge
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
@@ -310,9 +310,12 @@ class Subscriptions:
         except ClusterError as error:
             self._resubscribe(feed, str(error), now_us, logging.WARNING)
             return
+        except EventsDeleted as error:
+            self.fail(feed.subscription, error)
+            return
         if batch is not None:
             if isinstance(feed.subscription.consumer, SharedFeed):
-                feed.subscription.consumer.accept(batch)
+                feed.subscription.consumer.accept(batch, message.expired)
             elif feed.subscription.ordered:
                 self._watermarks[feed.subscription].received(batch, message.last_timestamp, now_us)
             self._batches.append(batch)

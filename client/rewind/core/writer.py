@@ -172,7 +172,7 @@ class Writer:
             taken = self._take_due(now_us, end)
             if not taken:
                 break
-            if self.target.level < feature_levels.MARKS and not (taken := self._reject_marked(taken, completed)):
+            if self.target.level < feature_levels.V0_3 and not (taken := self._reject_unsupported(taken, completed)):
                 continue
             self._in_flight.append(taken[-1].sequence)
             self._last_count = len(taken)
@@ -186,11 +186,21 @@ class Writer:
                 append.open += attempt
         return batches
 
-    def _reject_marked(self, taken: list[Append], completed: list[Call]) -> list[Append]:
-        """Fail the appends with marks and return the others, because an older node would ignore the marks."""
-        text = "the partition's leader runs a release without marks: upgrade all nodes"
-        self.answered(self.epoch, [[each.sequence, Code.INVALID, text] for each in taken if each.marks], completed)
-        return [each for each in taken if not each.marks]
+    def _reject_unsupported(self, taken: list[Append], completed: list[Call]) -> list[Append]:
+        """Fail the deletions and the appends with marks that an older leader would store as plain events.
+
+        Returns the other appends.
+        """
+        assert self.target is not None
+        lacks_marks = self.target.level < feature_levels.MARKS
+        supported: list[Append] = []
+        for append in taken:
+            if feature := ("deletion" if append.deletion else "marks" if append.marks and lacks_marks else ""):
+                text = f"the partition's leader runs a release without {feature}: upgrade all nodes"
+                self.answered(self.epoch, [[append.sequence, Code.INVALID, text]], completed)
+            else:
+                supported.append(append)
+        return supported
 
     def _take_due(self, now_us: int, sequence_end: int) -> list[Append]:
         """Return one batch's appends in order: retries first, then waiting appends, which get their numbers here.

@@ -23,7 +23,7 @@ from rewind.core.request_types import ReadConsistency
 from rewind.core.requests import Request
 from rewind.core.routing import Routing
 from rewind.core.rows import Filter
-from rewind.core.seek import Seek, seek_position, seek_time
+from rewind.core.seek import Seek, seek_checkpoint, seek_oldest, seek_position, seek_time
 from rewind.engine.deduplication import RetryDeduplicator, this_caller
 from rewind.engine.old_tokens import OldTokens
 from rewind.errors import (
@@ -167,6 +167,8 @@ class Calls:
 
     def failed(self, append: Append, error: RewindError) -> None:
         """Record that an append failed in the current thread or task, so that a retry can be deduplicated."""
+        if append.deletion is not None:
+            return  # Its tombstone is no event object of the caller's, so no later call can be its retry.
         if isinstance(error, OutcomeUnknown) or (append.previous_attempt and error.retriable):
             self.deduplicator.record_unknown(append, this_caller())
 
@@ -220,7 +222,7 @@ class Calls:
     def read(
         self,
         stream: str,
-        after: int,
+        after: int | None,
         limit: int | None,
         reverse: bool,
         consistency: str,
@@ -236,7 +238,7 @@ class Calls:
             name,
             self._read_consistency(partition, consistency, at_least),
             self.timeout(timeout),
-            after=arguments.check_after(after),
+            after=None if after is None else arguments.check_after(after),
             limit=arguments.check_limit(limit),
             reverse=arguments.check_flag("reverse", reverse),
         )
@@ -253,10 +255,12 @@ class Calls:
         timeout: float | None,
         ordered: bool = False,
         until: datetime | int | None = None,
+        skip_expired: bool = False,
     ) -> ContextRead | OrderedRead:
         """Return a read of the whole context."""
         partitions = self.partitions
         arguments.check_flag("ordered", ordered)
+        arguments.check_flag("skip_expired", skip_expired)
         if arguments.check_flag("reverse", reverse) and len(partitions) > 1 and not ordered:
             raise InvalidArgument(
                 "reverse: this context has no one order to reverse; give ordered=True, or use an ordered context"
@@ -266,7 +270,7 @@ class Calls:
             if not is_fresh:
                 what = "ordered=True" if until is None else "until"
                 raise InvalidArgument(f'{what} needs the leaders of all partitions; leave it or consistency="any" out')
-            return self._ordered_read(after, limit, types, prefix, reverse, at_least, timeout, until)
+            return self._ordered_read(after, limit, types, prefix, reverse, at_least, timeout, until, skip_expired)
         seek = self._seek(after)
         positions = self._positions(None if seek else after)
         consistencies = {
@@ -283,7 +287,8 @@ class Calls:
             event_filter=Filter(arguments.check_types(types), arguments.check_prefix(prefix)),
             limit=arguments.check_limit(limit),
             reverse=reverse,
-            seek=seek,
+            seek=seek or self._seek_retained(after),
+            skip_expired=skip_expired,
         )
 
     def _needs_cut(self, after: object, *, may_ask_leaders: bool = True) -> bool:
@@ -304,6 +309,7 @@ class Calls:
         at_least: str | None,
         timeout: float | None,
         until: datetime | int | None,
+        skip_expired: bool,
     ) -> OrderedRead:
         positions = self._positions(None if isinstance(after, datetime) else after)
         required = {} if at_least is None else read_token(at_least, self.origin)
@@ -321,6 +327,8 @@ class Calls:
             reverse=reverse,
             after=arguments.check_time(after) if isinstance(after, datetime) else None,
             until=None if until is None else arguments.check_until(until),
+            seek=self._seek_retained(after),
+            skip_expired=skip_expired,
         )
 
     def subscribe(
@@ -332,11 +340,13 @@ class Calls:
         *,
         from_leaders: bool = False,
         ordered: bool = False,
+        skip_expired: bool = False,
     ) -> StartPosition:
         """Return the start position of a subscription."""
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
         prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
+        arguments.check_flag("skip_expired", skip_expired)
         seek = self._seek(after)
         if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCK_SKEW_MAX:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
@@ -350,19 +360,42 @@ class Calls:
                 from_leaders=prefers_leaders,
                 after=arguments.check_time(after) if isinstance(after, datetime) else None,
                 needs_cut=self._routing.level < feature_levels.V0_3,
+                seek=self._seek_retained(after),
+                skip_expired=skip_expired,
             )
-        return StartPosition(self.origin, positions, event_filter, timeout_us, from_leaders=prefers_leaders, seek=seek)
+        return StartPosition(
+            self.origin,
+            positions,
+            event_filter,
+            timeout_us,
+            from_leaders=prefers_leaders,
+            seek=seek or self._seek_retained(after),
+            skip_expired=skip_expired,
+        )
 
     def subscribe_stream(
-        self, stream: str, after: int | Now, timeout: float | None, *, from_leaders: bool = False
+        self,
+        stream: str,
+        after: int | Now | None,
+        timeout: float | None,
+        *,
+        from_leaders: bool = False,
+        skip_expired: bool = False,
     ) -> StartPosition:
         """Return the start position of a subscription to one stream."""
         name = arguments.check_stream(stream)
-        version = None if after is NOW else arguments.check_after(after)
+        version = None if after is NOW else arguments.check_after(0 if after is None else after)
         prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
         timeout_us = self.timeout(timeout)
         return StreamStartPosition(
-            self.origin, self.partition_of(name), name, version, timeout_us, from_leaders=prefers_leaders
+            self.origin,
+            self.partition_of(name),
+            name,
+            version,
+            timeout_us,
+            from_leaders=prefers_leaders,
+            starts_at_oldest=after is None,
+            skip_expired=arguments.check_flag("skip_expired", skip_expired),
         )
 
     def group(
@@ -373,6 +406,7 @@ class Calls:
         types: Iterable[str] | None,
         prefix: str,
         timeout: float | None,
+        skip_expired: bool = False,
     ) -> PendingMember:
         """Return a group member that has yet to join."""
         group = arguments.check_group(name)
@@ -384,7 +418,10 @@ class Calls:
         start_position = self.subscribe(after, types, prefix, timeout)
         coordinator = self.partition_of(group)
         member, label = urandom(MEMBER_BYTES), f"{gethostname()}:{getpid()}"[:LABEL_CHARACTERS_MAX]
-        spec = MemberSpec(self.origin, group, member, label, coordinator, {}, event_filter, attempts)
+        skips = arguments.check_flag("skip_expired", skip_expired)
+        spec = MemberSpec(
+            self.origin, group, member, label, coordinator, {}, event_filter, attempts, skip_expired=skips
+        )
         return PendingMember(spec, start_position)
 
     def _seek(self, after: object) -> Seek | None:
@@ -394,6 +431,14 @@ class Calls:
         if type(after) is int and any(self._positions(after).values()):
             return partial(seek_position, after)
         return None
+
+    def _seek_retained(self, after: object) -> Seek | None:
+        """Return the search that a context with retention needs for its start or for a checkpoint."""
+        if self.origin.context not in self._routing.expiring:
+            return None
+        if after is None:
+            return seek_oldest
+        return partial(seek_checkpoint, self._positions(after)) if isinstance(after, str) else None
 
     def _positions(self, after: object) -> dict[int, int]:
         if after is None:
@@ -454,6 +499,13 @@ class Calls:
         if found is None:
             raise ContextNotFound(f"there is no context {checked!r}: see `rewind context list`")
         return request_types.delete_context(found, max(1, listing.deadline_us - now_us))
+
+    def set_retention(
+        self, name: str, max_age: timedelta | None, max_events: int | None, timeout: float | None
+    ) -> Request:
+        """Return a request to set a context's retention."""
+        limits = arguments.check_retention(max_age, max_events)
+        return request_types.set_retention(arguments.check_context(name), *limits, self.timeout(timeout))
 
     def contexts(self, timeout: float | None) -> Request:
         """Return a request for all contexts."""

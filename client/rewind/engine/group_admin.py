@@ -24,6 +24,7 @@ from rewind.events import Event
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind.tokens import Origin
 from rewind_cluster.client_messages import Code
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.group_messages import (
     PARKED_MAX,
     DeleteGroup,
@@ -245,7 +246,11 @@ class GroupAdmin:
             page: ParkedPage = (yield {partition: listing})[partition]
             positions = [row.position for row in page.rows]
             events = yield {each: read_event(self._origin, partition, each, self._left_us) for each in positions}
-            found += [ParkedEvent(events[row.position], row.reason, row.attempts, row.replaying) for row in page.rows]
+            for row in page.rows:
+                event = events[row.position]
+                if not isinstance(event, Event):
+                    event = Event("", 0, "", b"", 0, row.position, partition, ERASED_ID, ERASED_METADATA)
+                found.append(ParkedEvent(event, row.reason, row.attempts, row.replaying))
             if not (page.more and positions):
                 break
             after = positions[-1]

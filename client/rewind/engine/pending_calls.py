@@ -138,6 +138,6 @@ def _complete_future(call: Call) -> None:
 
 def _unanswered(call: Call, reason: str) -> RewindError:
     if isinstance(call, Append) or (isinstance(call, Request) and call.kind is RequestKind.WRITE):
-        parts = call.parts if isinstance(call, Append) else ()
+        parts = call.parts if isinstance(call, Append) and call.deletion is None else ()
         return OutcomeUnknown(f"{call.describe()}: {reason}; it may have taken effect: check, then try again", parts)
     return Closed(f"{call.describe()}: {reason}")

@@ -21,8 +21,19 @@ class Permission(StrEnum):
     READ = "read"
     APPEND = "append"
     CONSUME = "consume"  # This includes reading, because members of a group subscribe like readers.
+    DELETE = "delete"  # This includes reading and appending. It exists from feature level 5 on.
     ADMINISTER = "administer"  # This includes all other permissions.
     BACKUP = "backup"  # reading every log, from feature level 5 on
+
+
+# The first permission of each pair includes the second.
+_IMPLIED = frozenset(
+    (
+        (Permission.CONSUME, Permission.READ),
+        (Permission.DELETE, Permission.READ),
+        (Permission.DELETE, Permission.APPEND),
+    )
+)
 
 
 class Grant(NamedTuple):
@@ -55,8 +66,7 @@ class Grant(NamedTuple):
 
     def includes(self, right: Permission) -> bool:
         """Return whether this grant gives a permission, whatever the context."""
-        implies_read = self.right == Permission.CONSUME and right == Permission.READ
-        return self.right in (right, Permission.ADMINISTER) or implies_read
+        return self.right in (right, Permission.ADMINISTER) or (self.right, right) in _IMPLIED
 
     def allows(self, right: Permission, context: str, group: str = "") -> bool:
         """Return whether this grant gives a permission in a context. `group` matters only for `consume`."""

@@ -17,7 +17,7 @@ ERASED_METADATA = ENCODER.encode({ERASED_KEY: True})
 def erase(events: Events, offsets: Iterable[int]) -> Events:
     """Return the events with those at `offsets`, counted from 0, erased."""
     ids, datas = bytearray(events.ids), list(events.datas)
-    metadatas = [None] * len(datas) if events.metadatas is None else list(events.metadatas)
+    metadatas: list[bytes | None] = list(events.metadatas or [None] * len(datas))
     for offset in offsets:
         ids[offset * ID_BYTES : (offset + 1) * ID_BYTES] = ERASED_ID
         datas[offset] = b""

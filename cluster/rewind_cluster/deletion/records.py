@@ -40,7 +40,7 @@ class Watermark(NamedTuple):
 
     context: int
     position: int
-    index: int
+    index: int  # type: ignore[assignment]  # It hides `tuple.index`, which nobody needs.
     timestamp: int
     deleted_at: int = 0
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from rewind_cluster import feature_levels
-from rewind_cluster.access.grants import BACKUP, Grant
+from rewind_cluster.access.grants import Grant, Permission
 from rewind_cluster.access.operations import VERBS, RequestContext, access_changes
 from rewind_cluster.access.users import Access, SecureChange, User, UserChange
 from rewind_cluster.client_messages import Code, Operate, OperateDone
@@ -90,8 +90,10 @@ class Administration:
             changes: Sequence[Change] = self._unsecure(request)
         else:
             changes = access_changes(message.verb, message.arguments, request)
-        grants_backup = any(isinstance(change, UserChange) and BACKUP in change.user.grants for change in changes)
-        if grants_backup and (blocker := level_obstacle(state.map, feature_levels.V0_3)):
+        rights = {grant.right for change in changes if isinstance(change, UserChange) for grant in change.user.grants}
+        if rights & {Permission.BACKUP, Permission.DELETE} and (
+            blocker := level_obstacle(state.map, feature_levels.V0_3)
+        ):
             raise InvalidArgumentError(blocker)  # Older nodes would stop at a permission that they do not know.
         if message.dry_run:
             return ()

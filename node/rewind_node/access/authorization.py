@@ -53,7 +53,8 @@ class Authorizer:
         user = state.keyring.user_of(caller.key) if state.keyring.locks_clients else None
         file = _credentials_file(hello)
         name = user.name if user else file.user if file else ""
-        client = Client(route, hello.program, state.now_us, f"{name}:{hello.client}" if name else hello.client)
+        client_id = f"{name}:{hello.client}" if name else hello.client
+        client = Client(route, hello.program, state.now_us, client_id, hello.level)
         client.caller, client.user, client.file = caller, user, file
         if state.keyring.keys:
             state.key_usage.record_client(client, state.keyring, state.wall_us)

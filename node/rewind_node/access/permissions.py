@@ -116,6 +116,7 @@ CHECKS: dict[type[Any], Check] = {
     plain.FindContext: _any_permission,
     plain.CreateContext: _administer_named,
     plain.DeleteContext: _administer_named,
+    plain.SetRetention: _administer_named,
     plain.Operate: _administrator,
     plain.ReadLog: _backup,
     plain.NoteBackup: _backup,

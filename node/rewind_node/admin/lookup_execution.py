@@ -22,11 +22,12 @@ from rewind_node.admin.lookups import (
     NotFound,
     PartitionLookup,
 )
-from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 # A lookup stops after reading this many bytes of records: an eighth of a client read's limit.
 READ_BYTES_MAX = 128 * 1024
+PAGES_MAX = 16  # A listing passes over at most so many pages of deleted streams, because it must not stall the node.
 PREVIEW_BYTES = 160  # A list shows this much of each event's data: one line of a wide screen.
 
 
@@ -105,8 +106,19 @@ def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> list
         return [replica.index.head(context, stream) for stream in _names(lookup)]
     count = max(1, min(lookup.count_max, ROWS_MAX))
     if isinstance(lookup, FindStreams):
-        return replica.index.streams.names(context, lookup.prefix, lookup.after or None, count)
+        return _streams(replica, context, lookup, count)
     return _events(replica, context, lookup, 1 if lookup.whole else count)
+
+
+def _streams(replica: DataPartition, context: int, lookup: FindStreams, count: int) -> list[str]:
+    """Return `count` existing streams. The caller takes fewer for the end, so deleted ones are made up for."""
+    names, after = replica.stream_names(context, lookup.prefix, lookup.after or None, count, 1)
+    for _ in range(PAGES_MAX):
+        if len(names) >= count or not after:
+            break
+        more, after = replica.stream_names(context, lookup.prefix, after, NAMES_MAX, 1)
+        names += more
+    return names[:count]
 
 
 def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int) -> list[Any]:

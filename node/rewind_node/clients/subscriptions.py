@@ -12,7 +12,7 @@ Invariants:
 
 from collections import deque
 
-from rewind_cluster.client_messages import Code
+from rewind_cluster.client_messages import Code, upgrade_for_deletions
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
 from rewind_cluster.names import APPEND_EVENTS_MAX, MESSAGE_BYTES_MAX
 from rewind_cluster.raft.messages import NOBODY
@@ -60,6 +60,7 @@ class Subscription:
         "_window_bytes",
         "client",
         "context",
+        "deleted",
         "ended",
         "heartbeat_us",
         "last_timestamp",
@@ -80,6 +81,7 @@ class Subscription:
         self.selection = selection
         self.through = self.reported = message.after
         self.last_timestamp = 0  # the timestamp of the event at `through`, until that is reported
+        self.deleted = 0  # the number of missing events between `reported` and `through`
         self.queued = False  # whether it is in a queue to be served
         self.ended = False
         self.sent_us: int | None = None  # when the last message was sent, None before the first
@@ -98,10 +100,12 @@ class Subscription:
         """Whether everything sent has been consumed. Then one row is sent, however large it is."""
         return not self._sent
 
-    def next_header(self, position: int, rows_bytes: int, now_us: int, clock: int) -> EventsAre:
+    def next_header(self, position: int, rows_bytes: int, now_us: int, clock: int, expired: int = 0) -> EventsAre:
         """Return the header of the next message, and charge the message to the window."""
-        message = EventsAre(self.number, self.reported, self.through, position, clock, self.last_timestamp)
-        self.reported, self.last_timestamp = self.through, 0
+        message = EventsAre(
+            self.number, self.reported, self.through, position, clock, self.last_timestamp, expired, self.deleted
+        )
+        self.reported, self.last_timestamp, self.deleted = self.through, 0, 0
         self.sent_us = now_us
         if rows_bytes:
             size = rows_bytes + MESSAGE_COST_BYTES
@@ -285,20 +289,48 @@ class Subscriptions:
         if replica is None or (credit <= 0 and not subscription.idle):
             return 0  # the subscription ends in this turn, or `consumed` queues it again
         first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else credit
-        limits = Limits(APPEND_EVENTS_MAX, min(credit, PUSH_BYTES_MAX), PUSH_COST_MAX, first_bytes_max)
+        limits = Limits(
+            APPEND_EVENTS_MAX,
+            min(credit, PUSH_BYTES_MAX),
+            PUSH_COST_MAX,
+            first_bytes_max,
+            subscription.client.knows_deletions,
+        )
         try:
             found = replica.read_range(subscription.context, subscription.through, subscription.selection, limits)
         except DamagedError as error:
             self._state.touch(replica).quarantine(str(error))
             return PUSH_COST_MAX
-        self._send(subscription, found)
-        if subscription.through < self._position(subscription) and not found.stuck:
+        if found.is_blocked or found.after < found.expired:
+            self._serve_missing(subscription, replica, found)
+        else:
+            self._send(subscription, found)
+        if not subscription.ended and subscription.through < self._position(subscription) and not found.stuck:
             self._queue(self._catching_up, subscription)
         return found.cost
+
+    def _serve_missing(self, subscription: Subscription, replica: DataPartition, found: Range) -> None:
+        """Report an expired range in a message of its own, or end a subscription that cannot pass a missing event."""
+        if subscription.reported < subscription.through:
+            self._send_heartbeat(subscription)  # These positions were read before they expired.
+        if replica.index.deletions.watermark(subscription.context).deleted_at:
+            self._remove(subscription)
+            self._send_ended(subscription.client, subscription.number, *DELETED)
+        elif not found.is_blocked:
+            subscription.through, subscription.last_timestamp = found.through, found.last_timestamp
+            subscription.deleted = found.deleted
+            self._send_heartbeat(subscription, found.expired)
+        elif subscription.idle:  # Otherwise the client would discard the events that it has not consumed yet.
+            self._remove(subscription)
+            text = upgrade_for_deletions(f"position {found.after + 1}")
+            self._send_ended(subscription.client, subscription.number, Code.INVALID, text)
+        else:
+            found.stuck = True
 
     def _send(self, subscription: Subscription, found: Range) -> None:
         state = self._state
         subscription.through = found.through
+        subscription.deleted += found.deleted
         subscription.last_timestamp = found.last_timestamp or subscription.last_timestamp
         if found.rows:
             rows = pack_rows(found.rows)
@@ -310,9 +342,9 @@ class Subscriptions:
         elif subscription.heartbeat_us is None or state.now_us - subscription.heartbeat_us >= PROGRESS_INTERVAL_US:
             self._send_heartbeat(subscription)
 
-    def _send_heartbeat(self, subscription: Subscription) -> None:
+    def _send_heartbeat(self, subscription: Subscription, expired: int = 0) -> None:
         state = self._state
-        message = subscription.next_header(self._position(subscription), 0, state.now_us, state.clock.latest)
+        message = subscription.next_header(self._position(subscription), 0, state.now_us, state.clock.latest, expired)
         state.outbox.send(subscription.client, message, pack_rows(()))
 
     def _replica(self, subscription: Subscription) -> DataPartition | None:

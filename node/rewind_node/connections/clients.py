@@ -7,8 +7,9 @@ partition leave as one message, whichever entries they waited for.
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import AppendRun
-from rewind_cluster.client_messages import CLIENT_CODEC, AppendsDone, Code, Failed
+from rewind_cluster.client_messages import CLIENT_CODEC, AppendsDone, Code, Failed, upgrade_for_deletions
 from rewind_cluster.wire import Frame
 from rewind_node.connections.frames import ANONYMOUS, Frames
 
@@ -37,6 +38,7 @@ class Client:
         "file",
         "heard_us",
         "id",
+        "knows_deletions",
         "probed_us",
         "program",
         "refused",
@@ -44,10 +46,13 @@ class Client:
         "user",
     )
 
-    def __init__(self, route: bytes, program: str, now_us: int, client_id: str = "") -> None:
+    def __init__(
+        self, route: bytes, program: str, now_us: int, client_id: str = "", level: int = feature_levels.PROGRAM
+    ) -> None:
         self.route = route
         self.id = client_id
         self.program = program
+        self.knows_deletions = level >= feature_levels.V0_3  # An older client must never be sent past a missing event.
         self.caller = ANONYMOUS
         self.user: User | None = None  # None on an unencrypted port, where every request is allowed
         self.file: LoadedFile | None = None
@@ -119,6 +124,8 @@ class Outbox:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
         if answer[1]:
             self._refusals[Code(answer[1]).name.lower()] += 1
+            if answer[1] == Code.EVENTS_DELETED and not send_epoch.client.knows_deletions:
+                answer = [answer[0], Code.INVALID, upgrade_for_deletions("an earlier attempt may have been written")]
         if not send_epoch.answers:
             self._answered.append(send_epoch)
         send_epoch.answers.append(answer)

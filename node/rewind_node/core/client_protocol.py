@@ -21,7 +21,6 @@ from rewind_cluster.client_messages import (
     AppendBatch,
     Code,
     ContextDeleted,
-    ContextIs,
     CreateContext,
     DeleteContext,
     Failed,
@@ -42,9 +41,12 @@ from rewind_cluster.client_messages import (
     ReadLog,
     ReadStream,
     Refused,
+    SetRetention,
     StatusIs,
     Welcome,
 )
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.control_records import Change
 from rewind_cluster.errors import ClusterError, ProtocolError, TooLargeError
 from rewind_cluster.names import (
     CLIENT_ID_MAX,
@@ -67,9 +69,10 @@ from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.connections.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.health.status import status
-from rewind_node.partition.contexts import deletion_changes, missing_context_error
-from rewind_node.partition.control_partition import listing
+from rewind_node.partition.contexts import context_message, deletion_changes, missing_context_error, retention_changes
+from rewind_node.partition.control_partition import Reply, listing
 from rewind_node.partition.data_partition import DataPartition, Read
+from rewind_node.partition.replica import PendingRead
 from rewind_node.partition.selection import Selection
 from rewind_node.placement.throttle import RebalanceThrottle
 from rewind_node.state import NOT_CURRENT, State, is_map_current
@@ -106,6 +109,7 @@ class ClientProtocol:
             FindContext: self._with_deadline(self._find_context),
             CreateContext: self._with_deadline(self._create_context),
             DeleteContext: self._with_deadline(self._delete_context),
+            SetRetention: self._with_deadline(self._set_retention),
             ListContexts: self._with_deadline(self._list_contexts),
             Operate: self._with_deadline(self._operate),
             OpenSession: self._with_deadline(self._open_session),
@@ -218,6 +222,7 @@ class ClientProtocol:
             ],
             state.map.level,
             ancestors=tuple(ancestor.cluster_id for ancestor in state.map.bootstrap_record.ancestors),
+            expiring=tuple(state.map.retentions),
         )
 
     # Handshake.
@@ -321,8 +326,9 @@ class ClientProtocol:
             and message.name in state.map.context_numbers
             and self._may_answer_locally(client, message)
         ):
-            context = state.map.contexts[state.map.context_numbers[message.name]]
-            state.outbox.send(client, ContextIs(message.request, context.number, context.name, context.partition))
+            state.outbox.send(
+                client, context_message(state.map, message.request, state.map.context_numbers[message.name])
+            )
         elif state.control is not None and state.control.leading:
             state.touch(state.control)
             state.control.find(client, message)
@@ -360,6 +366,34 @@ class ClientProtocol:
             else:
                 self._fail(client, message.request, code, text[:TEXT_BYTES_MAX], CONTROL)
 
+        self._change_map(lambda cluster_map: deletion_changes(cluster_map, message.name, message.number), reply)
+
+    def _set_retention(self, client: Client, message: SetRetention, _frames: Frames) -> None:
+        state = self._state
+
+        def reply(code: Code, text: str) -> None:
+            if code is not Code.OK:
+                self._fail(client, message.request, code, text[:TEXT_BYTES_MAX], CONTROL)
+            elif state.map is None or message.name not in state.map.context_numbers:
+                text = "there is no such context: see rewind context list"
+                self._fail(client, message.request, Code.CONTEXT_NOT_FOUND, text)
+            else:
+                state.outbox.send(
+                    client, context_message(state.map, message.request, state.map.context_numbers[message.name])
+                )
+
+        def change() -> None:
+            self._change_map(lambda cluster_map: retention_changes(cluster_map, message), reply)
+
+        # A deposed leader must not confirm a policy as unchanged that its successor has shortened meanwhile.
+        control = state.control
+        read = PendingRead(0, message.deadline_us, lambda: True, change, partial(reply, Code.NOT_READY))
+        if control is None or not control.leading:
+            reply(Code.NOT_LEADER, "ask the leader of partition 0")
+        elif not state.touch(control).add_read(read, fresh=True):
+            reply(Code.OVERLOADED, "too many reads are waiting")
+
+    def _change_map(self, validate: Callable[[ClusterMap], Sequence[Change]], reply: Reply) -> None:
         control = self._state.control
         if control is None:
             reply(Code.NOT_LEADER, "ask the leader of partition 0")
@@ -367,7 +401,7 @@ class ClientProtocol:
             reply(Code.NOT_READY, "the cluster is bootstrapping")
         else:
             self._state.touch(control)
-            control.change(lambda: deletion_changes(control.map, message.name, message.number), reply)
+            control.change(lambda: validate(control.map), reply)
 
     def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
         state = self._state

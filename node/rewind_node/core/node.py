@@ -33,6 +33,7 @@ from rewind_node.core.client_protocol import ClientProtocol
 from rewind_node.core.key_reload import KeyReloader
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.replicas import Replicas
+from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.health.reports import Reporter, check_timestamps
 from rewind_node.health.status import observe
 from rewind_node.keys.keyring import Keyring
@@ -126,6 +127,7 @@ class Node:
         self.peer_protocol = PeerProtocol(self.state, self.replicas, creation, self.accept_bootstrap_record)
         self._reporter = Reporter(self.state, self.peer_protocol.report)
         self._controller = Controller(self.state)
+        self._retention = RetentionEnforcer(self.state)
         self._leader_balancer = LeaderBalancer(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions, self.cuts, self.throttle)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
@@ -293,6 +295,7 @@ class Node:
         self._key_reloader.work()
         follow_placements(state)
         self._leader_balancer.work()
+        self._retention.work()
         self.replica_deletion.poll()
         self.throttle.poll()
         for replica in state.replicas.values():

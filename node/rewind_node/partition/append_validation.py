@@ -7,10 +7,12 @@ nothing. `rewind_node.partition.appender` logs the valid appends and refuses the
 import msgspec
 
 from rewind_cluster import feature_levels
+from rewind_cluster.access.grants import Permission
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
-from rewind_cluster.columns import checked_ids
+from rewind_cluster.columns import checked_ids, unpack_columns
+from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.errors import ClusterError, InvalidArgumentError, TooLargeError
 from rewind_cluster.names import (
     APPEND_BYTES_MAX,
@@ -22,6 +24,7 @@ from rewind_cluster.names import (
     slot,
 )
 from rewind_cluster.planning.obstacles import level_obstacle
+from rewind_node.connections.clients import Client
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.uncommitted_state import UncommittedState
 from rewind_node.partition.version_conflicts import Mismatch, stale_mark
@@ -39,6 +42,10 @@ class WrongPartitionError(ClusterError):
     """A stream belongs to another partition."""
 
 
+class DeletionDeniedError(ClusterError):
+    """The client's user may append to the context, but not delete from it."""
+
+
 class AppendValidator:
     """The validator of a leader's appends during one term."""
 
@@ -47,6 +54,26 @@ class AppendValidator:
         self._uncommitted = uncommitted
         self._map = cluster_map
         self._partition = index.partition
+
+    def validate_single(self, client: Client, context: ContextInfo, single: AppendRun) -> ValidatedRun:
+        """Validate one append of any kind. Raises `ClusterError` if it is invalid."""
+        if single.deletion is not None:
+            _check_may_delete(client, context.name)
+            return self._validate_deletion(context, single, single.deletion)
+        return self.validate_with_marks(context, single) if single.marks else self.validate(context, single)
+
+    def _validate_deletion(self, context: ContextInfo, single: AppendRun, request: DeletionRequest) -> ValidatedRun:
+        if blocker := level_obstacle(self._map, feature_levels.V0_3):
+            raise InvalidArgumentError(f"deletion needs level {feature_levels.V0_3}: {blocker}")
+        request.check()
+        validated = self.validate(context, single)
+        tombstone = unpack_columns(single.events, 1)
+        if (tombstone.types[0], tombstone.datas[0]) != (request.tombstone, request.tombstone_data):
+            raise InvalidArgumentError("the event of a deletion is not its tombstone")
+        version = validated.first_versions[0] - 1
+        if validated.mismatch is None and version < request.version_needed:
+            return msgspec.structs.replace(validated, mismatch=Mismatch(single.streams[0], single.expected[0], version))
+        return validated
 
     def validate_with_marks(self, context: ContextInfo, single: AppendRun) -> ValidatedRun:
         """Validate an append with marks. A stale mark is reported before a wrong version, because the work is done."""
@@ -76,7 +103,7 @@ class AppendValidator:
         heads: dict[str, int] = {}
         first_versions: list[int] = []
         mismatch = None
-        applied_head = self._index.streams.head
+        applied_head = self._uncommitted.applied_head
         for part, (stream, expected) in enumerate(zip(run.streams, run.expected, strict=True)):
             version = heads.get(stream)
             if version is None:
@@ -116,3 +143,12 @@ class AppendValidator:
             owner = self._map.partition_of_slot(slot(stream))
         if owner != self._partition:
             raise WrongPartitionError(f"stream {stream!r} belongs to partition {owner}, not {self._partition}")
+
+
+def _check_may_delete(client: Client, context: str) -> None:
+    """Raise `DeletionDeniedError` unless the client may delete. Its whole batch has passed the check for appending."""
+    user = client.user
+    if user is not None and not any(grant.allows(Permission.DELETE, context) for grant in user.grants):
+        raise DeletionDeniedError(
+            f"{user.name} may not delete events of {context}: rewind user grant {user.name} --delete {context}"
+        )

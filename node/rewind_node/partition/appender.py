@@ -18,6 +18,7 @@ from rewind_cluster.client_messages import SESSION_WINDOW, AppendBatch, Code, Fa
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
 from rewind_cluster.columns import starts, unpack_columns
+from rewind_cluster.deletion.records import Watermark, pack_watermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError, TooLargeError
 from rewind_cluster.raft.raft import Raft
@@ -32,7 +33,12 @@ from rewind_cluster.records import (
     pack_session,
 )
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
-from rewind_node.partition.append_validation import AppendValidator, ValidatedRun, WrongPartitionError
+from rewind_node.partition.append_validation import (
+    AppendValidator,
+    DeletionDeniedError,
+    ValidatedRun,
+    WrongPartitionError,
+)
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.contexts import DELETED
 from rewind_node.partition.sessions import answer_of
@@ -46,6 +52,7 @@ ENTRY_BODY_BYTES_TARGET = 1024 * 1024
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted bytes per leader; beyond that, appends are refused as `OVERLOADED`
 CONFLICTS_MAX = 4096  # pending refusals per leader; each holds its events' fingerprints
 OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a client needs only one
+FINAL_WATERMARKS_MAX = 1000  # One entry ends at most so many deleted contexts.
 _BODY_BYTES = attrgetter("body_bytes")
 
 
@@ -78,6 +85,8 @@ class Appender:
         self._closed: list[Draft] = []
         self._sessions_to_open: list[tuple[Client, int]] = []
         self._uncommitted = UncommittedState(index, log_tail)
+        self._watermarks = self._uncommitted.watermarks  # This is the same dictionary, kept for the hot path.
+        self._watermarks_to_log: dict[int, Watermark] = {}
         self._validator = AppendValidator(index, self._uncommitted, cluster_map)
 
     @property
@@ -89,7 +98,7 @@ class Appender:
 
     def open_session(self, client: Client, request: int) -> None:
         """Log a new session, and answer the client once it is committed."""
-        blocker = self.blocker()
+        blocker = self.blocker(may_use_reserve=True)  # A client needs a session in order to delete.
         if len(self._sessions_to_open) >= OPENING_MAX:
             blocker = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
         if blocker is not None:
@@ -107,9 +116,9 @@ class Appender:
         blocker = self.blocker()
         context = self._map.contexts.get(batch.context)
         session = self._uncommitted.session(batch.session)
-        if blocker is not None:
+        if blocker is not None and (blocker := self.blocker(may_use_reserve=all(run.deletion for run in runs))):
             self.refuse(send_epoch, runs, *blocker)
-        elif context is None and self._map.is_deleted(batch.context):
+        elif (context is None or self._watermarks) and self._is_deleted(batch.context):
             self._outbox.refuse(send_epoch, runs, DELETED, DELETED)
         elif context is None:
             self.refuse(send_epoch, runs, Code.CONTEXT_LAGGING, f"context {batch.context} is not known here yet")
@@ -124,7 +133,7 @@ class Appender:
             for number, run in enumerate(runs, 1):
                 if self._accept_run(send_epoch, run, context, session):
                     continue
-                if run.marks and self._map.level < feature_levels.MARKS and self._map.first_changes():
+                if (run.marks or run.deletion) and self._map.level < feature_levels.V0_3 and self._map.first_changes():
                     self.refuse(send_epoch, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is bootstrapping")
                     return
                 beyond_window = self._append_singles(send_epoch, self._split(send_epoch, run), context, session)
@@ -133,6 +142,12 @@ class Appender:
                     self.refuse(send_epoch, [*beyond_window, *runs[number:]], Code.OVERLOADED, text)
                     return
 
+    def _is_deleted(self, context: int) -> bool:
+        """Return whether a context is deleted. An earlier leader may have logged that before this node's map has it."""
+        return self._map.is_deleted(context) or (
+            context in self._watermarks and self._watermarks[context].deleted_at > 0
+        )
+
     def _owner(self, number: int, session: TailSession) -> str:
         """Return the ID of the client that owns a session, from the newest snapshot or the entry that opened it."""
         if session.owner is None:
@@ -140,8 +155,11 @@ class Appender:
             session.owner = session_owner(self._raft.log.entry(number)) if owner is None else owner
         return session.owner
 
-    def blocker(self) -> tuple[Code, str] | None:
-        """Return why nothing can be logged now, or None. The text is empty if the client should ask another node."""
+    def blocker(self, *, may_use_reserve: bool = False) -> tuple[Code, str] | None:
+        """Return why nothing can be logged now, or None. The text is empty if the client should ask another node.
+
+        `may_use_reserve`: the records serve to free space, so they may use three quarters of the disk reserve.
+        """
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
         uncommitted = self._uncommitted.tail_bytes
@@ -149,7 +167,7 @@ class Appender:
             uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
         if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.open) > CONFLICTS_MAX:
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
-        if not self._has_space():
+        if (self._raft.storage_full or self._raft.quorum_full()) if may_use_reserve else not self._has_space():
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
         return None
 
@@ -168,7 +186,7 @@ class Appender:
             return False
         if first < session.low:
             return False
-        if run.last_sequence >= session.low + SESSION_WINDOW or run.marks:
+        if run.last_sequence >= session.low + SESSION_WINDOW or run.marks or run.deletion:
             return False
         try:
             validated = self._validator.validate(context, run)
@@ -229,15 +247,13 @@ class Appender:
     ) -> None:
         sequence = single.first_sequence
         try:
-            validated = (
-                self._validator.validate_with_marks(context, single)
-                if single.marks
-                else self._validator.validate(context, single)
-            )
+            validated = self._validator.validate_single(send_epoch.client, context, single)
         except DamagedError:
             raise  # the replica is corrupt; the append is not at fault
         except TooLargeError as error:
             self._outbox.answer(send_epoch, [sequence, Code.TOO_LARGE, str(error)])
+        except DeletionDeniedError as error:
+            self._outbox.answer(send_epoch, [sequence, Code.ACCESS_DENIED, str(error)])
         except WrongPartitionError as error:
             self._outbox.answer(send_epoch, [sequence, Code.WRONG_PARTITION, str(error)])
         except ClusterError as error:
@@ -292,6 +308,8 @@ class Appender:
             draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
             session.pending.add(pending)
             self._uncommitted.heads[context].update(validated.heads)
+        if run.deletion is not None:
+            draft.add_deletion(run.deletion.record(run.streams[0], validated.first_versions[0]))
         if run.marks:  # marks go into the same entry as their events, so that both commit atomically
             self._uncommitted.marks(context).update(run.marks)
             if run.streams:
@@ -302,6 +320,41 @@ class Appender:
                 )
         if draft.body_bytes >= ENTRY_BODY_BYTES_TARGET:
             self._close(self._drafts.pop(context))
+
+    # Watermarks.
+
+    def add_watermark(self, watermark: Watermark) -> None:
+        """Have a watermark logged at the end of the turn, unless its context has a higher one."""
+        known = self._watermarks_to_log.get(watermark.context) or self._watermarks.get(watermark.context)
+        if known is None or (known.index < watermark.index and not known.deleted_at):
+            self._watermarks_to_log[watermark.context] = watermark
+            self.has_proposals = True
+
+    def end_deleted_contexts(self) -> bool:
+        """Have the final watermarks of deleted contexts logged, and return whether any was missing."""
+        missing = [
+            Watermark(context, self._uncommitted.position(context), 0, 0, deleted_at)
+            for context, deleted_at in self._map.deleted_at.items()
+            if context not in self._watermarks or not self._watermarks[context].deleted_at
+        ]
+        for watermark in missing[:FINAL_WATERMARKS_MAX]:
+            self._watermarks_to_log[watermark.context] = watermark
+            self.has_proposals = True
+        return bool(missing)
+
+    def _log_watermarks(self, wall_us: int) -> None:
+        """Log the waiting watermarks. No draft may be open: its versions were validated without them."""
+        log = self._raft.log
+        watermarks, self._watermarks_to_log = list(self._watermarks_to_log.values()), {}
+        for number, watermark in enumerate(watermarks):
+            if watermark.deleted_at:  # A final watermark covers the whole log, which ends here only now.
+                position = self._uncommitted.position(watermark.context)
+                watermarks[number] = watermark._replace(
+                    position=position, index=log.last_index, timestamp=log.last_timestamp
+                )
+        self.log_records(b"".join(map(pack_watermark, watermarks)), wall_us)
+        for watermark in watermarks:
+            self._uncommitted.add_watermark(watermark)
 
     # Closing the turn.
 
@@ -328,6 +381,8 @@ class Appender:
             entry = self._propose(draft, b"".join(draft.records), wall_us)
             self._uncommitted.track(entry, draft.waiters)
         self._closed.clear()
+        if self._watermarks_to_log:
+            self._log_watermarks(wall_us)
         for opening in self._sessions_to_open:
             self.log_records(pack_session(opening[0].id), wall_us, Waiters(sessions=[opening]))
         self._sessions_to_open.clear()

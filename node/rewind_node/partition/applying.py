@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.deletion.records import unpack_watermark
+from rewind_cluster.deletion.records import Watermark, unpack_deletion, unpack_watermark
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import (
@@ -78,6 +78,11 @@ class MarkTable:
             values[name] = value
             self._changed.add((context, name))
 
+    def drop(self, context: int) -> bool:
+        """Forget the marks of a deleted context, and return whether it had any. The caller must delete their rows."""
+        self._changed = {key for key in self._changed if key[0] != context}
+        return bool(self._values.pop(context, None))
+
     def rows(self) -> list[MarkRow]:
         """Return the rows of all marks, by context and name."""
         return sorted(MarkRow(context, *mark) for context, values in self._values.items() for mark in values.items())
@@ -103,7 +108,8 @@ class Applied(msgspec.Struct, frozen=True):
 class Checkpoint:
     """The state at `index`, while it is being written to the store.
 
-    If `replaces_tables`, a snapshot was installed, and the rows replace all stored sessions, groups and marks.
+    If `replaces_tables`, the rows replace all stored sessions, groups and marks. `expired` has, for each context with a
+    watermark, the entry up to which it has no events left.
     """
 
     index: int
@@ -113,6 +119,7 @@ class Checkpoint:
     deleted_groups: list[GroupKey]
     marks: list[MarkRow]
     snapshots: SnapshotRow
+    expired: dict[int, int]
     replaces_tables: bool = False
 
 
@@ -125,6 +132,7 @@ class EventIndex:
         self.applied = applied
         self.checkpointed = applied
         self.streams = StreamIndex(partition, store, applied)
+        self.deletions = self.streams.deletions
         self.sessions = SessionTable(store.session_runs(partition))
         self.groups = GroupTable(store.groups(partition))
         self.marks = MarkTable(store.marks(partition))
@@ -132,7 +140,7 @@ class EventIndex:
         self.snapshots = SnapshotState(store, partition)
         self.streams.allows_holes = self.snapshots.horizon > 0
         self._store = store
-        self._snapshot_installed = False  # This is set until the next checkpoint begins.
+        self._replaces_tables = False  # This is set until the next checkpoint begins.
         self._checkpoint: Checkpoint | None = None
 
     def head(self, context: int, stream: str) -> int:
@@ -179,15 +187,15 @@ class EventIndex:
 
     def _apply_other(self, entry: Entry, record: Record, applied: Applied) -> None:
         """Apply a record without events."""
-        if record.kind in (RecordKind.DELETION, RecordKind.WATERMARK):
-            self.snapshots.deletion_applied(entry.index)
-        if record.kind == RecordKind.WATERMARK:
-            # The entries that gave out its last positions may have been compacted.
-            context, position, *_ = unpack_watermark(record.payload)
-            self._skip_positions(entry, context, max(position, self.positions.head(context)))
         if not self.snapshots.is_complete and record.kind in SNAPSHOT_STATE_KINDS:
             return
-        if record.kind == RecordKind.SNAPSHOT:
+        if record.kind == RecordKind.DELETION:
+            self.snapshots.deletion_applied(entry.index)
+            self.deletions.apply(entry.context, entry.index, unpack_deletion(record.payload))
+            applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
+        elif record.kind == RecordKind.WATERMARK:
+            self._apply_watermark(entry, unpack_watermark(record.payload))
+        elif record.kind == RecordKind.SNAPSHOT:
             self._apply_snapshot(entry, *unpack_part(record.payload))
         elif record.kind == RecordKind.SESSION:
             self.sessions.opened(entry.index)
@@ -208,6 +216,17 @@ class EventIndex:
                 f"entry {entry.index} of partition {self.partition} holds a record of the unknown kind "
                 f"{record.kind}; upgrade this node"
             )
+
+    def _apply_watermark(self, entry: Entry, watermark: Watermark) -> None:
+        context = watermark.context
+        if watermark.index >= entry.index:
+            raise self._mismatch(entry, f"its watermark is at entry {watermark.index}, which is not before it")
+        self.snapshots.deletion_applied(entry.index)
+        # The entries that gave out its last positions may have been compacted.
+        self._skip_positions(entry, context, max(watermark.position, self.positions.head(context)))
+        self.deletions.apply_watermark(watermark)
+        if watermark.deleted_at and self.marks.drop(context):
+            self._replaces_tables = True
 
     def _mismatch(self, entry: Entry, what: str) -> DamagedError:
         return DamagedError(f"entry {entry.index} of partition {self.partition} does not fit: {what}")
@@ -264,7 +283,7 @@ class EventIndex:
             self.sessions = SessionTable(snapshot.sessions)
             self.groups = GroupTable(snapshot.groups)
             self.marks = MarkTable(snapshot.marks)
-            self._snapshot_installed = is_verified = True
+            self._replaces_tables = is_verified = True
         self.snapshots.snapshot_applied(snapshot, first, entry.index, is_verified=is_verified)
 
     # Checkpoints.
@@ -285,10 +304,14 @@ class EventIndex:
             self.positions.freeze()
             self.streams.freeze()
             changes = (*self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows())
-            if self._snapshot_installed:
+            if self._replaces_tables:
                 changes = (self.sessions.rows(), [], self.groups.rows(), [], self.marks.rows())
-            self._checkpoint = Checkpoint(self.applied, *changes, self.snapshots.row, self._snapshot_installed)
-            self._snapshot_installed = False
+            expired = {
+                context: self.applied if watermark.position == self.position(context) else watermark.index
+                for context, watermark in self.deletions.watermarks.items()
+            }
+            self._checkpoint = Checkpoint(self.applied, *changes, self.snapshots.row, expired, self._replaces_tables)
+            self._replaces_tables = False
 
     def checkpoint_and_compact(self) -> None:
         """Write a slice of the current checkpoint, and compact the stored segments.
@@ -323,7 +346,7 @@ class EventIndex:
             self._store.delete_groups(self.partition, checkpoint.deleted_groups)
         if checkpoint.marks:
             self._store.put_marks(self.partition, checkpoint.marks)
-        self.streams.finish_checkpoint(checkpoint.index)
+        self.streams.finish_checkpoint(checkpoint.index, checkpoint.expired)
         self.checkpointed = checkpoint.index
         self._checkpoint = None
         return True

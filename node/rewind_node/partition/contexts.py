@@ -1,13 +1,14 @@
-"""Context deletion: validating it, refusing requests for a deleted context, and cleaning up its groups.
+"""Context deletion and retention: validating them, refusing requests for a deleted context, and deleting its groups.
 
 Only partition 0 records a deletion. A data partition's applied state never depends on it, because the replicas learn of
-it at different times. Instead their leader logs the deletion of the context's groups, as an operator would.
+it at different times. Instead their leader logs the deletion of the context's groups, as an operator would, and a final
+watermark.
 """
 
 from rewind_cluster import feature_levels
-from rewind_cluster.client_messages import Code
+from rewind_cluster.client_messages import Code, ContextIs, SetRetention
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import Change, ContextDeletion
+from rewind_cluster.control_records import Change, ContextDeletion, Retention
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.group_records import Delete, pack_operation
 from rewind_cluster.names import DEFAULT_CONTEXT
@@ -28,6 +29,24 @@ def deletion_changes(cluster_map: ClusterMap, name: str, number: int) -> list[Ch
     if blocker := level_obstacle(cluster_map, feature_levels.MARKS):
         raise InvalidArgumentError(blocker)
     return [ContextDeletion(number)]
+
+
+def retention_changes(cluster_map: ClusterMap, message: SetRetention) -> list[Change]:
+    """Return the changes that set a context's retention (none if it is missing), or raise `InvalidArgumentError`."""
+    if blocker := level_obstacle(cluster_map, feature_levels.V0_3):
+        raise InvalidArgumentError(blocker)
+    number = cluster_map.context_numbers.get(message.name)
+    if number is None:
+        return []
+    retention = Retention(number, message.max_age_us, message.max_events)
+    return [] if retention == cluster_map.retentions.get(number, Retention(number)) else [retention]
+
+
+def context_message(cluster_map: ClusterMap, request: int, number: int) -> ContextIs:
+    """Return the reply that describes a context."""
+    context = cluster_map.contexts[number]
+    _, max_age_us, max_events = cluster_map.retentions.get(number, Retention(number))
+    return ContextIs(request, number, context.name, context.partition, max_age_us, max_events)
 
 
 def missing_context_error(cluster_map: ClusterMap | None, context: int) -> tuple[Code, str]:

@@ -9,7 +9,6 @@ from rewind_cluster.access.grants import gives_any_permission
 from rewind_cluster.bootstrap import NODES_MAX, NodeInfo
 from rewind_cluster.client_messages import (
     Code,
-    ContextIs,
     ContextsAre,
     CreateContext,
     Failed,
@@ -25,6 +24,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.connections.clients import Client, Outbox
 from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.contexts import context_message
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.storage.store import Store
 
@@ -120,8 +120,7 @@ class ControlPartition(Replica):
             self._outbox.send(client, Failed(message.request, Code.OVERLOADED, "too many reads are waiting", "", 0))
 
     def _send_context(self, client: Client, request: int, number: int) -> None:
-        context = self.map.contexts[number]
-        self._outbox.send(client, ContextIs(request, number, context.name, context.partition))
+        self._outbox.send(client, context_message(self.map, request, number))
 
     def learn_nodes(self, nodes: Sequence[NodeInfo]) -> None:
         """Queue the nodes that differ from the map; the leader logs them one at a time."""
@@ -269,7 +268,7 @@ class ControlPartition(Replica):
 def listing(cluster_map: ClusterMap, client: Client, message: ListContexts) -> ContextsAre:
     """Return the answer that lists the contexts in which a client has a permission."""
     rows = [
-        [context.number, context.name, context.partition]
+        [context.number, context.name, context.partition, *cluster_map.retentions.get(context.number, ())[1:]]
         for context in cluster_map.contexts.values()
         if client.user is None or gives_any_permission(client.user.grants, context.name)
     ]

@@ -22,9 +22,11 @@ from rewind_cluster.client_messages import (
     StreamsAre,
     VersionIs,
     pack_chunk,
+    upgrade_for_deletions,
 )
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.deletion.records import Watermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.options import RaftOptions
@@ -43,13 +45,14 @@ from rewind_node.base.metrics import Metrics
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
-from rewind_node.partition.contexts import group_deletions
+from rewind_node.partition.contexts import DELETED, group_deletions
+from rewind_node.partition.expiry import due_position
 from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.partition.selection import Selection
 from rewind_node.partition.snapshots import INCOMPLETE, PART_BYTES, pack_snapshot
-from rewind_node.partition.stream_reader import StreamReader
+from rewind_node.partition.stream_reader import Chunk, StreamReader
 from rewind_node.storage.store import Store
 
 CHUNK_BYTES_MAX = 1024 * 1024  # the records in one reply, not counting the last
@@ -61,6 +64,8 @@ RANGE_COST_FACTOR = 4  # a range verifies and unpacks whole entries, which takes
 CHECKPOINT_INTERVAL_US = 10_000_000
 SNAPSHOT_INTERVAL_US = 10_000_000  # This is the least time between snapshots. Each MiB adds as much again.
 NAMES_MAX = 1000  # stream names per reply
+# An older client takes a reply without names for the end, so this many pages of deleted streams are examined for it.
+EMPTY_PAGES_MAX = 16
 LISTEN_US = 10_000_000  # how long after a read or subscription a follower asks for immediate commit notifications
 
 Read = ReadStream | GetVersion | ListStreams | ReadAll | GetPosition | FindTime | GetMarks
@@ -98,6 +103,7 @@ class DataPartition(Replica):
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
+        self.retention_time_us = 0  # This is the time by which events expire, or 0; the retention enforcer sets it.
         self._snapshot_requested = False  # While this is set, new entries wait until the log is applied.
         self._next_snapshot_us = now_us
         # Stagger the checkpoints of a node's partitions.
@@ -243,11 +249,25 @@ class DataPartition(Replica):
     def end_deleted_groups(self, wall_us: int) -> bool:
         """Log, as the leader, the deletion of deleted contexts' groups; return whether there were any."""
         appender = self._appender
-        if appender is None or not self.leading or appender.blocker() is not None:
+        if appender is None or not self.leading or appender.blocker(may_use_reserve=True) is not None:
             return False
         if body := group_deletions(self._map, self.index.groups):
             self.guard(appender.log_records, body, wall_us)
         return bool(body)
+
+    def log_watermark(self, watermark: Watermark) -> bool:
+        """Have a watermark logged, as the leader; return False if nothing can be logged now."""
+        if self._appender is None or self._appender.blocker(may_use_reserve=True) is not None:
+            return False
+        self._appender.add_watermark(watermark)
+        return True
+
+    def end_deleted_contexts(self) -> bool:
+        """Have the final watermarks of deleted contexts logged, as the leader; return whether this replica has work."""
+        appender = self._appender
+        if appender is None or appender.blocker(may_use_reserve=True) is not None:
+            return False
+        return not self.guard(appender.end_deleted_contexts) or appender.has_proposals
 
     def reads_ready(self, number: int) -> None:
         """Release the refusals that waited for a read-index round."""
@@ -332,7 +352,9 @@ class DataPartition(Replica):
             self._fail(client, message.request, Code.OVERLOADED, "too many reads are waiting; retry later")
 
     def _serve(self, client: Client, message: Read) -> None:
-        if isinstance(message, ReadStream):
+        if self.index.deletions.watermarks and self.index.deletions.watermark(message.context).deleted_at:
+            self._fail(client, message.request, *DELETED)  # This node's map lags behind its replica.
+        elif isinstance(message, ReadStream):
             self._serve_stream(client, message)
         elif isinstance(message, GetVersion):
             version = self.index.head(message.context, message.stream)
@@ -341,8 +363,7 @@ class DataPartition(Replica):
         elif isinstance(message, ReadAll):
             self._serve_all(client, message)
         elif isinstance(message, GetPosition):
-            position = self.index.position(message.context)
-            self._outbox.send(client, PositionIs(message.request, position, self._clock.latest))
+            self._serve_position(client, message)
         elif isinstance(message, FindTime):
             after = self._ranges.position_at(self.index, message.context, self._timestamp_of(message))
             position = self.index.position(message.context)
@@ -360,6 +381,14 @@ class DataPartition(Replica):
         ancestors = self._map.bootstrap_record.ancestors
         return next((each.limits[self.partition] for each in ancestors if each.cluster_id == message.ancestor), 0)
 
+    def _serve_position(self, client: Client, message: GetPosition) -> None:
+        position = self.index.position(message.context)
+        due = expired = self.index.deletions.watermark(message.context).position
+        if (retention := self._map.retentions.get(message.context)) is not None:
+            due = due_position(self.index, self._ranges, retention, self.retention_time_us)
+            self._outbox.charge(ENTRY_COST_BYTES * position.bit_length() if retention.max_age_us else 0)
+        self._outbox.send(client, PositionIs(message.request, position, self._clock.latest, expired, due))
+
     def _serve_stream(self, client: Client, message: ReadStream) -> None:
         chunk = self.reader.chunk(
             message.context,
@@ -370,7 +399,22 @@ class DataPartition(Replica):
             reverse=message.reverse,
         )
         position = self.index.position(message.context)
-        answer = StreamIs(message.request, chunk.version, position, chunk.more, self._clock.latest)
+        expired = 0
+        if message.context in self.index.deletions.contexts:
+            expired = self.index.deletions.watermark(message.context).position
+            if not client.knows_deletions and _asks_for_missing(message, chunk, expired):
+                self._fail(client, message.request, Code.INVALID, upgrade_for_deletions(f"stream {message.stream!r}"))
+                return
+        answer = StreamIs(
+            message.request,
+            chunk.version,
+            position,
+            chunk.more,
+            self._clock.latest,
+            chunk.first_version,
+            chunk.truncated,
+            expired,
+        )
         self._outbox.send(client, answer, pack_chunk(chunk.appends))
         self._outbox.bytes += chunk.opened_bytes  # a small event may be in a large record
 
@@ -383,11 +427,25 @@ class DataPartition(Replica):
             max(1, min(message.count_max, CHUNK_EVENTS_MAX)),
             max(1, min(message.bytes_max, CHUNK_BYTES_MAX)),
             RANGE_COST_MAX,
+            skips_missing=client.knows_deletions,
         )
         selection = Selection.check(message.types, message.prefix)
         found = self.read_range(message.context, start, selection, limits, reverse=message.reverse)
+        if found.is_blocked:
+            self._fail(client, message.request, Code.INVALID, upgrade_for_deletions(f"position {start}"))
+            return
         more = found.through > 0 if message.reverse else found.through < position
-        answer = AllIs(message.request, start, found.through, position, more, self._clock.latest, found.last_timestamp)
+        answer = AllIs(
+            message.request,
+            start,
+            found.through,
+            position,
+            more,
+            self._clock.latest,
+            found.last_timestamp,
+            found.expired,
+            found.deleted,
+        )
         self._outbox.send(client, answer, pack_rows(found.rows))
         self._outbox.charge(RANGE_COST_FACTOR * found.cost)
 
@@ -399,10 +457,29 @@ class DataPartition(Replica):
 
     def _serve_names(self, client: Client, message: ListStreams) -> None:
         count = max(1, min(message.count_max, NAMES_MAX))
-        names = self.index.streams.names(message.context, message.prefix, message.after, count + 1)
-        position = self.index.position(message.context)
-        more = len(names) > count
-        self._outbox.send(client, StreamsAre(message.request, names[:count], position, more, self._clock.latest))
+        pages = 1 if client.knows_deletions else EMPTY_PAGES_MAX
+        names, last_examined = self.stream_names(message.context, message.prefix, message.after, count, pages)
+        if last_examined and not names and not client.knows_deletions:
+            self._fail(client, message.request, Code.INVALID, upgrade_for_deletions("listing streams"))
+            return
+        position, more = self.index.position(message.context), bool(last_examined)
+        self._outbox.send(client, StreamsAre(message.request, names, position, more, self._clock.latest, last_examined))
+
+    def stream_names(
+        self, context: int, prefix: str, after: str | None, count: int, pages: int
+    ) -> tuple[list[str], str]:
+        """Return the existing streams of the first page of `count` names that has any, examining at most `pages`.
+
+        The second result is the last name examined, or "" if no further name follows it.
+        """
+        streams = self.index.streams
+        for _ in range(pages):
+            examined = streams.names(context, prefix, after, count + 1)
+            names = streams.without_deleted(context, examined[:count])
+            after = examined[count - 1] if len(examined) > count else ""
+            if names or not after:
+                return names, after
+        return [], after or ""
 
     def _serve_marks(self, client: Client, message: GetMarks) -> None:
         marks = self.index.marks.of(message.context)
@@ -413,3 +490,12 @@ class DataPartition(Replica):
 
     def _fail(self, client: Client, request: int, code: Code, text: str) -> None:
         self._outbox.send(client, Failed(request, code, text, "", 0))
+
+
+def _asks_for_missing(message: ReadStream, chunk: Chunk, expired: int) -> bool:
+    """Return whether a read begins at an event that is missing, or that may be because its stream was forgotten."""
+    if message.after is None:
+        return not message.reverse and chunk.first_version > 1
+    if expired and message.after > chunk.version:
+        return True
+    return 0 < message.after + (not message.reverse) < chunk.first_version

@@ -5,13 +5,13 @@ to the newest position, except where compaction has removed events. A mismatch r
 neither served nor skipped.
 
 A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
-read the same entries at about the same time.
+read the same entries at about the same time. The cache has entries as they were logged. Deleted and erased events are
+hidden on the way out of it, so a deletion need not invalidate it.
 """
 
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from rewind_cluster.columns import size_of
 from rewind_cluster.entry import Entry, is_compacted
@@ -19,7 +19,8 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.records import RecordKind, iterate_body, unpack_run
 from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.selection import LoggedRun, Selection
+from rewind_node.partition.hiding import hide_in_run
+from rewind_node.partition.selection import LoggedRun, RemovedRun, Selection
 from rewind_node.storage.store import PositionRow, Store
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
@@ -31,24 +32,14 @@ class Limits:
     """The limits of one read. It ends at the first limit that it reaches, but examines at least one entry.
 
     `bytes_max` bounds the rows, except the first, which has its own limit. `cost_max` bounds the cost of the rows and
-    of the data that is filtered out.
+    of the data that is filtered out. Unless it `skips_missing`, the read ends before a deleted or expired event.
     """
 
     count_max: int
     bytes_max: int
     cost_max: int
     first_bytes_max: int = MESSAGE_BYTES_MAX
-
-
-class RemovedRun(NamedTuple):
-    """Consecutive positions whose events compaction has removed.
-
-    `timestamp` stands for all of theirs: it lies between those of the remaining events before and after them.
-    """
-
-    position: int
-    last_position: int
-    timestamp: int
+    skips_missing: bool = True
 
 
 Runs = list[LoggedRun | RemovedRun]
@@ -65,6 +56,8 @@ class Range:
     size: int = 0  # the bytes in `rows`
     events: int = 0
     deleted: int = 0  # This counts the range's positions whose events are deleted.
+    expired: int = 0  # This is the context's low watermark.
+    is_blocked: bool = False  # Nothing was read, because the first event is missing and must not be skipped.
     cost: int = 0
     stuck: bool = False  # nothing was read, because the first row is over its limit
 
@@ -78,6 +71,15 @@ class Range:
         self.size += len(packed)
         self.cost += len(packed)
         self.events += count
+        return True
+
+    def skip_missing(self, through: int, timestamp: int, limits: Limits) -> bool:
+        """Extend the range over missing events if the limits allow it, and return whether they do."""
+        if not limits.skips_missing:
+            self.is_blocked = self.through == self.after
+            return False
+        self.deleted += abs(through - self.through)
+        self.through, self.last_timestamp = through, timestamp
         return True
 
     def is_full(self, limits: Limits) -> bool:
@@ -96,10 +98,15 @@ class RangeReader:
     def read(
         self, index: EventIndex, context: int, after: int, selection: Selection, limits: Limits, *, reverse: bool
     ) -> Range:
-        """Return the range that begins at `after`. It ends at a run boundary, or at the end of the context."""
+        """Return the range that begins at `after`. It ends at a run boundary, the watermark or the context's end."""
         found = Range(after, after)
+        if (watermark := index.deletions.watermarks.get(context)) is not None:
+            found.expired = watermark.position
+            if 0 < after <= found.expired if reverse else after < found.expired:
+                found.skip_missing(0 if reverse else found.expired, watermark.timestamp, limits)
+                return found
         if after < index.position(context) if not reverse else after > 0:
-            for runs, cost in self._entries(index, context, after, reverse=reverse):
+            for runs, cost in self._entries(index, context, after, found.expired, reverse=reverse):
                 found.cost += cost
                 if not _add_matches(found, runs, selection, limits, reverse=reverse) or found.is_full(limits):
                     break
@@ -108,9 +115,14 @@ class RangeReader:
     def position_at(self, index: EventIndex, context: int, timestamp: int) -> int:
         """Return the position of a context's last event that is stamped `timestamp` or earlier, 0 for none.
 
-        Timestamps rise with positions, so it takes a binary search over the headers of entries, and no index.
+        Timestamps rise with positions, so it takes a binary search over the headers of entries, and no index. If later
+        events have expired, the exact position is unknown. The result is then just below the watermark, so that a
+        reader that starts there learns that it has missed events.
         """
-        low, high = 0, index.position(context)
+        watermark = index.deletions.watermark(context)
+        if timestamp < watermark.timestamp:
+            return max(0, watermark.position - 1)
+        low, high = watermark.position, index.position(context)
         while low < high:
             middle = (low + high + 1) // 2
             row = next(index.positions.rows(context, middle, reverse=True), None)
@@ -130,7 +142,9 @@ class RangeReader:
                 low = row.last_position
         return low
 
-    def _entries(self, index: EventIndex, context: int, after: int, *, reverse: bool) -> Iterator[tuple[Runs, int]]:
+    def _entries(
+        self, index: EventIndex, context: int, after: int, expired: int, *, reverse: bool
+    ) -> Iterator[tuple[Runs, int]]:
         """Yield each entry's runs and read cost, starting with the entry that holds the first requested event."""
         head = index.position(context)
         start = min(after, head)
@@ -141,9 +155,14 @@ class RangeReader:
             beginning = row.last_position if reverse else row.first_position
             if not row.first_position <= expected <= row.last_position or (beginning != expected and not first):
                 break
-            yield self._runs(index.partition, context, row)
+            runs, cost = self._runs(index.partition, context, row)
+            yield (
+                _hide(index, context, runs, cost) if index.deletions.may_affect(context, row.index) else (runs, cost)
+            )
             first = False
             expected = row.first_position - 1 if reverse else row.last_position + 1
+            if expected <= expired:
+                return
         if expected != (0 if reverse else head + 1):
             raise DamagedError(f"context {context} has a hole at position {expected} of partition {index.partition}")
 
@@ -168,16 +187,28 @@ class RangeReader:
             self._recent_bytes -= dropped
 
 
+def _hide(index: EventIndex, context: int, runs: Runs, cost: int) -> tuple[Runs, int]:
+    """Return an entry's runs without the deleted and erased events, and the read cost including that work."""
+    logged_runs = [each for each in runs if isinstance(each, LoggedRun)]
+    deletions = index.deletions.of_streams(context, {stream for each in logged_runs for stream in each.run.streams})
+    if not deletions:
+        return runs, cost
+    visible: Runs = []
+    for each in runs:
+        visible += hide_in_run(each, deletions) if isinstance(each, LoggedRun) else [each]
+    return visible, cost + sum(len(each.events) for each in logged_runs)
+
+
 def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits, *, reverse: bool) -> bool:
     """Add the matching events of an entry's runs; return False if the range must end within the entry."""
     for logged in reversed(runs) if reverse else runs:
         if logged.position > found.through if reverse else logged.last_position <= found.through:
             continue
         if isinstance(logged, RemovedRun):
-            through = logged.position - 1 if reverse else logged.last_position
-            found.deleted += abs(through - found.through)
-            found.through, found.last_timestamp = through, logged.timestamp
-            continue
+            through = max(logged.position - 1, found.expired) if reverse else logged.last_position
+            if found.skip_missing(through, logged.timestamp, limits):
+                continue
+            return False
         low, high = (1, found.through) if reverse else (found.through + 1, logged.last_position)
         row = selection.pick(logged, low, high)
         if row is not None and not found.try_add(row, limits):

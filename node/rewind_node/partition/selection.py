@@ -6,7 +6,7 @@ A run that matches entirely is sent as it is stored. From other runs the matchin
 
 from dataclasses import dataclass
 from itertools import chain, repeat
-from typing import Any
+from typing import Any, NamedTuple
 
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, size_of, unpack_events, unpack_types
 from rewind_cluster.errors import DamagedError, TooLargeError
@@ -39,6 +39,17 @@ class LoggedRun:
                 EventRow(self.position, self.timestamp, None, run.streams, run.first_versions, run.counts, self.events)
             )
         return self._whole
+
+
+class RemovedRun(NamedTuple):
+    """Consecutive positions whose events are deleted.
+
+    `timestamp` stands for all of theirs: it lies between those of the remaining events before and after them.
+    """
+
+    position: int
+    last_position: int
+    timestamp: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,17 +102,21 @@ def _per_event(values: list[Any], run: RecordBatch) -> list[Any]:
     return list(chain.from_iterable(map(repeat, values, run.counts)))
 
 
+def streams_and_versions(run: RecordBatch) -> tuple[list[str], list[int]]:
+    """Return the stream and the version of each event of a run."""
+    if run.counts is None:
+        return list(run.streams), list(run.first_versions)
+    pairs = zip(run.first_versions, run.counts, strict=True)
+    return _per_event(list(run.streams), run), [first + step for first, length in pairs for step in range(length)]
+
+
 def _partial_row(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
     """Return the row of some of a run's events."""
     run = logged.run
     ids, types, datas, metadatas = unpack_events(logged.events)
     if len(types) != count:
         raise DamagedError(f"a run of {count} events holds {len(types)}")
-    streams = _per_event(list(run.streams), run)
-    versions = run.first_versions
-    if run.counts is not None:
-        pairs = zip(run.first_versions, run.counts, strict=True)
-        versions = [first + step for first, length in pairs for step in range(length)]
+    streams, versions = streams_and_versions(run)
     events = Events(
         b"".join([ids[offset * ID_BYTES : (offset + 1) * ID_BYTES] for offset in offsets]),
         [types[offset] for offset in offsets],

@@ -203,10 +203,18 @@ def marks_outcome(marking: Marking, entry: Entry, offset: int) -> SessionRun:
 
 
 def wrong_version(
-    stream: str, expected: int, actual: int, of_mark: bool, duplicate_id: str = "", *, logged: bool
+    stream: str,
+    expected: int,
+    actual: int,
+    of_mark: bool,
+    duplicate_id: str = "",
+    is_deleted: bool = False,
+    *,
+    logged: bool,
 ) -> list[Any]:
     """Return the outcome of a refused append. `logged`: the refusal is in the log, so it holds for every retry."""
-    answer = [int(Code.STALE_MARK if of_mark else Code.WRONG_VERSION), stream, expected, actual, logged]
+    code = Code.EVENTS_DELETED if is_deleted else Code.STALE_MARK if of_mark else Code.WRONG_VERSION
+    answer = [int(code), stream, expected, actual, logged]
     return [*answer, duplicate_id] if duplicate_id else answer
 
 

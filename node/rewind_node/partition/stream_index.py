@@ -8,21 +8,27 @@ applied again.
 
 Rows are packed at once, in their stored format. Most runs create streams with one event each, so all their rows are the
 same bytes. An append therefore costs almost nothing here, and a checkpoint moves many rows with one call.
+
+Rows at or below a context's watermark are ignored. A stream that has no other rows is *forgotten*, and its name may be
+used again from version 1. The successor's first row replaces the old ones in the fresh table, and merges drop them from
+the segments. Rows of truncated events stay until the log is compacted, because compaction finds the entries by them.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice, repeat, takewhile
 from typing import Any, cast
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.records import RecordBatch
+from rewind_node.partition.deletion_table import DeletionTable
 from rewind_node.storage.segment_tree import StreamSegments
-from rewind_node.storage.segments import SegmentWriter
+from rewind_node.storage.segments import Prune, SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
-from rewind_node.storage.stream_blocks import ROW, new_row
+from rewind_node.storage.stream_blocks import ROW, Item, new_row, split_items
 
 BUCKET_NAMES = 2048  # the average size of a bucket; sorting one takes less than a millisecond
 SAMPLES_PER_BUCKET = 8  # enough that few buckets are much larger than the average, whatever the names
@@ -144,6 +150,11 @@ def _last_version(row: bytes) -> int:
     return first_version + event_count - 1
 
 
+def _entry_index(row: bytes) -> int:
+    index: int = ROW.unpack(row)[2]
+    return index
+
+
 def _version_mismatch(stream: str, version: int, row: bytes) -> DamagedError:
     first_version, _, entry_index, _, _ = ROW.unpack(row)
     return DamagedError(
@@ -152,13 +163,19 @@ def _version_mismatch(stream: str, version: int, row: bytes) -> DamagedError:
 
 
 class StreamIndex:
-    """The index rows of one partition's streams. `segments` holds those that are on disk."""
+    """The index rows of one partition's streams. `segments` holds those that are on disk.
+
+    `allows_holes` is set once the replica has applied a compacted entry, whose deletions it may not have applied yet.
+    """
 
     def __init__(self, partition: int, store: Store, applied: int) -> None:
         self.row_count = 0  # rows in memory that no checkpoint has begun to write
         self._row_counts: dict[int, int] = {}  # `row_count` by context
         self.added = 0  # rows added since this counter was last reset
-        self.segments = StreamSegments(partition, store.engine, applied)
+        self.allows_holes = False
+        self.deletions = DeletionTable(partition, store)
+        self.segments = StreamSegments(partition, store.engine, applied, self._pruning)
+        self._watermarks = self.deletions.watermarks  # This is the same dictionary, kept for the hot path.
         self._fresh: dict[int, Table] = {}  # context → the rows applied since the last checkpoint began
         self._frozen: dict[int, Table] = {}
         self._writing: list[_Writing] = []
@@ -184,21 +201,63 @@ class StreamIndex:
         self.added += count
         for stream, row in _put_first_rows(fresh, frozen, run.streams, rows):
             in_memory = fresh.get(stream)
-            version = _last_version(_rows(in_memory or frozen[stream])[-1])
-            if version + 1 != _first_version(row):
-                raise _version_mismatch(stream, version, row)
+            previous = _rows(in_memory or frozen[stream])[-1]
+            if _last_version(previous) + 1 != _first_version(row):
+                in_memory = self._restart(context, stream, previous, row)
             if isinstance(in_memory, list):
                 in_memory.append(row)
             else:
                 fresh[stream] = row if in_memory is None else [in_memory, row]
 
+    def _restart(self, context: int, stream: str, previous: bytes, row: bytes) -> StreamRows | None:
+        """Return the fresh rows to keep before a row that does not continue `previous`, or raise `DamagedError`."""
+        in_memory = self._fresh[context].get(stream)
+        if _entry_index(previous) <= self.deletions.watermark(context).index:
+            dropped = 0 if in_memory is None else len(_rows(in_memory))
+            self._row_counts[context] -= dropped
+            self.row_count -= dropped
+            return None
+        if _first_version(row) <= _last_version(previous) or not self._may_have_holes(context):
+            raise _version_mismatch(stream, _last_version(previous), row)
+        return in_memory
+
+    def _may_have_holes(self, context: int) -> bool:
+        return self.allows_holes or context in self.deletions.contexts
+
     def head(self, context: int, stream: str) -> int:
-        """Return the version of a stream's last applied event, 0 for none."""
+        """Return the version of a stream's last applied event, 0 if it has none or is forgotten."""
+        if context in self._watermarks:
+            return self.head_after(context, stream, self._watermarks[context].index)
         in_memory = self._fresh.get(context, _EMPTY).get(stream) or self._frozen.get(context, _EMPTY).get(stream)
         if in_memory is not None:
             return _last_version(_rows(in_memory)[-1])
         row = self.segments.row_at(context, stream, VERSION_MAX)
         return 0 if row is None else row.last_version
+
+    def head_after(self, context: int, stream: str, expired_index: int) -> int:
+        """Return the version that a stream has if the entries up to `expired_index` have expired."""
+        row = self._row_at(context, stream, VERSION_MAX)
+        return 0 if row is None or row.entry_index <= expired_index else row.last_version
+
+    def _row_at(self, context: int, stream: str, version: int) -> StreamRow | None:
+        """Return a stream's newest row that begins at or before `version`, whether or not it has expired."""
+        for tables in (self._fresh, self._frozen):
+            rows = _rows(tables.get(context, _EMPTY).get(stream, []))
+            if number := bisect_right(rows, version, key=_first_version):
+                return new_row(ROW.unpack(rows[number - 1]))
+        return self.segments.row_at(context, stream, version)
+
+    def first_version(self, context: int, stream: str, lowest: int, head: int) -> int:
+        """Return the first version from `lowest` on that has not expired, of a stream whose version is `head`."""
+        expired_index = self.deletions.watermark(context).index
+
+        def is_left(version: int) -> bool:
+            row = self._row_at(context, stream, version)
+            return row is not None and row.entry_index > expired_index
+
+        if not expired_index or lowest >= head or is_left(lowest):
+            return lowest
+        return bisect_left(range(head), True, lowest + 1, key=is_left)
 
     def contains_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
         """Return whether no event of any of these streams has been applied. `checksums` are those of the names."""
@@ -208,11 +267,19 @@ class StreamIndex:
         return self.segments.contains_none_of(context, streams, checksums)
 
     def rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:
-        """Yield a stream's rows.
+        """Yield a stream's rows, except those that have expired.
 
         Forward, these are the rows with a version beyond `after`. In reverse, they begin with the row that holds
         version `after`. Exhaust or drop the iterator before the next write.
         """
+        rows = self._all_rows(context, stream, after, reverse=reverse)
+        if context not in self._watermarks:
+            return rows
+        expired_index = self._watermarks[context].index
+        # In reverse, the first expired row ends the search, because all further rows are older.
+        return (takewhile if reverse else filter)(lambda row: row.entry_index > expired_index, rows)
+
+    def _all_rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:
         after = min(after, VERSION_MAX)
         in_memory = [
             _rows(table[stream])
@@ -233,13 +300,26 @@ class StreamIndex:
                 yield from _unpacked(rows, range(number, len(rows)))
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:
-        """Return up to `count_max` streams that start with `prefix`, in bytewise order from beyond `after` on."""
+        """Return up to `count_max` streams that start with `prefix`, in bytewise order from beyond `after` on.
+
+        Deleted and forgotten streams are among them; see `without_deleted`.
+        """
         names = set(self.segments.names(context, prefix, after, count_max))
         for tables in (self._fresh, self._frozen):
             table = tables.get(context)
             if table:
                 names.update(self._names_of(context, table, prefix, after, count_max))
         return sorted(names)[:count_max]
+
+    def without_deleted(self, context: int, names: list[str]) -> list[str]:
+        """Return the streams that are neither forgotten nor deleted without having been appended to since."""
+        if context not in self.deletions.contexts:
+            return names
+        rows = self.deletions.of_streams(context, names)
+        deleted_versions = {name: row.deleted_version for name, row in rows.items() if row.deleted_version}
+        doubtful = names if context in self._watermarks else deleted_versions
+        hidden = {name for name in doubtful if self.head(context, name) == deleted_versions.get(name, 0)}
+        return [name for name in names if name not in hidden]
 
     def _names_of(self, context: int, table: Table, prefix: str, after: str | None, count_max: int) -> Iterator[str]:
         """Yield the first of a table's streams that start with `prefix`, from beyond `after` on."""
@@ -256,6 +336,7 @@ class StreamIndex:
     def freeze(self) -> None:
         """Begin a checkpoint of all rows in memory."""
         assert not self._frozen
+        self.deletions.freeze()
         for context, table in sorted(self._fresh.items()):
             writer = self.segments.writer(context, self._row_counts[context])
             sorting = SampleSort(table)  # text sorts by code points, which is the order of its UTF-8
@@ -308,13 +389,42 @@ class StreamIndex:
         first_version = _first_version(row)
         if first_version > 1:
             before = self.segments.row_at(context, stream, first_version - 1)
-            version = 0 if before is None else before.last_version
-            if version + 1 != first_version:
+            is_left = before is not None and before.entry_index > self.deletions.watermark(context).index
+            version = before.last_version if before and is_left else 0
+            if version >= first_version or (version + 1 < first_version and not self._may_have_holes(context)):
                 raise _version_mismatch(stream, version, row)
 
-    def finish_checkpoint(self, applied: int) -> None:
-        """Finish the checkpoint and publish its rows, which are all stored. `applied`: the index that they reflect."""
+    def finish_checkpoint(self, applied: int, expired: Mapping[int, int] | None = None) -> None:
+        """Finish the checkpoint and publish its rows, which are all stored. `applied`: the index that they reflect.
+
+        `expired`: up to which entry each context with a watermark had no events left at that index.
+        """
+        self.deletions.write()
         self.segments.publish([(writing.context, writing.writer) for writing in self._writing], applied)
+        self.segments.expire(expired or {})
         self._frozen = {}
         self._writing = []
         self._names.clear()
+
+    # Merges.
+
+    def _pruning(self, context: int) -> Prune | None:
+        if not self._may_have_holes(context):
+            return None
+        # A watermark that is not checkpointed must not act on the store: after a crash it is not applied at first.
+        watermark = self.deletions.checkpointed_watermarks.get(context)
+        return partial(self._needed_items, context, 0 if watermark is None else watermark.index)
+
+    def _needed_items(self, context: int, expired_index: int, items: list[Item]) -> list[Item]:
+        """Return the items of a merge without those that have expired, or are truncated and compacted."""
+        names, rows = split_items(items)
+        streams = [name.decode(errors="replace") for name in names]
+        deletions = self.deletions.of_streams(context, streams)
+        compacted = {
+            name: each.first_version for name, each in deletions.items() if each.index <= self.segments.compacted
+        }
+        return [
+            item
+            for item, stream, row in zip(items, streams, rows, strict=True)
+            if _entry_index(row) > expired_index and _last_version(row) >= compacted.get(stream, 1)
+        ]

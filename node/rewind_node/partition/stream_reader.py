@@ -20,6 +20,8 @@ from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
 from rewind_cluster.wire import ENCODER
 from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.deletion_table import StreamDeletions
+from rewind_node.partition.hiding import hide_in_part
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
@@ -29,13 +31,16 @@ FINGERPRINT_BYTES = ID_BYTES + 16  # a pending refusal keeps these, not the even
 class Chunk(NamedTuple):
     """Some of a stream's appends, in the order asked for. `more`: the stream goes on beyond them.
 
-    `opened_bytes` is the size of all records that were read to get them.
+    `opened_bytes` is the size of all records that were read to get them. The events below `first_version` are missing,
+    and those below `truncated` are missing because they were deleted.
     """
 
     appends: list[ChunkRow]
     version: int
     more: bool
     opened_bytes: int
+    first_version: int = 1
+    truncated: int = 1
 
 
 class StoredRun:
@@ -147,6 +152,16 @@ class DuplicateIdError(ClusterError):
         self.event_id = event_id
 
 
+class EventsDeletedError(ClusterError):
+    """The events with which an append would have to be compared are deleted or erased."""
+
+    def __init__(self, stream: str, expected: int, first_version: int) -> None:
+        super().__init__(stream, expected, first_version)
+        self.stream = stream
+        self.expected = expected
+        self.first_version = first_version
+
+
 def fingerprints(events: Events) -> bytes:
     """Return each event's ID and a hash of its type and data. Metadata is left out: a retry has another trace ID."""
     ids = (events.ids[at : at + ID_BYTES] for at in range(0, len(events.ids), ID_BYTES))
@@ -167,25 +182,43 @@ class StreamReader:
     def chunk(
         self, context: int, stream: str, after: int | None, count_max: int, bytes_max: int, *, reverse: bool
     ) -> Chunk:
-        """Return appends that hold the events asked for, at least one, at most what the limits allow."""
+        """Return appends that hold the events asked for, at least one, at most what the limits allow.
+
+        Missing events are skipped. In reverse they count as `more`, so that the reader asks for them and finds out.
+        """
         head = self._index.head(context, stream)
         start = after if after is not None else (head if reverse else 0)
+        first, deletions = 1, None
+        if context in self._index.deletions.contexts:
+            first, deletions = self._remaining(context, stream, head)
+            start = start if reverse else max(start, first - 1)
         appends: list[ChunkRow] = []
         runs = StoredRuns()
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
         enough = remaining - count_max
-        for row, beyond in self._rows(context, stream, start, head, reverse=reverse):
-            appends.append(runs.part(self._store, self._partition, stream, row))
+        for row, beyond in self._rows(context, stream, start, first, head, reverse=reverse):
+            part = runs.part(self._store, self._partition, stream, row)
+            appends.append(part if deletions is None else hide_in_part(part, deletions))
             remaining = beyond
             if remaining <= enough or runs.opened_bytes >= bytes_max:
                 break
-        return Chunk(appends, head, remaining > 0, runs.opened_bytes)
+        truncated = 1 if deletions is None else deletions.first_version
+        return Chunk(appends, head, remaining > 0, runs.opened_bytes, first, truncated)
+
+    def _remaining(self, context: int, stream: str, head: int) -> tuple[int, StreamDeletions | None]:
+        """Return the first version of a stream that is neither deleted nor expired, and the stream's deletions."""
+        deletions = self._index.deletions.of(context, stream)
+        lowest = 1 if deletions is None else deletions.first_version
+        return self._index.streams.first_version(context, stream, lowest, head), deletions
 
     def _rows(
-        self, context: int, stream: str, start: int, head: int, *, reverse: bool
+        self, context: int, stream: str, start: int, lowest: int, head: int, *, reverse: bool
     ) -> Iterator[tuple[StreamRow, int]]:
-        """Yield a stream's index rows, each with the number of events beyond it. A gap or an overlap is corruption."""
-        if reverse and start < 1:
+        """Yield a stream's index rows, each with the number of events beyond it.
+
+        A gap or an overlap between the versions `lowest` and `head` is corruption.
+        """
+        if reverse and start < lowest:
             return
         version = min(start, head) if reverse else start + 1  # the version of the next event
         is_first = True  # the first row may begin before `start`
@@ -196,14 +229,17 @@ class StreamReader:
                 raise _hole(stream, version)
             is_first = False
             version = first - 1 if reverse else last + 1
-            yield row, version if reverse else head - last
+            yield row, max(version, lowest - 1) if reverse else head - last
+            if version < lowest > 1:
+                return
         if version > 0 if reverse else version <= head:
             raise _hole(stream, version)
 
     def earlier_answer(self, context: int, parts: Sequence[Part], runs: StoredRuns) -> list[Any] | None:
         """Return the original result of an append whose events are already stored at the expected versions, or None.
 
-        Raises `DuplicateIdError` where the first event that differs has the same ID.
+        Raises `DuplicateIdError` where the first event that differs has the same ID, and `EventsDeletedError` where it
+        is missing or erased.
         """
         last_events: list[tuple[int, int, int]] = []
         for part in parts:
@@ -221,15 +257,22 @@ class StreamReader:
         if not 0 <= expected < head:
             return None
         last_version = expected + len(wanted) // FINGERPRINT_BYTES
+        first, deletions = self._remaining(context, stream, head)
+        if expected + 1 < first:
+            raise EventsDeletedError(stream, expected, first)
         version = expected
-        for row, _ in self._rows(context, stream, expected, head, reverse=False):
+        for row, _ in self._rows(context, stream, expected, first, head, reverse=False):
             append = runs.part(self._store, self._partition, stream, row)
             skipped = version + 1 - append.first_version
             count = min(row.last_version, last_version) - version
-            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + count))
+            erased = (offset for offset in range(count) if deletions and deletions.is_erased(version + 1 + offset))
+            comparable = next(erased, count)
+            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + comparable))
             start = (version - expected) * FINGERPRINT_BYTES
             if not _are_same(stored, wanted[start : start + len(stored)]):
                 return None
+            if comparable < count:
+                raise EventsDeletedError(stream, expected, first)
             version += count
             if version == last_version:
                 ahead = version - append.first_version

@@ -7,15 +7,17 @@ applied one. A leader never truncates its own log, so the overlay is never rolle
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
 from typing import Any
 
 import msgspec
 
+from rewind_cluster.deletion.records import Deletion, Watermark, pack_deletion, unpack_watermark
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.records import (
+    NO_SESSION,
     RUN,
     Marking,
     Record,
@@ -71,7 +73,8 @@ class UncommittedState:
     """The tail's effects on one data partition.
 
     `heads` holds, by context, each stream's version at the end of the log; `positions` the newest position of each
-    context that the leader has written to; `tail_bytes` counts the entries' bytes.
+    context that the leader has written to; `tail_bytes` counts the entries' bytes. `watermarks` has each context's
+    watermark at the end of the log, and `applied_head` returns the version of a stream that is not in `heads`.
     """
 
     def __init__(self, index: EventIndex, tail: Iterable[Entry]) -> None:
@@ -84,8 +87,27 @@ class UncommittedState:
         self._marks: dict[int, dict[str, int]] = {}  # a full copy of each context's marks, made on first use
         self._opened: set[int] = set()  # sessions that the tail opens
         self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # entry index → its waiters, and the entry
-        for entry in tail:
+        self.watermarks: dict[int, Watermark] = {}
+        self.applied_head: Callable[[int, str], int] = index.streams.head
+        entries = list(tail)
+        # The watermarks come first, because one may forget a stream whose events are in earlier entries of the tail.
+        for watermark in (*index.deletions.watermarks.values(), *_watermarks_in(entries)):
+            self.add_watermark(watermark)
+        for entry in entries:
             self._restore(entry)
+
+    def add_watermark(self, watermark: Watermark) -> None:
+        """Record a watermark that is in the log. Unless it is final, it must not cover an entry that is in `heads`."""
+        self.watermarks[watermark.context] = watermark
+        self.applied_head = self._head_after_watermark
+
+    def _head_after_watermark(self, context: int, stream: str) -> int:
+        if context not in self.watermarks:
+            return self._index.streams.head(context, stream)
+        return self._index.streams.head_after(context, stream, self.watermarks[context].index)
+
+    def _has_expired(self, entry: Entry) -> bool:
+        return entry.context in self.watermarks and entry.index <= self.watermarks[entry.context].index
 
     def _restore(self, entry: Entry) -> None:
         waiters = Waiters()
@@ -95,13 +117,16 @@ class UncommittedState:
         for record in iterate_body(entry.body):
             if record.kind == RUN:
                 run = unpack_run(record.payload)
-                self.heads[entry.context].update(zip(run.streams, run.last_versions, strict=True))
+                if not self._has_expired(entry):
+                    self.heads[entry.context].update(zip(run.streams, run.last_versions, strict=True))
                 last = run.first_sequence + run.append_count - 1
                 self._restore_numbers(waiters, run.low, Pending(run.session, run.first_sequence, last, []))
             elif record.kind == RecordKind.REFUSAL:
                 refusal = unpack_refusal(record.payload)
                 sequence = refusal.sequence
                 self._restore_numbers(waiters, refusal.low, Pending(refusal.session, sequence, sequence, []))
+            elif record.kind == RecordKind.DELETION:
+                waiters.pending.append(Pending(NO_SESSION, 0, 0, []))
             elif record.kind == RecordKind.SESSION:
                 self._opened.add(entry.index)
             elif record.kind == RecordKind.MARK:
@@ -184,8 +209,10 @@ class UncommittedState:
             waiters = Waiters()
         self._opened.discard(entry.index)
         heads = self.heads[entry.context]
-        for run in applied.runs:
-            _forget_heads(heads, run.streams, run.last_versions)
+        # A head that equals the version in an expired entry belongs to the stream's successor, and is not applied yet.
+        if not (self.watermarks and self._has_expired(entry)):
+            for run in applied.runs:
+                _forget_heads(heads, run.streams, run.last_versions)
         resolved: list[Resolved] = []
         for pending, settled in zip(waiters.pending, applied.settled, strict=True):
             tail = self._sessions.get(pending.session)
@@ -200,6 +227,12 @@ class UncommittedState:
     def resign(self) -> list[Waiters]:
         """Return all waiters, because this replica no longer leads."""
         return [waiters for waiters, _ in self._waiters.values()]
+
+
+def _watermarks_in(entries: Iterable[Entry]) -> list[Watermark]:
+    bodies = (entry.body for entry in entries if entry.kind is EntryKind.RECORDS and not entry.context)
+    records = (record for body in bodies for record in iterate_body(body))
+    return [unpack_watermark(record.payload) for record in records if record.kind == RecordKind.WATERMARK]
 
 
 @native_implementation()
@@ -233,3 +266,7 @@ class Draft(msgspec.Struct, eq=False):
         pending = Pending(marking.session, marking.sequence, marking.sequence, waiters)
         self.add(pack_record(RecordKind.MARK, marking), 0, RecordKind.MARK, marking, pending)
         return pending
+
+    def add_deletion(self, deletion: Deletion) -> None:
+        """Append the record of a deletion. The run of its tombstone comes before it, and has the sequence number."""
+        self.add(pack_deletion(deletion), 0, RecordKind.DELETION, deletion, Pending(NO_SESSION, 0, 0, []))

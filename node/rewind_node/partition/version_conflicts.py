@@ -3,7 +3,10 @@
 A leader that finds an unexpected version may have validated against a tail that is never committed, or may be deposed
 without knowing it. So a refusal waits until the entry that decided it has been committed and applied, and a read-index
 round begun after the request has succeeded. If the events after `expected` then have the request's IDs, types and data,
-the leader returns the original result instead. If an ID is stored with other content, the refusal names that ID.
+the leader returns the original result instead. If an ID is stored with other content, the refusal names that ID. If
+those events are deleted or erased, nothing can be compared, and the refusal says so.
+
+A deletion of a version that its stream has not reached is refused in the same way, because that depends on the state.
 
 If an earlier attempt of the request is unanswered, one attempt could be refused and another accepted. Such a refusal is
 first logged under the request's sequence number, so that no attempt can take effect. Retries that arrive in the
@@ -19,7 +22,7 @@ from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.records import Refusal
 from rewind_node.connections.clients import Answer
 from rewind_node.partition.sessions import wrong_version
-from rewind_node.partition.stream_reader import DuplicateIdError, Part, StoredRuns, StreamReader
+from rewind_node.partition.stream_reader import DuplicateIdError, EventsDeletedError, Part, StoredRuns, StreamReader
 from rewind_node.partition.uncommitted_state import Waiter
 
 
@@ -31,6 +34,7 @@ class Mismatch(NamedTuple):
     actual: int
     of_mark: bool = False
     duplicate_id: str = ""  # the ID, in hex, of an event of the request that is stored with other content
+    is_deleted: bool = False  # the events after `expected` are missing, and `actual` is the first remaining version
 
 
 def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch | None:
@@ -76,6 +80,10 @@ class Conflict:
             earlier = reader.earlier_answer(self.context, self.parts, runs) if may_be_stored else None
         except DuplicateIdError as error:
             earlier, self.mismatch = None, self.mismatch._replace(duplicate_id=error.event_id.hex())
+        except EventsDeletedError as error:
+            earlier = None
+            if not self.mismatch.of_mark:  # A stale mark already shows that the work is done.
+                self.mismatch = Mismatch(error.stream, error.expected, error.first_version, is_deleted=True)
         return [self.sequence, *(earlier or wrong_version(*self.mismatch, logged=False))]
 
 

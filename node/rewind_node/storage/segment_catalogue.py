@@ -78,18 +78,20 @@ class Catalogue:
         self._applied = applied
         self._engine.put(layout.SEGMENTS, [*pairs, self._summary_row()])
 
-    def replace(self, context: int, inputs: Sequence[Segment], merged: Segment) -> None:
-        """Replace consecutive segments with the result of their merge."""
+    def replace(self, context: int, inputs: Sequence[Segment], merged: Segment | None) -> None:
+        """Replace consecutive segments with the result of their merge, or with nothing."""
         segments = self.segments[context]
         first = segments.index(inputs[0])
         assert segments[first : first + len(inputs)] == list(inputs)
-        segments[first : first + len(inputs)] = [merged]
+        segments[first : first + len(inputs)] = [merged] if merged else []
         for segment in inputs:
             self._count -= 1
             self._checksum ^= crc32(segment.value, crc32(segment.key))
-        self._add_to_summary(merged.key, merged.value)
+        pairs = [(merged.key, merged.value)] if merged else []
+        for pair in pairs:
+            self._add_to_summary(*pair)
         self._engine.delete(layout.SEGMENTS, [segment.key for segment in inputs])
-        self._engine.put(layout.SEGMENTS, [(merged.key, merged.value), self._summary_row()])
+        self._engine.put(layout.SEGMENTS, [*pairs, self._summary_row()])
 
     def _summary_row(self) -> Pair:
         return self._key, layout.seal(self._key, _SUMMARY.pack(self._applied, self._count, self._checksum))

@@ -8,9 +8,12 @@ its own, more so as the database grows. Here a row is written a few times, but a
 `rewind_node.storage.segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
 partition is loaded, and deleted in slices, like the inputs of a merge. Later segments hold later versions of a stream,
 so the newest segment that contains a stream has its latest version.
+
+Under retention a segment is dropped whole once its last entry has expired, and merges drop the other rows of deleted
+events. A forgotten stream and its successor may both have rows here, but never in the same segment.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import merge as in_order
 from itertools import groupby, islice
 from operator import attrgetter
@@ -20,7 +23,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.layout import StreamRow
 from rewind_node.storage.segment_catalogue import Catalogue
-from rewind_node.storage.segments import Blocks, Merge, Segment, SegmentWriter
+from rewind_node.storage.segments import Blocks, Merge, Prune, Segment, SegmentWriter
 from rewind_node.storage.stream_blocks import Block, row_key, suspects
 from rewind_node.storage.tables import Tables
 
@@ -35,10 +38,16 @@ _FILTER = attrgetter("filter")
 class StreamSegments:
     """The stored rows of one partition's streams. Methods raise `DamagedError` on corruption.
 
-    `applied` is the replica's applied index, which the rows cover.
+    `applied` is the replica's applied index, which the rows cover. `pruning` returns the filter for a merge in a
+    context, or None if no event of the context is missing.
     """
 
-    def __init__(self, partition: int, engine: Tables, applied: int) -> None:
+    def __init__(
+        self, partition: int, engine: Tables, applied: int, pruning: Callable[[int], Prune | None] = lambda _: None
+    ) -> None:
+        self.compacted = 0  # The deletions up to this index were carried out in the log, so their rows are not needed.
+        self._pruning = pruning
+        self._expired: Mapping[int, int] = {}
         self._engine = engine
         self._catalogue = Catalogue(partition, engine, applied)
         self._merging: tuple[int, Merge] | None = None  # The merge in progress, with its context.
@@ -157,6 +166,15 @@ class StreamSegments:
         self._catalogue.add([(context, writer.segment(applied)) for context, writer in writers], applied)
         self._unchecked.update(context for context, _ in writers)
 
+    def expire(self, indexes: Mapping[int, int]) -> None:
+        """Record up to which entry each context has no events left, so that its segments up to there are dropped."""
+        self._expired = indexes
+        self._unchecked.update(context for context in indexes if self._expired_segments(context))
+
+    def _expired_segments(self, context: int) -> list[Segment]:
+        expired_index = self._expired.get(context, 0)
+        return [segment for segment in self._catalogue.segments.get(context, ()) if segment.through <= expired_index]
+
     # Compaction.
 
     @property
@@ -180,16 +198,25 @@ class StreamSegments:
                 rows -= merge.row_count - written
 
     def _begin_merge(self, context: int) -> None:
+        if expired := self._expired_segments(context):
+            self._replace(context, expired, None)
         segments = self._catalogue.segments[context]
         first = _first_to_merge(segments)
         if first is not None:
-            self._merging = (context, Merge(self._engine, segments[first:], self._catalogue.new_key(context)))
+            merge = Merge(self._engine, segments[first:], self._catalogue.new_key(context), self._pruning(context))
+            self._merging = (context, merge)
 
     def _finish_merge(self, context: int, merge: Merge) -> None:
-        self._catalogue.replace(context, merge.inputs, merge.segment)
-        self._garbage.update(dict.fromkeys(segment.key for segment in merge.inputs))
+        merged = merge.segment
+        self._replace(context, merge.inputs, merged if merged.row_count else None)
+        if not merged.row_count:
+            self._garbage[merged.key] = None
         self._unchecked.add(context)
         self._merging = None
+
+    def _replace(self, context: int, inputs: Sequence[Segment], merged: Segment | None) -> None:
+        self._catalogue.replace(context, inputs, merged)
+        self._garbage.update(dict.fromkeys(segment.key for segment in inputs))
 
     def _delete_slice(self) -> int:
         """Delete a slice of a segment that is not live, and return the number of rows."""

@@ -5,7 +5,7 @@ its row into table `segments`. See `rewind_node.storage.segment_tree` for the pu
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, compress, islice
 from operator import eq
@@ -29,15 +29,21 @@ MERGE_BUFFER_ROWS = 128  # Rows buffered per merge input, so that each step proc
 FILTER_PIECES_MAX = 256  # Filter pieces written in one slice: 1 MiB.
 _SEGMENT = Struct(">QQ")  # The row count, and the index of the last entry covered.
 
+Prune = Callable[[list[Item]], list[Item]]  # It returns the items that are still needed.
+
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A segment: the `row_count` rows of the entries after the previous segment's, up to index `through`."""
+    """A segment: the `row_count` rows of the entries after the previous segment's, up to index `through`.
+
+    Its filter is sized for `row_count + dropped` rows, because a merge does not know in advance how many it will drop.
+    """
 
     key: bytes
     row_count: int
     through: int
     filter: StreamFilter
+    dropped: int = 0
 
     @property
     def level(self) -> int:
@@ -47,17 +53,19 @@ class Segment:
     @property
     def value(self) -> bytes:
         """Its value in table `segments`."""
-        return layout.seal(self.key, _SEGMENT.pack(self.row_count, self.through))
+        dropped = layout.U64.pack(self.dropped) if self.dropped else b""
+        return layout.seal(self.key, _SEGMENT.pack(self.row_count, self.through) + dropped)
 
     @classmethod
     def load(cls, engine: Tables, key: bytes, value: bytes) -> "Segment":
         """Return the segment that a row of table `segments` describes, or raise `DamagedError`."""
         payload = layout.unseal(layout.SEGMENTS, key, value)
-        if len(key) != layout.SEGMENT_KEY.size or len(payload) != _SEGMENT.size:
+        if len(key) != layout.SEGMENT_KEY.size or len(payload) - _SEGMENT.size not in (0, layout.U64.size):
             raise DamagedError(f"the row {key.hex()} of table {layout.SEGMENTS} describes no segment")
-        row_count, through = _SEGMENT.unpack(payload)
+        row_count, through = _SEGMENT.unpack_from(payload)
+        dropped = int.from_bytes(payload[_SEGMENT.size :])
         pieces = engine.scan(layout.FILTERS, key, layout.prefix_end(key))
-        return cls(key, row_count, through, StreamFilter.unpack(key, row_count, pieces))
+        return cls(key, row_count, through, StreamFilter.unpack(key, row_count + dropped, pieces), dropped)
 
 
 class Blocks:
@@ -107,7 +115,7 @@ class Blocks:
 
 
 class SegmentWriter:
-    """The writer of one segment. `rows` is the number of rows that it will have."""
+    """The writer of one segment. `rows` is the number of rows that it will have at most."""
 
     def __init__(self, engine: Tables, key: bytes, rows: int) -> None:
         self.key = key
@@ -155,19 +163,21 @@ class SegmentWriter:
 
     def segment(self, through: int) -> Segment:
         """Return the finished segment. `through` is the index of the last entry that it covers."""
-        assert self._row_count == self._rows_expected, "a filter is as large as its segment's rows ask for"
-        return Segment(self.key, self._row_count, through, self._filter)
+        assert self._row_count <= self._rows_expected, "a filter is as large as its segment's rows ask for"
+        return Segment(self.key, self._row_count, through, self._filter, self._rows_expected - self._row_count)
 
 
 class Merge:
     """An incremental merge of consecutive segments into one.
 
-    Raises `DamagedError` if a stream's versions have a gap or an overlap.
+    Raises `DamagedError` if a stream's versions have a gap or an overlap. With `prune`, rows of deleted events are
+    dropped, and gaps are allowed.
     """
 
-    def __init__(self, engine: Tables, inputs: Sequence[Segment], key: bytes) -> None:
+    def __init__(self, engine: Tables, inputs: Sequence[Segment], key: bytes, prune: Prune | None = None) -> None:
         self.inputs = inputs
-        self.row_count = 0  # Rows written so far.
+        self.row_count = 0  # This counts the rows read so far.
+        self._prune = prune
         self._sources = [_Source(engine, segment.key) for segment in inputs]
         self._last_written: list[Item] = []  # The last item written, if any.
         self._writer = SegmentWriter(engine, key, sum(segment.row_count for segment in inputs))
@@ -183,13 +193,18 @@ class Merge:
             # sorted runs, which Python's sort merges quickly.
             bound = min(source.items[-1] for source in self._sources)
             items = sorted(chain.from_iterable([source.take(bound) for source in self._sources]))
-            names, rows = split_items(items)
-            _check_contiguous(*split_items([*self._last_written, items[0]]))
-            _check_contiguous(names, rows)
-            self._last_written = items[-1:]
-            self._writer.add(names, rows)
             self.row_count += len(items)
+            if kept := items if self._prune is None else self._prune(items):
+                self._write(kept)
         return False
+
+    def _write(self, items: list[Item]) -> None:
+        names, rows = split_items(items)
+        allows_gaps = self._prune is not None
+        _check_contiguous(*split_items([*self._last_written, items[0]]), allows_gaps=allows_gaps)
+        _check_contiguous(names, rows, allows_gaps=allows_gaps)
+        self._last_written = items[-1:]
+        self._writer.add(names, rows)
 
     @property
     def segment(self) -> Segment:
@@ -197,13 +212,13 @@ class Merge:
         return self._writer.segment(self.inputs[-1].through)
 
 
-def _check_contiguous(names: Sequence[bytes], rows: Sequence[bytes]) -> None:
-    """Raise `DamagedError` unless each row of a stream begins at the version after the previous row's last."""
+def _check_contiguous(names: Sequence[bytes], rows: Sequence[bytes], *, allows_gaps: bool) -> None:
+    """Raise `DamagedError` if a row of a stream overlaps the previous one, or leaves a gap that is not allowed."""
     is_same_stream = map(eq, names, names[1:])
     for offset in compress(range(len(names)), is_same_stream):
         name, row, next_row = names[offset], rows[offset], rows[offset + 1]
         (version, count, *_), (next_version, *_) = ROW.unpack(row), ROW.unpack(next_row)
-        if version + count != next_version:
+        if version + count != next_version and not (allows_gaps and version + count < next_version):
             raise DamagedError(
                 f"stream {name.decode(errors='replace')!r} has a row at version {next_version} after one of {count} "
                 f"events at version {version}"

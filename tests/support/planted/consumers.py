@@ -69,10 +69,10 @@ PLANTS = (
             Change(
                 Subscription.next_header,
                 """
-                - message = EventsAre(self.number, self.reported, self.through, position, clock, self.last_timestamp)
+                - message = EventsAre(
                 + if rows_bytes > 1_000:
                 +     self.through += 1
-                + message = EventsAre(self.number, self.reported, self.through, position, clock, self.last_timestamp)
+                + message = EventsAre(
                 """,
             ),
             Change(
@@ -156,8 +156,8 @@ PLANTS = (
             Change(
                 _partial_row,
                 """
-                - versions = [first + step for first, length in pairs for step in range(length)]
-                + versions = [first for first, length in pairs for step in range(length)]
+                - streams, versions = streams_and_versions(run)
+                + streams, versions = _per_event(list(run.streams), run), _per_event(list(run.first_versions), run)
                 """,
             ),
         ),

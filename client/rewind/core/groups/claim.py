@@ -157,6 +157,11 @@ class PartitionClaim:
         self.window.load(held, event)
         self._begin(held, now_us)
 
+    def drop_missing(self, held: HeldEvent, now_us: int) -> None:
+        """Settle an event whose data cannot be read again, because it was deleted or has expired."""
+        del self._loading[held]
+        self._settle(held, now_us, urgent=False)
+
     def to_read(self) -> list[HeldEvent | Backlog]:
         """Return what was evicted and must be read now: events without their data, and backlogs."""
         window = self.window
@@ -326,7 +331,9 @@ class PartitionClaim:
 
     def ack(self, held: HeldEvent, now_us: int) -> None:
         """Acknowledge an event."""
-        urgent = self._record_return(held, now_us)
+        self._settle(held, now_us, urgent=self._record_return(held, now_us))
+
+    def _settle(self, held: HeldEvent, now_us: int, *, urgent: bool) -> None:
         if held.replayed:
             self.reporting.replayed(held.position, now_us)
         else:

@@ -17,10 +17,11 @@ from rewind.core.groups import requests
 from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import MemberSpec, SettleResult
+from rewind.core.groups.window import BacklogGap, Missing
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.subscriptions import Subscriptions
-from rewind.errors import RewindError
+from rewind.errors import EventsDeleted, RewindError
 from rewind_cluster.client_messages import Code
 from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
 from rewind_cluster.ranges import AllIs
@@ -61,6 +62,7 @@ class LocalMember:
         self._claim_after_us: dict[int, int] = {}
         self._claim_subscriptions: dict[PartitionClaim, SubscriptionState] = {}
         self._pending: dict[Request, Callable[[Request], None]] = {}
+        self._evicted_reads: set[Request] = set()  # the pending requests that read evicted events
         self._read_after_us = 0  # the earliest retry after a failed read of evicted events
         self._is_heartbeat_pending = False
         self._heartbeat_us = 0
@@ -127,12 +129,35 @@ class LocalMember:
         can_end_member = request.answer is not AllIs  # failing to read a parked event is not fatal
         if can_end_member and final in FINAL_ERRORS and final not in TRANSIENT_CODES:
             self.end(request.error)
+        elif self._is_overtaken(request):
+            self.end_overtaken(request.partition)
         else:
             with self.deliveries.lock:
                 accept(request)
             self._flush_log()
         self.due_us = 0
         return True
+
+    def _is_overtaken(self, request: Request) -> bool:
+        """Return whether a read of evicted events has found them expired, and the member must not skip them."""
+        cause = request.result.cause if isinstance(request.result, BacklogGap) else request.result
+        if request not in self._evicted_reads:
+            return False
+        self._evicted_reads.remove(request)
+        if cause is Missing.EXPIRED and self._spec.skip_expired:
+            logger.warning(
+                "%s: waiting events of partition %d expired; skipping them", self._description, request.partition
+            )
+        return cause is Missing.EXPIRED and not self._spec.skip_expired
+
+    def end_overtaken(self, partition: int) -> None:
+        """End with an error, because events of a partition expired before the group had settled them."""
+        self.end(
+            EventsDeleted(
+                f"{self._description}: events of partition {partition} expired before they were processed: move the "
+                f"group on with `rewind group reset {self.group}`, or give skip_expired=True"
+            )
+        )
 
     def _begin(self, request: Request, accept: Callable[[Request], None], now_us: int) -> None:
         self._pending[request] = accept
@@ -241,6 +266,7 @@ class LocalMember:
             subscription = SubscriptionState(
                 self._spec.origin, {claim.partition: claim.checkpoint}, self._spec.event_filter, len(self._spec.starts)
             )
+            subscription.skip_expired = self._spec.skip_expired
             subscription.consumer = _ClaimConsumer(self, claim)
             self._claim_subscriptions[claim] = subscription
             self._subscriptions.add(subscription, now_us)
@@ -314,6 +340,7 @@ class LocalMember:
             else:
                 claim.reading.add(each.stream)
                 request = requests.read_backlog(self._spec.origin, claim.partition, each, READ_TIMEOUT_US)
+            self._evicted_reads.add(request)
             self._begin(request, partial(self._evicted_read, claim, each), now_us)
 
     def _evicted_read(self, claim: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
@@ -326,8 +353,12 @@ class LocalMember:
             self._read_after_us = now_us + RETRY_US
             return
         self._failure_log.record_success(what, claim.partition, now_us)
-        if isinstance(wanted, HeldEvent):
+        if isinstance(wanted, HeldEvent) and isinstance(request.result, Missing):
+            claim.drop_missing(wanted, now_us)
+        elif isinstance(wanted, HeldEvent):
             claim.put_data(wanted, request.result, now_us)
+        elif isinstance(request.result, BacklogGap):
+            claim.window.skip(wanted.stream, request.result)
         else:
             claim.put_backlog(request.result, self._spec.event_filter, now_us)
         self.deliveries.schedule(claim)
@@ -347,6 +378,8 @@ class LocalMember:
         if request.error is not None:
             self._failed("reading parked events of", claim.partition, request)
             claim.replaying.discard(position)  # the next answer to a report asks for it again
+        elif isinstance(request.result, Missing):
+            claim.reporting.replayed(position, request.sent_us)  # There is nothing to deliver, so it is dropped.
         else:
             self._failure_log.record_success("reading parked events of", claim.partition, request.sent_us)
             claim.put_replay(request.result, request.sent_us)
@@ -366,7 +399,9 @@ class _ClaimConsumer:
 
     def end(self, error: RewindError | None) -> None:
         """Fail the member: if no node will serve this partition, none will serve the others."""
-        if error is not None:
+        if isinstance(error, EventsDeleted):
+            self._member.end_overtaken(self._claim.partition)
+        elif error is not None:
             self._member.end(error)
 
 

@@ -7,8 +7,9 @@ from typing import Any
 from rewind.core.feed import StartPosition
 from rewind.core.groups.claim import Granted, PartitionClaim
 from rewind.core.groups.report import Report, encodable
+from rewind.core.groups.window import BacklogGap, Missing
 from rewind.core.reads import StreamRead
-from rewind.core.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, read_range
 from rewind.core.requests import Request, RequestTarget
 from rewind.core.rows import Filter
 from rewind.errors import RewindError
@@ -58,6 +59,7 @@ class MemberSpec:
     event_filter: Filter
     max_attempts: int
     window: int = GROUP_WINDOW
+    skip_expired: bool = False
 
     @property
     def wire_filter(self) -> Wanted:
@@ -184,7 +186,7 @@ def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *,
 
 
 def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -> Request:
-    """Return a request for one event, by its position, to any replica."""
+    """Return a request for one event, by its position, to any replica. Its result is an `Event` or `Missing`."""
     request = read_range(
         origin,
         partition,
@@ -198,19 +200,19 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
     )
     accept_range = request.accept
 
-    def accept(message: AllIs, frames: Frames) -> Event:
+    def accept(message: AllIs, frames: Frames) -> Event | Missing:
         chunk: ContextRange = accept_range(message, frames)
-        for event in chunk.rows.events():
-            if event.position == position:
-                return event
-        raise ProtocolError(f"a node does not send position {position}")
+        if not chunk.after < position <= chunk.through:
+            raise ProtocolError(f"a node does not send position {position}")
+        missing = Missing.EXPIRED if position <= chunk.expired else Missing.DELETED
+        return next((event for event in chunk.rows.events() if event.position == position), missing)
 
     request.accept = accept
     return request
 
 
 def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: int) -> Request:
-    """Return a request for the first events of a backlog. Its result is a non-empty list."""
+    """Return a request for the first events of a backlog. Its result is a non-empty list, or a `BacklogGap`."""
     count = min(BACKLOG_CHUNK_EVENTS, backlog.last_version - backlog.version + 1)
     newest = ReadConsistency(fresh=True, at_least=0)
     read = StreamRead(
@@ -220,9 +222,12 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
     assert request is not None
     accept_chunk = request.accept
 
-    def accept(message: Any, frames: Frames) -> list[Event]:
+    def accept(message: Any, frames: Frames) -> list[Event] | BacklogGap:
+        chunk: StreamChunk = accept_chunk(message, frames)
+        if gap := _backlog_gap(backlog, chunk):
+            return gap
         try:
-            events = read.accept(accept_chunk(message, frames))
+            events = read.accept(chunk)
         except RewindError as error:
             raise ProtocolError(str(error)) from error
         if not events:
@@ -231,6 +236,19 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
 
     request.accept = accept
     return request
+
+
+def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
+    """Return the gap at the beginning of a backlog, if a chunk of its stream shows one."""
+    is_forgotten = backlog.position <= chunk.expired and (
+        chunk.version < backlog.last_version or (backlog.exact and chunk.first_version <= backlog.version)
+    )
+    if is_forgotten:  # All events of the stream's successor, if it has one, follow the backlog's.
+        return BacklogGap(Missing.EXPIRED, chunk.first_version, chunk.expired + 1, chunk.version)
+    if backlog.version >= chunk.first_version:
+        return None
+    cause = Missing.DELETED if chunk.first_version == chunk.truncated else Missing.EXPIRED
+    return BacklogGap(cause, chunk.first_version, max(backlog.position, chunk.expired + 1))
 
 
 def _to_leader(text: str, timeout_us: int, make: Any, answer: type[Any], accept: Any, partition: int) -> Request:

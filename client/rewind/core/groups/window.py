@@ -30,6 +30,26 @@ class EventState(Enum):
     SETTLED = "acknowledged or parked"
 
 
+class Missing(Enum):
+    """The reason why an event cannot be read again."""
+
+    DELETED = "deleted"
+    EXPIRED = "expired"
+
+
+@dataclass(frozen=True, slots=True)
+class BacklogGap:
+    """The missing beginning of a backlog. What is left begins with `version`, at `position` or later.
+
+    `last_version` is set if the stream was forgotten: it is then the version of the stream's successor, or 0.
+    """
+
+    cause: Missing
+    version: int
+    position: int
+    last_version: int | None = None
+
+
 @dataclass(slots=True, eq=False)
 class OpenEvent:
     """An unsettled event in the window. `attempts`: how often it has failed."""
@@ -135,6 +155,12 @@ class Window(Generic[E]):
         backlog = self.unread[last.stream]
         self.unread[last.stream] = backlog._replace(version=last.version + 1, position=last.position + 1, exact=False)
         self._end_backlog(last.stream)
+
+    def skip(self, stream: str, gap: BacklogGap) -> None:
+        """Move the beginning of a stream's backlog past events that are missing."""
+        last_version = self.unread[stream].last_version if gap.last_version is None else gap.last_version
+        self.unread[stream] = Backlog(stream, gap.version, last_version, gap.position, exact=False)
+        self._end_backlog(stream)
 
     def _end_backlog(self, stream: str) -> None:
         backlog = self.unread[stream]

@@ -9,12 +9,14 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from rewind.core.expiry import check_overtaken
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
 from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
 from rewind.core.request_types import ContextRange, ReadConsistency, read_range
 from rewind.core.requests import Request
 from rewind.core.rows import EventList, Filter, Rows
+from rewind.core.seek import Seek, SeekResult, positions_and_watermarks
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
@@ -43,7 +45,7 @@ class OrderedRead:
     """One read of a context up to a cut. It is driven like a `ContextRead`.
 
     `positions`: after which to start, unless `after` gives a timestamp. `at_least`: positions that must exist.
-    `until`: the cut's timestamp, by default now.
+    `until`: the cut's timestamp, by default now. `seek`: in a context with retention, it finds the positions first.
     """
 
     def __init__(
@@ -58,7 +60,12 @@ class OrderedRead:
         reverse: bool,
         after: int | None,
         until: int | None,
+        seek: Seek | None = None,
+        skip_expired: bool = False,
     ) -> None:
+        self._seek = seek
+        self._sought: dict[int, SeekResult] = {}
+        self._skip_expired = skip_expired
         self._origin = origin
         self._starts = positions
         self._at_least = at_least
@@ -72,14 +79,15 @@ class OrderedRead:
         self._until = until
         self._merge = Merge(positions, reverse=reverse)
         self._partitions: dict[int, _Partition] = {}  # It is empty until the cut is known.
-        self._round = deque([CONTROL])  # These partitions are still to be asked. The first round takes the cut.
+        # These partitions are still to be asked. The first round after the seeks takes the cut.
+        self._round = deque(positions if seek else [CONTROL])
         self._chunk_bytes = 0
         self._in_flight = 0
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint, including the event that was popped last. In reverse it is the cut."""
-        if not self._partitions and (self._after is not None or self._reverse):
+        if not self._partitions and (self._after is not None or self._reverse or self._seek):
             raise InvalidArgument("the read does not know yet where it starts: ask it for an event first")
         if self._reverse:
             return make_token(self._origin, {number: each.end for number, each in self._partitions.items()})
@@ -96,7 +104,11 @@ class OrderedRead:
             return None
         self._in_flight += 1
         number = self._round.popleft()
-        return number, self._chunk_request(number) if self._partitions else self._cut_request()
+        if self._partitions:
+            return number, self._chunk_request(number)
+        if self._seek is not None and number != CONTROL:
+            return number, self._seek(self._origin, number, ReadConsistency(fresh=True, at_least=0), self._timeout_us)
+        return number, self._cut_request()
 
     def _cut_request(self) -> Request:
         return CutRequest(
@@ -124,9 +136,11 @@ class OrderedRead:
             reverse=self._reverse,
         )
 
-    def accept(self, partition: int, chunk: ContextRange | CutResult) -> None:
-        """Accept a chunk. A `ProtocolError` leaves the read unchanged: call `put_back`, or accept another."""
-        if isinstance(chunk, CutResult):
+    def accept(self, partition: int, chunk: ContextRange | CutResult | SeekResult) -> None:
+        """Accept a chunk. An error leaves the read unchanged: call `put_back`, or accept another."""
+        if isinstance(chunk, SeekResult):
+            self._record_start(partition, chunk)
+        elif isinstance(chunk, CutResult):
             self._start(chunk)
         else:
             self._add(partition, chunk)
@@ -138,6 +152,15 @@ class OrderedRead:
         """Record that a chunk will not arrive, so that it is requested again before others."""
         self._in_flight -= 1
         self._round.appendleft(partition)
+
+    def _record_start(self, number: int, start: SeekResult) -> None:
+        """Record a partition's start position. Once all are known, take the cut."""
+        self._sought[number] = start
+        if len(self._sought) == len(self._starts):
+            self._starts, watermarks = positions_and_watermarks(self._sought)
+            if not (self._skip_expired or self._reverse):
+                check_overtaken(self._origin, self._starts, watermarks, skip_expired=False)
+            self._round.append(CONTROL)
 
     def _start(self, cut: CutResult) -> None:
         starts = cut.starts or self._starts
@@ -154,6 +177,10 @@ class OrderedRead:
                 f"reading partition {number}: a node sent positions {chunk.after} to {chunk.through} with the last "
                 f"timestamp {chunk.last_timestamp}, when asked for those after {partition.through}; try again"
             )
+        reached = max(min(chunk.after, chunk.through), partition.start)
+        if reached < chunk.expired:
+            positions = {**self._merge.positions, number: reached}
+            check_overtaken(self._origin, positions, {number: chunk.expired}, skip_expired=self._skip_expired)
         rows: Rows | EventList = chunk.rows
         if rows.count:
             partition.event_bytes = sum(len(row.events) for row, _ in chunk.rows.rows) // rows.count

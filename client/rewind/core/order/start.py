@@ -11,6 +11,7 @@ from rewind.core.feed import StartPosition, SubscriptionState
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.requests import Request
 from rewind.core.rows import Filter
+from rewind.core.seek import Seek
 from rewind.tokens import Origin
 from rewind_cluster.names import CONTROL
 
@@ -31,8 +32,12 @@ class OrderedStartPosition(StartPosition):
         from_leaders: bool,
         after: int | None,
         needs_cut: bool,
+        seek: Seek | None = None,
+        skip_expired: bool = False,
     ) -> None:
-        super().__init__(origin, positions, event_filter, timeout_us, from_leaders=from_leaders)
+        super().__init__(
+            origin, positions, event_filter, timeout_us, from_leaders=from_leaders, seek=seek, skip_expired=skip_expired
+        )
         self._after = after
         self._starts_at_cut = None in positions.values()
         self._needs_cut = needs_cut or self._starts_at_cut

@@ -1,0 +1,46 @@
+"""Readers that retention has overtaken: the error that they get, or the warning if they skip expired events.
+
+A reader is overtaken in a partition if its position is below the partition's low watermark, which is the position of
+the last expired event. Nodes report the watermark with each range, and never refuse a reader because of it.
+"""
+
+import logging
+from collections.abc import Mapping
+
+from rewind.errors import EventsDeleted, RewindError
+from rewind.tokens import Origin, make_token, parse_token
+
+logger = logging.getLogger("rewind.client")
+
+
+def check_overtaken(
+    origin: Origin, positions: Mapping[int, int], watermarks: Mapping[int, int], *, skip_expired: bool
+) -> None:
+    """Raise `EventsDeleted` if a reader at `positions` is below one of the `watermarks`, or else log a warning."""
+    passed = {number: expired for number, expired in watermarks.items() if positions[number] < expired}
+    if not passed:
+        return
+    number = min(passed)
+    others = f", and events of {len(passed) - 1} more partitions," if len(passed) > 1 else ""
+    text = (
+        f"positions {positions[number] + 1} to {passed[number]} of partition {number}{others} expired before they "
+        "were read"
+    )
+    if skip_expired:
+        logger.warning("%s; skipping them", text)
+        return
+    advice = "continue after this error's checkpoint, or give skip_expired=True"
+    raise EventsDeleted(f"{text}: {advice}", checkpoint=make_token(origin, {**positions, **passed}))
+
+
+def with_consumer_checkpoint(error: RewindError, checkpoint: str) -> RewindError:
+    """Return the error that ends a subscription whose consumer is at `checkpoint`.
+
+    A feed knows only its own partition, so the checkpoint of its `EventsDeleted` lacks the others.
+    """
+    if not isinstance(error, EventsDeleted) or error.checkpoint is None:
+        return error
+    origin, consumed = parse_token("checkpoint", checkpoint)
+    _, watermarks = parse_token("checkpoint", error.checkpoint)
+    positions = {number: max(position, watermarks.get(number, 0)) for number, position in consumed.items()}
+    return EventsDeleted(str(error), error.first_version, make_token(origin, positions))

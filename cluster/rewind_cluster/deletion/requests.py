@@ -1,0 +1,72 @@
+"""Deletion requests: what a client asks to delete from a stream, and the tombstone event that records it.
+
+A deletion is an append of one tombstone, sent with a `DeletionRequest`; see `rewind_cluster.batches`. The request, not
+the event's type, makes it a deletion, so an ordinary append of a tombstone's type deletes nothing.
+"""
+
+from enum import StrEnum
+from itertools import groupby, pairwise
+
+import msgspec
+
+from rewind_cluster.columns import Column
+from rewind_cluster.deletion.records import Deletion, VersionRanges
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.records import VERSION_MAX
+
+ERASED_VERSIONS_MAX = 4096  # One request names at most so many versions, which keeps its tombstone below 100 KB.
+
+
+class Tombstone(StrEnum):
+    """The event types of tombstones."""
+
+    DELETED = "$deleted"
+    TRUNCATED = "$truncated"
+    ERASED = "$erased"
+
+
+class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request to delete a stream, to truncate it `before` a version, or to erase `versions` (None for all)."""
+
+    tombstone: Tombstone
+    before: int = 1
+    versions: Column[int] | None = None
+
+    def check(self) -> None:
+        """Raise `InvalidArgumentError` unless the request is valid for a stream that is long enough."""
+        if not 1 <= self.before <= VERSION_MAX:
+            raise InvalidArgumentError(f"before {self.before} is not a version: give 1 or more")
+        if self.versions is None:
+            return
+        if not 1 <= len(self.versions) <= ERASED_VERSIONS_MAX:
+            raise InvalidArgumentError(f"{len(self.versions)} versions are named: give 1 to {ERASED_VERSIONS_MAX}")
+        if not all(lower < higher for lower, higher in pairwise((0, *self.versions, VERSION_MAX))):
+            raise InvalidArgumentError("the versions to erase are not ascending numbers from 1 on")
+
+    @property
+    def tombstone_data(self) -> bytes:
+        """The data of its tombstone, in JSON."""
+        if self.tombstone is Tombstone.TRUNCATED:
+            return msgspec.json.encode({"before": self.before})
+        if self.tombstone is Tombstone.ERASED:
+            return msgspec.json.encode({"versions": self.versions or "all"})
+        return b"{}"
+
+    @property
+    def version_needed(self) -> int:
+        """The version that the stream must have reached."""
+        return max(1, self.before - 1, *(self.versions or ()))
+
+    def record(self, stream: str, version: int) -> Deletion:
+        """Return the log record that carries out the request, whose tombstone has got `version`."""
+        if self.tombstone is Tombstone.DELETED:
+            return Deletion(stream, version, version, is_whole=True)
+        if self.tombstone is Tombstone.TRUNCATED:
+            return Deletion(stream, version, self.before)
+        return Deletion(stream, version, 1, ((1, version - 1),) if self.versions is None else _ranges(self.versions))
+
+
+def _ranges(versions: list[int]) -> VersionRanges:
+    # Consecutive versions have the same distance from their index in the list.
+    runs = ([version for _, version in run] for _, run in groupby(enumerate(versions), lambda pair: pair[1] - pair[0]))
+    return tuple((run[0], run[-1]) for run in runs)

@@ -1,0 +1,163 @@
+"""Retention enforcement: when the leaders of data partitions log watermarks.
+
+Time and policy act only through these records, so all replicas expire the same events. Once per *step*, a leader logs
+what was due a step ago. A reader that starts at the oldest event that is not due therefore has a step's head start, and
+an event expires at most two steps late.
+
+Expiry cannot be undone, so every doubt pauses it: a map that partition 0's leader has not confirmed lately, a clock
+that is ahead of the others, or a clock that has jumped forward. A deleted context gets its final watermark at once.
+"""
+
+from dataclasses import dataclass
+from math import ceil
+
+from rewind_cluster import feature_levels
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.control_records import Retention
+from rewind_cluster.names import CONTROL
+from rewind_cluster.util.formatting import format_age
+from rewind_node.health.reports import set_warnings
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.expiry import due_position, watermark_up_to
+from rewind_node.state import State, is_map_current
+
+STEP_US = 10_000_000
+STEPS_PER_AGE = 100  # A long `max_age` has longer steps, because each watermark leads to a snapshot and a compaction.
+POLL_US = 100_000  # The node calls `work` at this interval, so steps are shortened by it in order never to be late.
+CONFIRMATION_US = 2_000_000  # Partition 0's leader reports every second, so this allows for one late report.
+CLOCK_JUMP_US = 60_000_000
+CLOCK_JUMP_PAUSE_US = 3_600_000_000  # This gives an operator time to correct the clocks.
+LAG_SHARE = 0.8  # A group is reported when it lags by this share of its context's retention.
+
+
+@dataclass(slots=True)
+class _Step:
+    """The current step of one limit in one partition: `position` was due when it began, and expires at `end_us`."""
+
+    position: int
+    end_us: int
+
+
+class RetentionEnforcer:
+    """The enforcement of retention in the partitions that this node leads."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        # A key is a partition and a policy with only one of its limits. So a changed policy begins a new step.
+        self._steps: dict[tuple[int, Retention], _Step] = {}
+        self._worked_us = self._awake_us = state.now_us
+        self._offset_us = state.wall_us - state.now_us
+        self._paused_until_us = 0  # `max_age` is paused until then, because the clock has jumped.
+        self._jump_us = 0
+        self._check_us = 0
+
+    def work(self) -> None:
+        """Log the watermarks that are due; to be called every `POLL_US`."""
+        state, cluster_map = self._state, self._state.map
+        time_us = self._read_clock()
+        if cluster_map is None or cluster_map.level < feature_levels.V0_3:
+            return
+        if not cluster_map.retentions and not cluster_map.deleted_at:
+            return
+        replicas = [replica for replica in state.replicas.values() if isinstance(replica, DataPartition)]
+        for replica in replicas:
+            replica.retention_time_us = time_us
+        leaders = [replica for replica in replicas if replica.leading]
+        previous, self._steps = self._steps, {}
+        if self._is_map_confirmed() and not state.clocks.ahead_us(""):
+            for replica in leaders:
+                if not replica.guard(self._expire, replica, cluster_map, previous):
+                    state.touch(replica)
+        if self._check_us <= state.now_us:
+            self._check_us = state.now_us + STEP_US // 10
+            self._end_deleted_contexts(leaders)
+            self._warn(leaders, cluster_map)
+
+    # Reasons to pause.
+
+    def _read_clock(self) -> int:
+        """Return the time by which events expire, or 0 while the clock is in doubt."""
+        state = self._state
+        now_us = state.now_us
+        if now_us - self._worked_us > CONFIRMATION_US:
+            self._awake_us = now_us
+        self._worked_us = now_us
+        time_us = min(state.wall_us, state.clocks.agreed_us(now_us))
+        jump_us, self._offset_us = time_us - now_us - self._offset_us, time_us - now_us
+        if jump_us > CLOCK_JUMP_US:
+            self._paused_until_us, self._jump_us = now_us + CLOCK_JUMP_PAUSE_US, jump_us
+        return 0 if now_us < self._paused_until_us else time_us
+
+    def _is_map_confirmed(self) -> bool:
+        state = self._state
+        # A process that was suspended finds old reports in its sockets, which look as if they had just been sent.
+        if state.now_us - self._awake_us < CONFIRMATION_US or not is_map_current(state):
+            return False
+        if state.control is not None and state.control.leading:
+            return True
+        return state.now_us - state.peers.reports[state.leaders.of(CONTROL)[1]].heard_us <= CONFIRMATION_US
+
+    # Watermarks.
+
+    def _expire(
+        self, replica: DataPartition, cluster_map: ClusterMap, previous: dict[tuple[int, Retention], _Step]
+    ) -> None:
+        """Carry a leader's steps over from `previous`, and log a watermark for each that has ended."""
+        state = self._state
+        for context, max_age_us, max_events in cluster_map.retentions.values():
+            limits = [Retention(context, max_events=max_events)] if max_events else []
+            if max_age_us and replica.retention_time_us:
+                limits.append(Retention(context, max_age_us))
+            for limit in limits:
+                step = previous.get((replica.partition, limit))
+                if step is None or (step.end_us <= state.now_us and self._log(replica, context, step.position)):
+                    due = due_position(replica.index, state.ranges, limit, replica.retention_time_us)
+                    step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)
+                    step = _Step(due, state.now_us + step_us - 2 * POLL_US)
+                self._steps[replica.partition, limit] = step
+
+    def _log(self, replica: DataPartition, context: int, position: int) -> bool:
+        """Have the events up to a position expire. Return False if the leader cannot log anything now."""
+        watermark = watermark_up_to(replica.index, self._state.store, context, position)
+        if watermark is None:
+            return True
+        self._state.touch(replica)
+        return replica.log_watermark(watermark)
+
+    def _end_deleted_contexts(self, leaders: list[DataPartition]) -> None:
+        for replica in leaders:
+            if replica.end_deleted_contexts():
+                self._state.touch(replica)
+
+    # Warnings.
+
+    def _warn(self, leaders: list[DataPartition], cluster_map: ClusterMap) -> None:
+        state = self._state
+        lines = []
+        if state.now_us < self._paused_until_us and any(each.max_age_us for each in cluster_map.retentions.values()):
+            lines.append(
+                f"its clock has jumped forward by {format_age(self._jump_us // 1_000_000)}, so retention by age is "
+                "paused for an hour: if the time is wrong, correct it before events expire early"
+            )
+        lagging: set[tuple[str, str]] = set()
+        for replica in leaders:
+            if not replica.guard(self._find_lagging_groups, replica, cluster_map, lagging):
+                state.touch(replica)
+        lines += [
+            f"group {group} of context {context} lags by over four fifths of the retention, and stops when events "
+            f"expire before it has them: see rewind group show {group}"
+            for context, group in sorted(lagging)
+        ]
+        if lines or "retention" in state.warnings:
+            set_warnings(state, "retention", lines)
+
+    def _find_lagging_groups(
+        self, replica: DataPartition, cluster_map: ClusterMap, found: set[tuple[str, str]]
+    ) -> None:
+        for (context, group), group_state in replica.index.groups.items():
+            if (policy := cluster_map.retentions.get(context)) is not None:
+                # Rounding up keeps a small limit from becoming 0, which is no limit.
+                shortened = Retention(context, ceil(policy.max_age_us * LAG_SHARE), ceil(policy.max_events * LAG_SHARE))
+                due = due_position(replica.index, self._state.ranges, shortened, replica.retention_time_us)
+                if group_state.settled_through < due:
+                    found.add((cluster_map.contexts[context].name, group))

@@ -1,0 +1,206 @@
+"""The deletion table: a partition's low watermarks, and what was deleted or erased from each stream.
+
+Readers hide events by this table, whether or not compaction has removed them from the log yet. It is a function of the
+log, and is stored with each checkpoint. A stream's row is ignored once its newest record is at or below the watermark:
+all that the row hid has expired by then, and the stream may have been forgotten and its versions reused.
+
+Watermarks are kept in memory. There may be millions of deleted streams, so their rows are read from the store, and
+Bloom filters in memory rule out most other streams.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from itertools import islice
+from operator import itemgetter
+from typing import TypeVar
+from zlib import crc32
+
+import msgspec
+from msgspec.structs import replace
+
+from rewind_cluster.deletion.records import Deletion, Watermark
+from rewind_cluster.errors import DamagedError
+from rewind_node.storage import layout
+from rewind_node.storage.damaged_keys import check_adjacent_rows, scan_verified
+from rewind_node.storage.store import Store
+from rewind_node.storage.stream_blocks import StreamFilter, suspects
+
+FILTER_STREAMS_MIN = 1024  # The first filter has room for so many streams, and each further one for four times as many.
+SWEEP_ROWS_MIN = 1024  # A checkpoint examines at least so many rows of a context for whether they have expired.
+
+T = TypeVar("T")
+Key = tuple[int, str]  # A key is a context and a stream.
+
+
+class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
+    """The combined effect of a stream's deletions, the newest of which is in entry `index`.
+
+    `first_version` is the first version that is kept. `deleted_version` is the version of the tombstone with which the
+    whole stream was last deleted, or 0. `erased` has the ranges of erased versions, ascending.
+    """
+
+    index: int = 0
+    first_version: int = 1
+    deleted_version: int = 0
+    erased: tuple[tuple[int, int], ...] = ()
+
+    def is_erased(self, version: int) -> bool:
+        """Return whether the event of a version is erased."""
+        number = bisect_right(self.erased, version, key=itemgetter(0))
+        return number > 0 and version <= self.erased[number - 1][1]
+
+    def after(self, deletion: Deletion, index: int) -> "StreamDeletions":
+        """Return the effect after one more deletion, which is in entry `index`."""
+        first_version = max(self.first_version, deletion.first_version)
+        erased: list[tuple[int, int]] = []
+        for first, last in sorted((*self.erased, *deletion.erased)):
+            if erased and first <= erased[-1][1] + 1:
+                erased[-1] = erased[-1][0], max(last, erased[-1][1])
+            elif last >= first_version:
+                erased.append((first, last))
+        deleted_version = deletion.version if deletion.is_whole else self.deleted_version
+        return replace(
+            self, index=index, first_version=first_version, deleted_version=deleted_version, erased=tuple(erased)
+        )
+
+
+class _StreamSet:
+    """A growing set of stream names that may report false positives: a scalable Bloom filter."""
+
+    def __init__(self) -> None:
+        self._filters: list[StreamFilter] = []
+        self._room = 0
+
+    def add(self, stream: str) -> None:
+        if not self._room:
+            self._room = FILTER_STREAMS_MIN << 2 * len(self._filters)
+            self._filters.append(StreamFilter.empty(self._room))
+        self._filters[-1].add([stream.encode()])
+        self._room -= 1
+
+    def candidates(self, streams: list[str]) -> set[str]:
+        checksums = [crc32(stream.encode()) for stream in streams]
+        return {streams[offset] for _, offset in suspects(self._filters, checksums)}
+
+
+class DeletionTable:
+    """The applied deletions and watermarks of one partition. Methods raise `DamagedError` on corruption.
+
+    `contexts` has the contexts with a watermark or a deletion, so that readers of all others pay one lookup.
+    """
+
+    def __init__(self, partition: int, store: Store) -> None:
+        self.watermarks: dict[int, Watermark] = {}
+        self.contexts: set[int] = set()
+        self._partition = partition
+        self._engine = store.engine
+        self._last_indexes: dict[int, int] = {}  # This is the entry of each context's newest deletion.
+        self._streams = _StreamSet()
+        self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
+        self._frozen: dict[Key, StreamDeletions] = {}
+        self._sweep_keys: dict[int, bytes] = {}  # The next sweep of each context starts at this key.
+        for key, value in scan_verified(self._engine, layout.DELETIONS, partition):
+            self._load(key, value)
+        self.checkpointed_watermarks = self._frozen_watermarks = dict(self.watermarks)
+
+    def _load(self, key: bytes, value: bytes) -> None:
+        if len(key) == layout.CONTEXT_KEY.size:
+            self.apply_watermark(_unpack(key, value, Watermark))
+            return
+        index = _unpack(key, value, StreamDeletions).index
+        _, context = layout.CONTEXT_KEY.unpack_from(key)
+        self._record(context, key[layout.CONTEXT_KEY.size :].decode(), index)
+
+    # Lookups.
+
+    def watermark(self, context: int) -> Watermark:
+        """Return a context's watermark, which has only zeros if nothing has expired."""
+        return self.watermarks.get(context) or Watermark(context, 0, 0, 0)
+
+    def may_affect(self, context: int, index: int) -> bool:
+        """Return whether a stream's deletion may hide events of entry `index`, which it can only do from there on."""
+        return index <= self._last_indexes.get(context, 0)
+
+    def of(self, context: int, stream: str) -> StreamDeletions | None:
+        """Return a stream's deletions, or None if it has none that matter."""
+        return self.of_streams(context, (stream,)).get(stream)
+
+    def of_streams(self, context: int, streams: Iterable[str]) -> dict[str, StreamDeletions]:
+        """Return the deletions of those streams that have any."""
+        expired_index = self.watermark(context).index
+        if not self.may_affect(context, expired_index + 1):
+            return {}
+        rows = ((stream, self._find(context, stream)) for stream in self._streams.candidates(list(streams)))
+        return {stream: row for stream, row in rows if row is not None and row.index > expired_index}
+
+    def _find(self, context: int, stream: str) -> StreamDeletions | None:
+        row = self._fresh.get((context, stream)) or self._frozen.get((context, stream))
+        if row is not None:
+            return row
+        key = self._key(context, stream)
+        value = self._engine.get(layout.DELETIONS, key)
+        if value is None:
+            check_adjacent_rows(self._engine, layout.DELETIONS, key)  # A hidden row would expose deleted events.
+            return None
+        return _unpack(key, value, StreamDeletions)
+
+    def _key(self, context: int, stream: str = "") -> bytes:
+        return layout.CONTEXT_KEY.pack(self._partition, context) + stream.encode()
+
+    # Applying records.
+
+    def apply(self, context: int, index: int, deletion: Deletion) -> None:
+        """Apply the deletion in entry `index`."""
+        before = self.of(context, deletion.stream) or StreamDeletions()
+        self._fresh[context, deletion.stream] = before.after(deletion, index)
+        self._record(context, deletion.stream, index)
+
+    def _record(self, context: int, stream: str, index: int) -> None:
+        self.contexts.add(context)
+        self._last_indexes[context] = max(index, self._last_indexes.get(context, 0))
+        self._streams.add(stream)
+
+    def apply_watermark(self, watermark: Watermark) -> None:
+        """Apply a watermark. One that is below the current one has no effect, because a gap may repeat it."""
+        if watermark.index >= self.watermark(watermark.context).index:
+            self.watermarks[watermark.context] = watermark
+            self.contexts.add(watermark.context)
+
+    # Checkpoints.
+
+    def freeze(self) -> None:
+        """Begin a checkpoint of the current state."""
+        assert not self._frozen
+        self._frozen, self._fresh, self._frozen_watermarks = self._fresh, {}, dict(self.watermarks)
+
+    def write(self) -> None:
+        """Put the checkpoint's rows into the store, and delete some rows that have expired."""
+        stored, self.checkpointed_watermarks = self.checkpointed_watermarks, self._frozen_watermarks
+        rows: dict[bytes, object] = {self._key(*key): row for key, row in self._frozen.items()}
+        for context, watermark in self.checkpointed_watermarks.items():
+            if watermark != stored.get(context):
+                rows[self._key(context)] = watermark
+        if rows:
+            pairs = [(key, layout.seal(key, msgspec.msgpack.encode(rows[key]))) for key in sorted(rows)]
+            self._engine.put(layout.DELETIONS, pairs)
+        self._frozen = {}
+        for context in self._last_indexes.keys() & self.checkpointed_watermarks.keys():
+            self._sweep(context, max(SWEEP_ROWS_MIN, 2 * len(rows)))
+
+    def _sweep(self, context: int, count: int) -> None:
+        """Examine the next `count` rows of a context, and delete those that its checkpointed watermark has passed."""
+        start = self._sweep_keys.pop(context, self._key(context, "\0"))
+        stop = layout.context_end(self._partition, context)
+        pairs = list(islice(self._engine.scan(layout.DELETIONS, start, stop), count))
+        if len(pairs) == count:
+            self._sweep_keys[context] = pairs[-1][0] + b"\0"
+        expired_index = self.checkpointed_watermarks[context].index
+        if expired := [key for key, value in pairs if _unpack(key, value, StreamDeletions).index <= expired_index]:
+            self._engine.delete(layout.DELETIONS, expired)
+
+
+def _unpack(key: bytes, value: bytes, row_type: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(layout.unseal(layout.DELETIONS, key, value), type=row_type)
+    except msgspec.MsgspecError as error:
+        raise DamagedError(f"the row {key.hex()} of table {layout.DELETIONS} cannot be read: {error}") from error

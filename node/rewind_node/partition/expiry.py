@@ -1,0 +1,38 @@
+"""Expiry: which of a context's events a retention policy makes due, and the watermark that removes them.
+
+These functions only read a replica's applied state. `rewind_node.core.retention` decides when to log a watermark.
+"""
+
+from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.control_records import Retention
+from rewind_cluster.deletion.records import Watermark
+from rewind_cluster.errors import DamagedError
+from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.range_reader import RangeReader
+from rewind_node.storage.store import Store
+
+
+def due_position(index: EventIndex, ranges: RangeReader, retention: Retention, time_us: int) -> int:
+    """Return the last position that has expired or is due to, at `time_us`. Time 0 makes nothing due by its age."""
+    context = retention.context
+    due = index.deletions.watermark(context).position
+    if retention.max_events:
+        due = max(due, index.position(context) - retention.max_events)
+    if retention.max_age_us and time_us > retention.max_age_us:
+        due = max(due, ranges.position_at(index, context, ((time_us - retention.max_age_us) << COUNTER_BITS) - 1))
+    return due
+
+
+def watermark_up_to(index: EventIndex, store: Store, context: int, position: int) -> Watermark | None:
+    """Return the watermark for the entries that lie wholly at or below `position`, or None if it would not advance."""
+    expired = index.deletions.watermark(context).position
+    while position > expired:
+        row = next(index.positions.rows(context, position, reverse=True), None)
+        if row is None or not row.first_position <= position <= row.last_position:
+            raise DamagedError(f"context {context} has a hole at position {position} of partition {index.partition}")
+        if position == row.last_position:
+            first_position, timestamp = store.entry_position_and_timestamp(index.partition, row.index)
+            # A row without a first position leads to a gap, whose timestamp stands for those of all its events.
+            return Watermark(context, position, row.index, timestamp + (row.count - 1 if first_position else 0))
+        position = row.first_position - 1
+    return None

@@ -1,0 +1,54 @@
+"""The hiding of deleted and erased events from readers, in log entries that compaction has not rewritten yet.
+
+The result is what the compacted entry would give, so a reader cannot tell whether a replica has compacted its log.
+"""
+
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+
+from rewind_cluster.client_messages import ChunkRow
+from rewind_cluster.columns import pack_events, unpack_events
+from rewind_cluster.deletion.erasure import erase
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.records import NO_SESSION, RecordBatch
+from rewind_node.partition.deletion_table import StreamDeletions
+from rewind_node.partition.selection import LoggedRun, RemovedRun, streams_and_versions
+
+_NONE = StreamDeletions()
+
+
+def hide_in_part(part: ChunkRow, deletions: StreamDeletions) -> ChunkRow:
+    """Return what readers see of one append to a stream. Its last event must not be deleted."""
+    skipped = max(0, deletions.first_version - part.first_version)
+    if not skipped and not deletions.erased:
+        return part
+    events = unpack_events(part.events)
+    events = events.slice(skipped, events.event_count)
+    first = part.first_version + skipped
+    erased = [offset for offset in range(events.event_count) if deletions.is_erased(first + offset)]
+    return ChunkRow(first, part.position + skipped, part.timestamp + skipped, pack_events(erase(events, erased)))
+
+
+def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> Iterator[LoggedRun | RemovedRun]:
+    """Yield what readers see of a run: its remaining events as shorter runs, and the deleted positions between them."""
+    if deletions.keys().isdisjoint(logged.run.streams):
+        yield logged
+        return
+    streams, versions = streams_and_versions(logged.run)
+    events = unpack_events(logged.events)
+    if events.event_count != len(streams):
+        raise DamagedError(f"a run of {len(streams)} events holds {events.event_count}")
+    rows = [deletions.get(stream, _NONE) for stream in streams]
+    events = erase(events, [offset for offset, row in enumerate(rows) if row.is_erased(versions[offset])])
+    start = 0
+    for is_deleted, group in groupby(version < row.first_version for version, row in zip(versions, rows, strict=True)):
+        stop = start + len(list(group))
+        position, timestamp = logged.position + start, logged.timestamp + start
+        if is_deleted:
+            yield RemovedRun(position, logged.position + stop - 1, timestamp)
+        else:
+            run = RecordBatch(
+                NO_SESSION, 0, 0, logged.run.offset + start, streams[start:stop], versions[start:stop], None, None
+            )
+            yield LoggedRun(position, timestamp, run, pack_events(events.slice(start, stop)))
+        start = stop

@@ -40,6 +40,7 @@ class Settings:
     # The default exceeds what a client's wrong clock can cause.
     clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000
     backup_max_age_us: int | None = None  # an older backup, or none, needs attention
+    defrag_every_us: int | None = 7 * UNITS_US["d"]  # A node defragments at most this often.
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""
@@ -59,6 +60,7 @@ class Settings:
             "key-age": _duration_text(self.key_age_us),
             "clock-lead": _duration_text(self.clock_lead_us),
             "backup-max-age": _duration_text(self.backup_max_age_us),
+            "defrag-every": _duration_text(self.defrag_every_us),
         }
 
 
@@ -121,5 +123,6 @@ _FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     "key-age": ("key_age_us", _duration_us),
     "clock-lead": ("clock_lead_us", _duration_us),
     "backup-max-age": ("backup_max_age_us", _duration_us),
+    "defrag-every": ("defrag_every_us", _duration_us),
     "balance": ("balance", _yes_or_no),
 }

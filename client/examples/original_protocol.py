@@ -77,7 +77,7 @@ def main() -> None:
     """Serve until interrupted."""
     parser = argparse.ArgumentParser(description="Speak the original Rewind's protocol before a cluster.")
     parser.add_argument("--servers", default="127.0.0.1:7070", help="addresses of nodes, separated by commas")
-    parser.add_argument("--query", default="tcp://127.0.0.1:8090", help="where requests are taken")
+    parser.add_argument("--query", default="tcp://127.0.0.1:8090", help="the address to accept requests on")
     parser.add_argument("--stream", default="tcp://127.0.0.1:8091", help="where new events are broadcast")
     options = parser.parse_args()
 

@@ -122,5 +122,5 @@ def file_text(user: str, pair: KeyPair, servers: Sequence[str], cluster_keys: Se
     lines = ["# Credentials for a Rewind cluster. Whoever has this file can do what its user may."]
     lines += [f"{name} = {json.dumps(value)}" for name, value in fields.items()]
     if insecure:
-        lines.append("insecure = true  # nodes that do not encrypt are taken, too: delete this line once all do")
+        lines.append("insecure = true  # also accept nodes that do not encrypt; delete this line once all do")
     return "\n".join(lines) + "\n"

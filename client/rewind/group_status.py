@@ -59,7 +59,7 @@ class GroupStatus:
 
 @dataclass(frozen=True, slots=True)
 class ParkedEvent:
-    """An event that a consumer group has given up (a dead letter), from `Store.parked`.
+    """An event that a consumer group has given up on (a dead letter), from `Store.parked`.
 
     `attempts`: how often it has failed. `replaying`: a replay was requested and is not acknowledged yet.
     If the event was deleted or has expired, `event` has only its partition and position, and `event.erased` is true.

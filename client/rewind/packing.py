@@ -295,4 +295,4 @@ def _check_scalar(value: object) -> None:
             raise InvalidArgument(f"metadata holds {value}, which JSON does not know; nothing was sent")
     elif value is not None:
         advice = ": give str() of it" if isinstance(value, UUID) else ""
-        raise InvalidArgument(f"metadata holds {shown(value)}, which is no JSON value{advice}; nothing was sent")
+        raise InvalidArgument(f"metadata holds {shown(value)}, which is not a JSON value{advice}; nothing was sent")

@@ -100,7 +100,7 @@ def parse_token(kind: str, text: object) -> tuple[Origin, dict[int, int]]:
 def _parse_pair(kind: str, pair: str) -> tuple[int, int]:
     partition, _, position = pair.partition(":")
     if not (_is_number(partition) and _is_number(position)):
-        raise InvalidArgument(f"the {kind} cannot be read: {shown(pair)} is no PARTITION:POSITION")
+        raise InvalidArgument(f"the {kind} cannot be read: {shown(pair)} is not PARTITION:POSITION")
     if int(partition) > PARTITIONS_MAX or int(position) > UINT_MAX:
         raise InvalidArgument(f"the {kind} cannot be read: {pair!r} is out of range")
     return int(partition), int(position)

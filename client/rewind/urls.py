@@ -125,5 +125,7 @@ def _parse_url(url: str) -> tuple[str, str, float, str | None]:
         try:
             timeout = float(value)
         except ValueError:
-            raise InvalidArgument(f"the URL has a timeout of {shown(value)}, which is no number of seconds") from None
+            raise InvalidArgument(
+                f"the URL has a timeout of {shown(value)}, which is not a number of seconds"
+            ) from None
     return addresses, context, timeout, credentials

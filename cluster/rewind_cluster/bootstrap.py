@@ -56,7 +56,7 @@ class NodeInfo:
     def unpack(cls, fields: Any) -> "NodeInfo":
         """Return the node in an array from the network or the log, or raise `ProtocolError`."""
         if type(fields) is not list or len(fields) < NODE_FIELDS:
-            raise ProtocolError("a node is not an array of 6 or more")
+            raise ProtocolError("a node is not an array of 6 or more items")
         texts, labels = fields[:5], fields[5]
         if not all(type(text) is str and 0 < len(text) <= FIELD_BYTES_MAX for text in texts):
             raise ProtocolError("a node's ID, name or address is not a short text")
@@ -70,7 +70,7 @@ class NodeInfo:
             raise ProtocolError(f"a node has more than {LABELS_MAX} labels, or a longer one than any can be")
         level = fields[NODE_FIELDS] if len(fields) > NODE_FIELDS else feature_levels.FIRST
         if type(level) is not int or level < feature_levels.FIRST:
-            raise ProtocolError("a node's level is no positive number")
+            raise ProtocolError("a node's level is not a positive number")
         return cls(texts[0], texts[1], texts[2], texts[3], texts[4], labels, level)
 
 

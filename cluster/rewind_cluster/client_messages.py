@@ -38,7 +38,7 @@ class Code(IntEnum):
     SETTLED = 8  # refused: below the session's low-water mark
     DEADLINE_PAST = 9  # refused: arrived after its deadline
     CONTEXT_NOT_FOUND = 10
-    CONTEXT_LAGGING = 11  # refused: this node has not heard of the context yet
+    CONTEXT_LAGGING = 11  # refused: this node does not know the context yet
     INVALID = 12  # final: outside the rules
     TOO_LARGE = 13  # final: over a limit
     WRONG_PARTITION = 14  # final: the stream belongs to another partition

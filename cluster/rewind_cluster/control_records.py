@@ -121,7 +121,7 @@ def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - 
     if kind == RecordKind.PLACE:
         partition, nodes, recreated, pinned = check_shape("a place", payload, int, list, list, bool)[:4]
         if not nodes or not all(type(node) is str for node in (*nodes, *recreated)) or len(set(nodes)) != len(nodes):
-            raise ProtocolError("a place is no list of different nodes")
+            raise ProtocolError("a placement is not a list of distinct nodes")
         return PlacementChange(partition, tuple(nodes), tuple(recreated), pinned)
     if kind == RecordKind.SETTLED:
         return PlacementConverged(*check_shape("what is settled", payload, int, int)[:2])

@@ -16,12 +16,12 @@ PEER_CODEC = Codec()
 
 @message(PEER_CODEC, 1)
 class PeerHello:
-    """First message of a node's connection, and the same facts that `PeerWelcome` answers with.
+    """The first message on a node's connection. It describes the sender, as `PeerWelcome` describes the receiver.
 
-    `nonce` is random at each start, so a node can detect that it has dialled itself. `founding` is the bootstrap
-    record, if any. `member_us`: how long this process has been a member of its cluster, 0 if it is not. `rival`: echoed
-    from the `PeerHelloRequired` that this answers. `expected`: the names of the members that the sender's map has at
-    the dialled address. Older nodes omit `member_us` and `expected`.
+    `nonce` is random at each start, so a node can detect that it has dialled itself. `member_us`: how long this
+    process has been a member of its cluster, 0 if it is not. `rival`: echoed from the `PeerHelloRequired` that this
+    answers. `expected`: the names of the members that the sender's map has at the dialled address. Older nodes omit
+    `member_us` and `expected`.
     """
 
     versions: list[int]
@@ -37,7 +37,7 @@ class PeerHello:
     member_us: int | None = None
     rival: bytes = b""
     expected: list[Any] | None = None
-    log_report: bytes = b""  # of a prepared node, see `rewind_cluster.lineage`
+    log_report: bytes = b""  # Only a prepared node describes its logs here; see `rewind_cluster.lineage`.
 
 
 @message(PEER_CODEC, 2)
@@ -60,8 +60,9 @@ class PeerWelcome:
 
 @message(PEER_CODEC, 3)
 class PeerRefused:
-    """The node that was dialled refuses. `code`: cluster, version, name, partitions, copy, unrelated, malformed.
+    """The dialled node refuses the hello.
 
+    `code`: cluster, version, name, partitions, copy, unrelated, malformed, removed or prepared.
     A client that dials a peer port by mistake decodes this as `Refused`, so `text` is in the same position.
     `member_us`, `nonce`: of the process that keeps running, if the refused one runs on a clone of its data directory.
     """
@@ -90,7 +91,7 @@ class RaftBatch:
     """Raft messages of one turn, of all partitions; the frames after it are their entries, in order.
 
     `full`: the sender's disk space is below its reserve. `resolved`: the highest timestamp that the sender knows to be
-    promised by a `Cut`, 0 for none. The receiver stores its clock up to there before it replies to a heartbeat.
+    promised by a `Cut`, 0 for none. The receiver persists a clock at least that high before it answers a heartbeat.
     """
 
     cluster_id: str
@@ -109,10 +110,10 @@ class ReplicaReport(Struct, array_like=True, frozen=True):
     term: Number
     commit: Number
     applied: Number
-    matches: list[tuple[Text, Number]]  # of a leader: node and match index of each member that has answered it
+    matches: list[tuple[Text, Number]]  # A leader lists the node and match index of each member that has answered it.
     # Since 0.2.0.
     replica: Number = 0
-    place: Number = 0  # of a leader: the last placement that its group has reached
+    place: Number = 0  # A leader reports the index of the newest placement that its Raft group has carried out.
     bytes: Number | None = None
     lost: bool = False  # it can never vote again, and must be recreated under a new ID
     # Since 0.3.0, and from leaders only.
@@ -157,8 +158,8 @@ class PeerStatus:
     """A node's report about itself, sent about once a second. The status, health and the controller rely on it.
 
     `reasons`: the first lines of why it is not ready. `moved`: [[node ID, peer address], …] of nodes that it is
-    connected to under another address than the map has. `room`: bytes that it can take without touching its reserve.
-    `appended`: events that it has committed as a leader since its start; a node that sends it takes `PeerLookup`.
+    connected to under another address than the map has. `room`: bytes that it can store without touching its reserve.
+    `appended`: events that it has committed as a leader since its start; only nodes that send it know `PeerLookup`.
     `unheard`: IDs of the other nodes of its map that it is not connected to, or has no recent report from.
     `version`: of its program. `warnings`: the first lines about problems that do not stop it from serving.
     `backup`: the timestamp of the newest recovery point that it knows of, 0 for none.
@@ -184,7 +185,7 @@ class PeerStatus:
 
 @message(PEER_CODEC, 21)
 class PeerAccess:
-    """A packed `AccessReport` of ports and users. A node with a key sends it each second to nodes of level 3 up."""
+    """A packed `AccessReport` of ports and users, sent each second by a node with a key to those of level 3 or more."""
 
     cluster_id: str
     report: bytes

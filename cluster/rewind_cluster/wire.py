@@ -107,9 +107,9 @@ def message(codec: Codec, code: int) -> Callable[[type[M]], type[M]]:
 def unpack(packed: bytes, **hooks: Callable[..., Any]) -> Any:
     """Decode untrusted msgpack; raises msgpack's errors.
 
-    msgpack allocates an array at its declared length before it reads the items, so a thousand nested arrays without
-    items cost a thousand times their bytes. Input that is long enough to matter is therefore scanned first, which
-    allocates nothing and fails if items are missing. `hooks` are passed to msgpack.
+    msgpack allocates an array at its declared length before it reads the items, so input that declares a thousand
+    nested arrays, and omits their items, can allocate a thousand times its size. Input that is long enough to matter is
+    therefore scanned first, which allocates nothing and fails if items are missing. `hooks` are passed to msgpack.
     """
     if len(packed) > SCAN_ABOVE_BYTES:
         _scan(packed)
@@ -125,7 +125,7 @@ def _scan(packed: bytes) -> None:
 def check_shape(what: str, value: object, *kinds: type) -> Sequence[Any]:
     """Return `value` if it is an array that begins with values of these kinds, else raise `ProtocolError`."""
     if type(value) is not list or len(value) < len(kinds):
-        raise ProtocolError(f"{what} is not an array of {len(kinds)} or more")
+        raise ProtocolError(f"{what} is not an array of {len(kinds)} or more items")
     for item, kind in zip(value, kinds, strict=False):
         if type(item) is not kind:
             raise ProtocolError(f"{what} holds {type(item).__name__} in place of {kind.__name__}")

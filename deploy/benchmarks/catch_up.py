@@ -23,7 +23,7 @@ from stores.rewind_servers import RewindServers
 from tables import this_machine
 
 from rewind.bench.machine import MachineLoad, sample_machine_load
-from rewind.bench.report import shown
+from rewind.bench.report import format_figure
 from rewind.cli.output import result_console, result_table
 from rewind_cluster.names import APPEND_BYTES_MAX, PARTITIONS_MAX
 
@@ -126,7 +126,7 @@ def show(results: Mapping[str, Any], console: Console) -> None:
     table.add_column("CATCHING UP", overflow="fold")
     table.add_column("", justify="right")
     for name, value in results["catching up"].items():
-        table.add_row(name, shown(value))
+        table.add_row(name, format_figure(value))
     console.print(table)
     console.print()
     phases = results["steady appends"]
@@ -134,7 +134,7 @@ def show(results: Mapping[str, Any], console: Console) -> None:
     for column in ("STEADY APPENDS", *map(str.upper, phases)):
         table.add_column(column, justify="right" if table.columns else "left")
     for name in FIGURES:
-        table.add_row(name, *(shown(each[name]) if name in each else "-" for each in phases.values()))
+        table.add_row(name, *(format_figure(each[name]) if name in each else "-" for each in phases.values()))
     console.print(table)
     console.print()
     console.print(Text(f"rate kept while the node caught up: {KEPT[results['rate kept']]}"))

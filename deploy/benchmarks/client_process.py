@@ -13,7 +13,7 @@ from typing import Any
 from stores.system import Client
 
 from rewind.bench.command_workload import Commands
-from rewind.bench.driver import Account, ConnectionPool, Driver, Operation, paced_loop, reduce_gc_frequency
+from rewind.bench.driver import ConnectionPool, Driver, Operation, RunStats, paced_loop, reduce_gc_frequency
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.tasks import AppendTask, CommandTask, FillTask, ReadTask, TaskResult, parse_task
@@ -60,11 +60,11 @@ async def _serve_tasks(clients: Sequence[Client], lines: Lines) -> None:
         elif isinstance(task, AppendTask | CommandTask):
             cpu_s = time.process_time()
             async with asyncio.timeout(min(task.pace.seconds, LOAD_MAX_S) + ANSWER_TIMEOUT_S):
-                account = await (_append(clients, task) if isinstance(task, AppendTask) else commands.run(task.pace))
-            send_outcome(account.outcome(cpu_s))
+                stats = await (_append(clients, task) if isinstance(task, AppendTask) else commands.run(task.pace))
+            send_outcome(stats.outcome(cpu_s))
 
 
-async def _append(clients: Sequence[Client], task: AppendTask) -> Account:
+async def _append(clients: Sequence[Client], task: AppendTask) -> RunStats:
     events = [os.urandom(task.events.event_bytes) for _ in range(task.events.events_per_append)]
     pool = ConnectionPool(clients, task.pace.in_flight)
 

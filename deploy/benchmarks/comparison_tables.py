@@ -22,7 +22,7 @@ from workloads import (
     Workload,
 )
 
-from rewind.bench.report import shown
+from rewind.bench.report import format_figure
 
 OURS = "rewind"
 OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"
@@ -58,7 +58,11 @@ TAILS = (
 FAILOVERS = (Measure("slowest append when a leader is killed, ms", FAILOVER, "append max, ms"),)
 COSTS = tuple(
     Measure(f"{who}, {title}", workload, f"processor time of {who}, µs/event")
-    for title, workload in (("a command", COMMAND), ("a pipelined append", SINGLES), ("an event of 100", BATCHES))
+    for title, workload in (
+        ("a command", COMMAND),
+        ("a pipelined append", SINGLES),
+        ("an event in appends of 100", BATCHES),
+    )
     for who in ("servers", "clients")
 )
 DRAWN = (*THROUGHPUT[:3], THROUGHPUT[-1], MEDIANS[1], MEDIANS[3])
@@ -148,7 +152,7 @@ def draw(results: Results, path: Path) -> None:
         axes = figure.add_subplot(3, 2, place)
         colours = [OUR_COLOUR if store == OURS else OTHER_COLOUR for store in medians]
         bars = axes.barh([results.facts[store].title for store in medians], list(medians.values()), color=colours)
-        axes.bar_label(bars, [shown(value) for value in medians.values()], padding=4, fontsize="small")
+        axes.bar_label(bars, [format_figure(value) for value in medians.values()], padding=4, fontsize="small")
         axes.invert_yaxis()
         axes.set_xlim(right=LABEL_ROOM * max(medians.values(), default=1))
         axes.set_xticks([])

@@ -21,11 +21,11 @@ from workloads import BATCHES, ONE, SINGLES, Workload, clients_of, tasks_of
 
 from rewind import NewEvent, connect
 from rewind.bench.figures import MeasuredRun, figures_of
-from rewind.bench.fleet import BenchError, soon
+from rewind.bench.fleet import BenchError, next_start_s
 from rewind.bench.machine import sample_machine_load
 from rewind.bench.nodes import Usage, local_nodes, usage_of
 from rewind.bench.plan import ENDLESS_S
-from rewind.bench.report import shown
+from rewind.bench.report import format_figure
 from rewind.bench.tasks import ReadTask
 from rewind_node.local.local_cluster import LocalCluster
 
@@ -127,11 +127,11 @@ def tables_of(found: Found) -> dict[str, Table]:
             ["", ""],
             [
                 "nodes' CPU for an event with the most streams, divided by a new cluster's",
-                shown(last.nodes_us / new_us),
+                format_figure(last.nodes_us / new_us),
             ],
             [f"elections in {found.minutes:.0f} minutes of load", str(found.elections)],
-            ["oldest events read a second", shown(found.read_a_second)],
-            ["from a restart of all nodes to an acknowledged append, s", shown(found.restart_s)],
+            ["oldest events read a second", format_figure(found.read_a_second)],
+            ["from a restart of all nodes to an acknowledged append, s", format_figure(found.restart_s)],
         ],
     }
 
@@ -140,12 +140,12 @@ def _row(step: Step) -> list[str]:
     return [
         f"{step.held:,}",
         f"{step.events_a_second:,.0f}",
-        shown(step.nodes_us),
-        shown(step.clients_us),
-        shown(step.one_p50_ms),
-        shown(step.one_p99_ms),
-        shown(step.memory_bytes / MEGABYTE),
-        shown(step.disk_bytes / (1000 * MEGABYTE)),
+        format_figure(step.nodes_us),
+        format_figure(step.clients_us),
+        format_figure(step.one_p50_ms),
+        format_figure(step.one_p99_ms),
+        format_figure(step.memory_bytes / MEGABYTE),
+        format_figure(step.disk_bytes / (1000 * MEGABYTE)),
     ]
 
 
@@ -244,7 +244,7 @@ def _disk_bytes(cluster: LocalCluster) -> int:
 
 def _read(cluster: LocalCluster, events: int) -> float:
     with clients_of("rewind", {"servers": cluster.servers}, 1, 1) as fleet:
-        run = MeasuredRun(fleet.do([ReadTask(soon(), events, decode=False)]), Usage(), Usage())
+        run = MeasuredRun(fleet.do([ReadTask(next_start_s(), events, decode=False)]), Usage(), Usage())
     return run.events["read"] / run.seconds
 
 

@@ -29,9 +29,9 @@ from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.local.local_cluster import LocalCluster, fetch
 
 EVENT = NewEvent("Measured", bytes(256))
-SHARED_RATE = 50  # events a second for the many subscribers, which one process has to keep up with
+SHARED_RATE = 50  # The rate for many subscribers is low, because one process has to keep up with all of them.
 TIMEOUT_S = 120.0
-METRICS_AGE_S = 1.5  # a node's `/metrics` are renewed every second
+METRICS_AGE_S = 1.5  # A node refreshes its `/metrics` every second.
 
 Figures = dict[str, float]
 
@@ -135,7 +135,7 @@ def main(partitions: list[int], events: int, rounds: int, rate: int, seconds: fl
     with exit_on_error("one_order"):
         for count in partitions:
             with running("one-order", count) as cluster:
-                read(cluster, events, ordered=False)  # appends the events
+                read(cluster, events, ordered=False)  # This first read also appends the events.
                 compare(count, partial(read, cluster, events), rounds)
                 if count == partitions[0]:
                     compare(count, partial(subscribe, cluster, rate, seconds), rounds)

@@ -23,7 +23,7 @@ from programs import exit_on_error, say
 from tables import OUTPUT, Table, conditions, publish
 
 from rewind.bench.machine import sample_machine_load
-from rewind.bench.report import shown
+from rewind.bench.report import format_figure
 from rewind_cluster.names import PARTITIONS_MAX
 
 EVENT_BYTES = 256
@@ -152,7 +152,7 @@ def tables_of(found: Found) -> dict[str, Table]:
         ],
         "appends": [
             ["", *phases],
-            *([name, *(_shown(each.get(name)) for each in phases.values())] for name in APPEND_FIGURES),
+            *([name, *(_figure_or_dash(each.get(name)) for each in phases.values())] for name in APPEND_FIGURES),
         ],
         "joining": [
             ["seconds until replicas are even", "replicas moved", "the least possible"],
@@ -160,16 +160,16 @@ def tables_of(found: Found) -> dict[str, Table]:
         ],
         "pauses": [
             ["", "times", "median, ms", "longest, ms"],
-            _times("no append, at any moment", spreading.quiet_ms),
-            _times("no append, at a leadership transfer by `rewind node drain`", found.drains_ms),
-            _times("no append, at a leadership transfer while rebalancing", spreading.hand_overs_ms),
-            _times("no append, at a change of voters", spreading.votes_ms),
+            _times("pause without any change", spreading.quiet_ms),
+            _times("pause at a leadership transfer by `rewind node drain`", found.drains_ms),
+            _times("pause at a leadership transfer while rebalancing", spreading.hand_overs_ms),
+            _times("pause at a change of voters", spreading.votes_ms),
             _times("duration of joint consensus", spreading.joint_ms),
         ],
         "commits": [
             ["", "commits", "p50, ms", "p99, ms", "append p99, ms"],
             *(
-                [each.name, *map(_shown, (each.count, each.p50_ms, each.p99_ms, each.append_p99_ms))]
+                [each.name, *map(_figure_or_dash, (each.count, each.p50_ms, each.p99_ms, each.append_p99_ms))]
                 for each in spreading.commits
             ),
         ],
@@ -179,15 +179,20 @@ def tables_of(found: Found) -> dict[str, Table]:
 def _replaced(meanwhile: str, sizes: Sizes, replaced: Replaced) -> list[str]:
     pace = sizes.held_bytes / MEGABYTE / (replaced.seconds - replaced.waited_s)
     gigabytes = f"{sizes.held_bytes / GIGABYTE:g}"
-    return [gigabytes, meanwhile, f"{replaced.seconds:.1f}", f"{replaced.waited_s:.1f}", shown(pace)]
+    return [gigabytes, meanwhile, f"{replaced.seconds:.1f}", f"{replaced.waited_s:.1f}", format_figure(pace)]
 
 
 def _times(name: str, times_ms: Sequence[float]) -> list[str]:
-    return [name, str(len(times_ms)), shown(median(times_ms)) if times_ms else "-", _shown(max(times_ms, default=None))]
+    return [
+        name,
+        str(len(times_ms)),
+        format_figure(median(times_ms)) if times_ms else "-",
+        _figure_or_dash(max(times_ms, default=None)),
+    ]
 
 
-def _shown(value: float | None) -> str:
-    return "-" if value is None else shown(value)
+def _figure_or_dash(value: float | None) -> str:
+    return "-" if value is None else format_figure(value)
 
 
 if __name__ == "__main__":

@@ -123,7 +123,7 @@ def measure(
                     )
                 rows.append(row_of(nodes, large.layout(), found[nodes]))
         first = row_of(NODES, small.layout(), [each for some in found.values() for each in some])
-    head = ["nodes", "partitions", "replicas a node", "leaders a node", RATE, "times 3 nodes", COST, BUSY]
+    head = ["nodes", "partitions", "replicas a node", "leaders a node", RATE, "relative to 3 nodes", COST, BUSY]
     return [head, first, *rows], found
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 import psutil
 
-from rewind.bench.report import shown
+from rewind.bench.report import format_figure
 from rewind_cluster import fast
 
 Table = Sequence[Sequence[str]]  # the head, then the rows
@@ -48,7 +48,7 @@ def cell(values: Iterable[float]) -> str:
     rounds = sorted(values)
     if not rounds:
         return "-"
-    return f"**{shown(statistics.median(rounds))}** ({shown(rounds[0])} to {shown(rounds[-1])})"
+    return f"**{format_figure(statistics.median(rounds))}** ({format_figure(rounds[0])} to {format_figure(rounds[-1])})"
 
 
 def this_machine() -> str:

@@ -130,7 +130,7 @@ tests:
           - exp_labels: {severity: warning, job: rewind, instance: a, reason: overloaded}
             exp_annotations: {summary: "a is overloaded: add nodes, or reduce the load"}
 
-  - name: connections that pile up are told before clients are kept out
+  - name: connections that pile up raise an alert before clients are refused
     interval: 1m
     input_series:
       - {series: 'rewind_process_open_fds{job="rewind", instance="a"}', values: "500+10x40"}

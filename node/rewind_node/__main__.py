@@ -39,7 +39,7 @@ def main() -> None:
 def _import_structlog_alone() -> None:
     """Import structlog without `rich`, which a node never uses and which would take a sixth of its startup time."""
     if "rich" not in sys.modules:
-        sys.modules["rich"] = None  # type: ignore[assignment] # Python's way to say that there is none
+        sys.modules["rich"] = None  # type: ignore[assignment] # With None here, importing it fails.
         import_module("structlog")
         del sys.modules["rich"]
 

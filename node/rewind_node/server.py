@@ -43,7 +43,7 @@ from rewind_node.transport import Transport
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 GC_ALLOCATIONS = 100_000  # net container allocations between two garbage collections: several turns at full load
-GC_GENERATION = 50
+GC_GENERATION = 50  # Each older generation is collected once per this many collections of the younger one.
 
 
 def serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None = None) -> int:
@@ -82,13 +82,14 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
             cluster=node.state.cluster_id or None,
         )
         if fast.NATIVE is None:
-            log.info("slower without the native module: install again where a C compiler and Python's headers are")
+            log.info("slower without the native module: install a C compiler and Python's headers, then reinstall")
         # The objects created so far live as long as the process, and a turn creates thousands of objects but no cycles.
         # With its default settings the collector would cost more than a microsecond per append.
         gc.collect()
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
-        published, lookups = admin, LookupScheduler(node.state, admin.channel, monotonic_us)
+        http_process = admin  # Unlike `admin`, this name is never None, which the closure below relies on.
+        lookups = LookupScheduler(node.state, admin.channel, monotonic_us)
         self_check = SelfCheck(node.state, options, key_file, config)
 
         def refresh_and_publish(with_status: bool) -> None:
@@ -97,12 +98,12 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
                 keyring.keys, keyring.new, keyring.revision = key_file.contents
                 keyring.file_error = key_file.error
             self_check.run()
-            _publish(published, node, directory, with_status=with_status)
+            _publish(http_process, node, directory, with_status=with_status)
 
         run(node, transport, directory, descriptors, stopping, lookups, refresh_and_publish)
         log.info("stopped")
     except BootstrapRevoked as revoked:
-        log.warning("discarding the empty cluster that this node has bootstrapped, to join", reason=str(revoked))
+        log.warning("discarding this node's empty cluster in order to join another", reason=str(revoked))
         directory.discard_data()
         raise
     finally:

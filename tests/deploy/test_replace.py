@@ -73,5 +73,5 @@ def test_the_tables_show_how_long_it_took_beside_appends_and_what_moved() -> Non
     assert "| 1 | 10,000 appends a second | 25.0 | 5.0 | 50 |" in text
     assert "| append p99, ms | 4 | 9 |" in text
     assert "| 20.0 | 7 | 6 |" in text
-    assert "| no append, at a change of voters | 3 | 5 | 40 |" in text
-    assert "| no append, at a leadership transfer while rebalancing | 0 | - | - |" in text
+    assert "| pause at a change of voters | 3 | 5 | 40 |" in text
+    assert "| pause at a leadership transfer while rebalancing | 0 | - | - |" in text

@@ -14,7 +14,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from rewind.aio.store import AsyncStore
-from rewind.bench.driver import LATE_MAX_S, Account, ConnectionPool, Driver, Operation
+from rewind.bench.driver import LATE_MAX_S, ConnectionPool, Driver, Operation, RunStats
 from rewind.bench.position_times import PositionTimes
 from rewind.bench.tasks import AppendTask, EventSpec, MixedTask
 from rewind.blocking.store import Store
@@ -34,9 +34,9 @@ READ_EVENTS_MAX = 100  # A read gets a stream's newest events, as an application
 class Appends:
     """The choice of the next stream, and `heads`: the highest acknowledged position of each partition."""
 
-    def __init__(self, events: EventSpec, sightings: PositionTimes | None = None) -> None:
+    def __init__(self, events: EventSpec, position_times: PositionTimes | None = None) -> None:
         self._events = events
-        self._sightings = sightings
+        self._position_times = position_times
         # Random bytes, so that the data is no more compressible than real data.
         self.batch = [NewEvent(EVENT_TYPE, os.urandom(events.event_bytes)) for _ in range(events.events_per_append)]
         # (stream, version) of the streams with no append in flight.
@@ -61,8 +61,8 @@ class Appends:
             self._idle.append((stream, result.version))
         self.recent.append(stream)
         self.heads[result.partition] = max(result.position, self.heads.get(result.partition, 0))
-        if self._sightings is not None:
-            self._sightings.add(result.partition, result.position)
+        if self._position_times is not None:
+            self._position_times.add(result.partition, result.position)
 
     def failed(self, stream: str) -> None:
         """Replace the stream with a new one, because its version is now unknown."""
@@ -114,18 +114,18 @@ class OperationSource:
             self._appends.failed(stream)
 
 
-async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Account, Appends, PositionTimes]:
+async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[RunStats, Appends, PositionTimes]:
     """Run an append task through the asyncio client."""
-    sightings = PositionTimes()
-    appends = Appends(task.events, sightings if task.sightings else None)
-    records_results = task.sightings or task.events.expected == "exact"
-    account = await Driver(task.pace).run(
+    position_times = PositionTimes()
+    appends = Appends(task.events, position_times if task.position_times else None)
+    records_results = task.position_times or task.events.expected == "exact"
+    stats = await Driver(task.pace).run(
         OperationSource(stores, task.pace.in_flight, appends, records_results=records_results).operation
     )
-    return account, appends, sightings
+    return stats, appends, position_times
 
 
-async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[Account, Appends]:
+async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[RunStats, Appends]:
     """Run a mixed task of appends and reads."""
     appends = Appends(task.events)
     source = OperationSource(stores, task.pace.in_flight, appends, records_results=True)
@@ -149,13 +149,13 @@ async def _read(store: AsyncStore, stream: str) -> int:
     return len([event async for event in store.read(stream, reverse=True, limit=READ_EVENTS_MAX)])
 
 
-def append_one_by_one(store: Store, task: AppendTask) -> tuple[Account, Appends]:
+def append_one_by_one(store: Store, task: AppendTask) -> tuple[RunStats, Appends]:
     """Run an append task through the blocking client."""
     pace = task.pace
-    account = Account(pace)
+    stats = RunStats(pace)
     appends = Appends(task.events)
     _sleep_until(pace.begin_s)
-    account.began_s = time.monotonic()
+    stats.began_s = time.monotonic()
     until_s = pace.begin_s + pace.seconds
     for number in range(pace.operations):
         due_s = time.monotonic() if pace.rate is None else pace.begin_s + number / pace.rate
@@ -163,19 +163,19 @@ def append_one_by_one(store: Store, task: AppendTask) -> tuple[Account, Appends]
             break
         _sleep_until(due_s)
         if pace.rate is not None and time.monotonic() >= until_s + LATE_MAX_S:
-            account.not_begun = account.remaining(number)
+            stats.not_begun = stats.remaining(number)
             break
         stream, expected = appends.next(number)
         try:
             result = store.append(stream, appends.batch, expected)
         except RewindError as error:
             appends.failed(stream)
-            account.failed(error)
+            stats.failed(error)
         else:
-            account.ended(APPEND, len(appends.batch), due_s, time.monotonic())
+            stats.ended(APPEND, len(appends.batch), due_s, time.monotonic())
             appends.acknowledged(stream, result)
-        account.check()
-    return account, appends
+        stats.check()
+    return stats, appends
 
 
 def _sleep_until(time_s: float) -> None:

@@ -12,7 +12,7 @@ from itertools import cycle, islice
 from typing import Protocol
 
 from rewind.aio.store import AsyncStore
-from rewind.bench.driver import Account, ConnectionPool, Driver, Operation
+from rewind.bench.driver import ConnectionPool, Driver, Operation, RunStats
 from rewind.bench.tasks import EventSpec, Pace
 from rewind.events import NewEvent
 
@@ -75,7 +75,7 @@ class Commands:
 
         await asyncio.gather(*map(fill_some, islice(cycle(self._connections), FILL_IN_FLIGHT)))
 
-    async def run(self, pace: Pace) -> Account:
+    async def run(self, pace: Pace) -> RunStats:
         """Run commands on the streams in turn."""
         pool = ConnectionPool(self._connections, pace.in_flight)
 

@@ -24,7 +24,7 @@ from rewind.bench.plan import (
     ReadPlan,
     Runs,
     SubscribePlan,
-    Where,
+    Target,
 )
 from rewind.bench.tasks import Shell
 from rewind.bench.workloads import Bench
@@ -231,7 +231,9 @@ def _carry_out(
     if drawn is not None:
         chart.check_path(drawn)
     servers = options.servers or ",".join(options.target.addresses)
-    with workloads.opened(Where(servers, options.context, options.timeout_s, options.credentials), runs, _say) as bench:
+    with workloads.opened(
+        Target(servers, options.context, options.timeout_s, options.credentials), runs, _say
+    ) as bench:
         _say(f"events go into the context {options.context or CONTEXT!r} and stay there: events cannot be deleted")
         load = sample_machine_load({node.process for node in bench.nodes})
         _say(f"machine: {load.summary}")

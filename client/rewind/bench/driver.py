@@ -41,7 +41,7 @@ def paced_loop() -> asyncio.AbstractEventLoop:
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 
-class Account:
+class RunStats:
     """The statistics of a run's operations: latencies, counts and failures."""
 
     def __init__(self, pace: Pace) -> None:
@@ -114,13 +114,13 @@ class Driver:
         self._last_start_s = self._until_s if pace.rate is None else self._until_s + LATE_MAX_S
         self._in_flight = 0
         self._slot_freed: asyncio.Future[None] | None = None
-        self.account = Account(pace)
+        self.stats = RunStats(pace)
 
-    async def run(self, operation: Callable[[int], Operation]) -> Account:
+    async def run(self, operation: Callable[[int], Operation]) -> RunStats:
         """Start operations numbered from 0, wait until all have completed, and return the statistics."""
-        pace, account, ended, context = self._pace, self.account, self._ended, copy_context()
+        pace, stats, ended, context = self._pace, self.stats, self._ended, copy_context()
         await self._sleep_until(pace.begin_s)
-        account.began_s = self._loop.time()
+        stats.began_s = self._loop.time()
         due_times_s = None if pace.rate is None else pace.due_times_s()
         due_s = 0.0
         for number in range(pace.operations):
@@ -132,8 +132,8 @@ class Driver:
             while self._in_flight >= pace.in_flight:
                 await self._wait_for_one()
             now_s = self._loop.time()
-            if now_s >= self._last_start_s or account.is_over:
-                account.not_begun = account.remaining(number)
+            if now_s >= self._last_start_s or stats.is_over:
+                stats.not_begun = stats.remaining(number)
                 break
             if due_times_s is None:
                 due_s = now_s
@@ -143,8 +143,8 @@ class Driver:
             future.add_done_callback(partial(ended, kind, events, due_s), context=context)
         while self._in_flight:
             await self._wait_for_one()
-        account.check()
-        return account
+        stats.check()
+        return stats
 
     async def _wait_for_one(self) -> None:
         self._slot_freed = self._loop.create_future()
@@ -156,9 +156,9 @@ class Driver:
             self._slot_freed.set_result(None)
         error = future.exception()
         if error is None:
-            self.account.ended(kind, events, due_s, self._loop.time())
+            self.stats.ended(kind, events, due_s, self._loop.time())
         else:
-            self.account.failed(error)
+            self.stats.failed(error)
 
     async def _sleep_until(self, time_s: float) -> None:
         delay_s = time_s - self._loop.time()

@@ -92,7 +92,7 @@ def failover(
 
 
 async def _failover(bench: Bench, plan: FailoverPlan) -> tuple[list[Round], Trickle, dict[str, int]]:
-    client = bench.where.client()
+    client = bench.target.client()
     async with Connecting(client.target) as store:
         partitions = sorted(leaders_of(await store.status()))
         trickle = Trickle(store, partitions, plan.rate, plan.event_bytes)

@@ -131,6 +131,6 @@ class Fleet:
             process.end(timeout_s)
 
 
-def soon() -> float:
+def next_start_s() -> float:
     """Return the start time for tasks that are sent now."""
     return time.monotonic() + LEAD_S

@@ -17,7 +17,7 @@ ENDLESS = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
-class Where:
+class Target:
     """The cluster and context to measure. If `context` is None, the default `CONTEXT` is created and used."""
 
     servers: str

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from rewind.bench.latencies import Latencies
 
-SIGHTINGS_MAX = 20_000_000  # Each takes 16 bytes. A latency measurement that needs more is misconfigured.
+POSITIONS_MAX = 20_000_000  # Each takes 16 bytes. A latency measurement that needs more is misconfigured.
 
 
 class PositionTimes:
@@ -25,7 +25,7 @@ class PositionTimes:
     def add(self, partition: int, position: int) -> None:
         """Record that a position is seen now."""
         self.count += 1
-        if self.count <= SIGHTINGS_MAX:
+        if self.count <= POSITIONS_MAX:
             self._positions[partition].append(position)
             self._times_s[partition].append(time.monotonic())
 
@@ -41,10 +41,10 @@ def _text(values: "array[int] | array[float]") -> str:
     return b64encode(values.tobytes()).decode("ascii")
 
 
-def decoded(sightings: Mapping[str, list[str]]) -> dict[tuple[int, int], float]:
+def decoded(position_times: Mapping[str, list[str]]) -> dict[tuple[int, int], float]:
     """Return when each partition and position was seen."""
     found: dict[tuple[int, int], float] = {}
-    for partition, (positions_text, times_text) in sightings.items():
+    for partition, (positions_text, times_text) in position_times.items():
         positions, times_s = array("Q", b64decode(positions_text)), array("d", b64decode(times_text))
         found.update(((int(partition), position), at_s) for position, at_s in zip(positions, times_s, strict=True))
     return found

@@ -41,7 +41,7 @@ def show(found: Findings, console: Console) -> None:
     console.print()
     console.print(_table(found.spreads, len(found.runs), plain=plain))
     for kind, histogram in found.latencies.items():
-        quantiles = ", ".join(f"{name} {shown(value)}" for name, value in histogram.quantiles_ms().items())
+        quantiles = ", ".join(f"{name} {format_figure(value)}" for name, value in histogram.quantiles_ms().items())
         console.print(Text(f"{kind}, all runs together, ms: {quantiles or 'none'}"))
     for name, count in found.failures.items():
         console.print(Text(escape_text(f"{name}: {count:,}"), style="" if plain else "bold red"))
@@ -55,11 +55,16 @@ def _table(spreads: Mapping[str, Spread], runs: int, *, plain: bool) -> Table:
     for column in (f"MEDIAN OF {runs}", "LOWEST", "HIGHEST"):
         table.add_column(column, justify="right")
     for name, spread in spreads.items():
-        table.add_row(Text(escape_text(name)), shown(spread.median), shown(spread.lowest), shown(spread.highest))
+        table.add_row(
+            Text(escape_text(name)),
+            format_figure(spread.median),
+            format_figure(spread.lowest),
+            format_figure(spread.highest),
+        )
     return table
 
 
-def shown(value: float) -> str:
+def format_figure(value: float) -> str:
     """Format a figure with as many decimals as are meaningful."""
     if value == int(value) or abs(value) >= SMALL:
         return f"{value:,.0f}"

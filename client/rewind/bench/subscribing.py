@@ -29,12 +29,12 @@ class Listener:
     """Notes events as they come."""
 
     def __init__(self) -> None:
-        self.sightings = PositionTimes()
+        self.position_times = PositionTimes()
         self._seen: Heads = {}
 
     def accept(self, event: Event) -> None:
         """Note an event."""
-        self.sightings.add(event.partition, event.position)
+        self.position_times.add(event.partition, event.position)
         self._seen[event.partition] = event.position
 
     async def until(self, heads: Heads) -> None:
@@ -48,7 +48,7 @@ class Listener:
     @property
     def count(self) -> int:
         """How many events have come."""
-        return self.sightings.count
+        return self.position_times.count
 
 
 async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopAt, task: SubscribeTask) -> Listener:

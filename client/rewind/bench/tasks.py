@@ -85,13 +85,13 @@ class EventSpec:
 class AppendTask:
     """Append through either client. The blocking one appends sequentially, whatever the pace allows.
 
-    `sightings`: also report when each append was acknowledged (asyncio client only).
+    `position_times`: also report when each append was acknowledged (asyncio client only).
     """
 
     pace: Pace
     events: EventSpec
     shell: Shell = "asyncio"
-    sightings: bool = False
+    position_times: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,8 +155,8 @@ class TaskResult:
 
     `latencies`: histograms, encoded, by kind. `failures`: counts of errors, by name. `not_begun`: operations that a
     rate asked for and that had not begun when the time was over. `heads`: by partition, the highest position that was
-    acknowledged. `sightings`: when positions were acknowledged or seen. `early_bytes`, `most_bytes`: the process's own
-    memory (RssAnon), early in the run and at most after that.
+    acknowledged. `position_times`: when positions were acknowledged or delivered. `early_bytes`, `most_bytes`: the
+    process's own memory (RssAnon), early in the run and at most after that.
     """
 
     began_s: float
@@ -170,7 +170,7 @@ class TaskResult:
     failures: dict[str, int] = field(default_factory=dict)
     not_begun: int = 0
     heads: dict[str, int] = field(default_factory=dict)
-    sightings: dict[str, list[str]] = field(default_factory=dict)
+    position_times: dict[str, list[str]] = field(default_factory=dict)
 
 
 def task_line(task: Task) -> str:

@@ -14,7 +14,7 @@ from functools import partial
 from rewind.aio.store import AsyncStore, Connecting
 from rewind.bench.appending import append, append_one_by_one, mix
 from rewind.bench.command_workload import Commands, RewindStreams
-from rewind.bench.driver import Account, paced_loop, reduce_gc_frequency
+from rewind.bench.driver import RunStats, paced_loop, reduce_gc_frequency
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.reading import read
 from rewind.bench.subscribing import Heads, Listener, subscribe, subscribe_blocking
@@ -72,13 +72,13 @@ async def _do(
             if task.shell == "blocking":
                 with Store(target) as blocking:
                     blocking.open_context()
-                    account, appends = append_one_by_one(blocking, task)
-                return _outcome(account, cpu_s, appends.heads, {})
-            account, appends, sightings = await append(stores, task)
-            return _outcome(account, cpu_s, appends.heads, sightings.encoded())
+                    stats, appends = append_one_by_one(blocking, task)
+                return _outcome(stats, cpu_s, appends.heads, {})
+            stats, appends, position_times = await append(stores, task)
+            return _outcome(stats, cpu_s, appends.heads, position_times.encoded())
         case MixedTask():
-            account, appends = await mix(stores, task)
-            return _outcome(account, cpu_s, appends.heads, {})
+            stats, appends = await mix(stores, task)
+            return _outcome(stats, cpu_s, appends.heads, {})
         case ReadTask():
             return read(target, task)
         case SubscribeTask():
@@ -105,13 +105,13 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
         done={},
         events={"delivery": listener.count},
         latencies={},
-        sightings=listener.sightings.encoded(),
+        position_times=listener.position_times.encoded(),
     )
 
 
-def _outcome(account: Account, cpu_s: float, heads: Heads, sightings: dict[str, list[str]]) -> TaskResult:
+def _outcome(stats: RunStats, cpu_s: float, heads: Heads, position_times: dict[str, list[str]]) -> TaskResult:
     by_name = {str(partition): head for partition, head in heads.items()}
-    return replace(account.outcome(cpu_s), heads=by_name, sightings=sightings)
+    return replace(stats.outcome(cpu_s), heads=by_name, position_times=position_times)
 
 
 if __name__ == "__main__":

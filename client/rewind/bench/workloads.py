@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from rewind.bench.figures import RATE, MeasuredRun, figures_of
-from rewind.bench.fleet import BenchError, ClientProcess, Fleet, soon
+from rewind.bench.fleet import BenchError, ClientProcess, Fleet, next_start_s
 from rewind.bench.nodes import LocalNode, local_nodes, usage_of
-from rewind.bench.plan import CONTEXT, LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Where, new_tag
+from rewind.bench.plan import CONTEXT, LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Target, new_tag
 from rewind.bench.position_times import decoded, delays
 from rewind.bench.tasks import AppendTask, CommandTask, FillTask, MixedTask, ReadTask, SubscribeTask, Task, TaskResult
 from rewind.blocking.store import Store
@@ -21,7 +21,7 @@ Say = Callable[[str], None]
 class Bench:
     """The shared state of a workload: the cluster, a store for queries, the local nodes, and a progress callback."""
 
-    where: Where
+    target: Target
     store: Store
     nodes: Sequence[LocalNode]
     runs: Runs
@@ -39,14 +39,14 @@ class Bench:
 
 
 @contextmanager
-def opened(where: Where, runs: Runs, say: Say) -> Iterator[Bench]:
+def opened(target: Target, runs: Runs, say: Say) -> Iterator[Bench]:
     """Connect to the cluster; create the benchmarks' context where none is given."""
-    client = where.client()
+    client = target.client()
     with Store(client.target) as store:
-        if where.context is None:
+        if target.context is None:
             store.create_context(CONTEXT)
         store.open_context()
-        yield Bench(where, store, local_nodes(store.status()), runs, say)
+        yield Bench(target, store, local_nodes(store.status()), runs, say)
 
 
 def append(bench: Bench, plan: LoadPlan) -> list[MeasuredRun]:
@@ -90,7 +90,7 @@ def command(bench: Bench, plan: LoadPlan) -> list[MeasuredRun]:
 
 
 def _clients(bench: Bench, plan: LoadPlan) -> Fleet:
-    client = bench.where.client(paced=plan.rate is not None, connections=plan.process_connections)
+    client = bench.target.client(paced=plan.rate is not None, connections=plan.process_connections)
     return Fleet(client.line(), plan.clients)
 
 
@@ -104,7 +104,7 @@ def _load(
 
         def once() -> MeasuredRun:
             before = usage_of(bench.nodes)
-            outcomes = fleet.do(tasks(soon(), None))
+            outcomes = fleet.do(tasks(next_start_s(), None))
             return MeasuredRun(outcomes, before, usage_of(bench.nodes), plan.event_bytes)
 
         return bench.measure(once)
@@ -114,7 +114,7 @@ def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], 
     """Open sessions, find leaders and warm up memory before the measurement."""
     if bench.runs.warm_up_s > 0:
         bench.say(f"warming up for {bench.runs.warm_up_s:g} s")
-        fleet.do(tasks(soon(), bench.runs.warm_up_s))
+        fleet.do(tasks(next_start_s(), bench.runs.warm_up_s))
 
 
 def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
@@ -136,8 +136,8 @@ def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
 
 
 def _read_once(bench: Bench, plan: ReadPlan) -> list[TaskResult]:
-    with Fleet(bench.where.client().line(), plan.clients) as fleet:
-        return fleet.do([ReadTask(soon(), plan.events, plan.decode, plan.ordered)] * plan.clients)
+    with Fleet(bench.target.client().line(), plan.clients) as fleet:
+        return fleet.do([ReadTask(next_start_s(), plan.events, plan.decode, plan.ordered)] * plan.clients)
 
 
 def _fill(bench: Bench, plan: ReadPlan) -> None:
@@ -157,8 +157,8 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
         expected="any",
         streams=plan.fill.streams,
     )
-    with Fleet(bench.where.client().line(), 1) as fleet:
-        (outcome,) = fleet.do([AppendTask(load.pace(0, soon()), load.events_of(new_tag("read")))])
+    with Fleet(bench.target.client().line(), 1) as fleet:
+        (outcome,) = fleet.do([AppendTask(load.pace(0, next_start_s()), load.events_of(new_tag("read")))])
     if outcome.failures:
         raise BenchError(f"not all events to be read could be appended: {outcome.failures}; look at `rewind status`")
 
@@ -177,13 +177,13 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
         tag = new_tag("subscribe")
         return [
-            AppendTask(load.pace(number, begin_s, seconds), load.events_of(f"{tag}-{number}"), sightings=True)
+            AppendTask(load.pace(number, begin_s, seconds), load.events_of(f"{tag}-{number}"), position_times=True)
             for number in range(load.clients)
         ]
 
     with (
         _clients(bench, load) as fleet,
-        Fleet(bench.where.client().line(), 1) as listeners,
+        Fleet(bench.target.client().line(), 1) as listeners,
     ):
         (listener,) = listeners.processes
         _warm_up(bench, fleet, tasks)
@@ -192,7 +192,7 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
             listener.give(SubscribeTask(plan.shell, plan.from_leaders, plan.ordered))
             listener.wait_ready()
             before = usage_of(bench.nodes)
-            outcomes = fleet.do(tasks(soon(), None))
+            outcomes = fleet.do(tasks(next_start_s(), None))
             run = MeasuredRun(outcomes, before, usage_of(bench.nodes), load.event_bytes)
             return _delivered(run, _stop(listener, outcomes))
 
@@ -213,9 +213,11 @@ def _delivered(run: MeasuredRun, heard: TaskResult) -> MeasuredRun:
     """Return the run with the listener's delivery latencies and resource usage added."""
     acknowledged: dict[tuple[int, int], float] = {}
     for outcome in run.outcomes:
-        acknowledged |= decoded(outcome.sightings)
-    latencies, early, missing = delays(acknowledged, decoded(heard.sightings))
-    beside = replace(heard, began_s=run.outcomes[0].began_s, ended_s=run.outcomes[0].ended_s, events={}, sightings={})
+        acknowledged |= decoded(outcome.position_times)
+    latencies, early, missing = delays(acknowledged, decoded(heard.position_times))
+    beside = replace(
+        heard, began_s=run.outcomes[0].began_s, ended_s=run.outcomes[0].ended_s, events={}, position_times={}
+    )
     return replace(
         run,
         outcomes=[*run.outcomes, beside],

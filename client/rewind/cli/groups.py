@@ -36,7 +36,7 @@ class PositionType(click.ParamType):  # type: ignore[type-arg] # not generic in 
         if not all(
             each.isascii() and each.isdigit() and len(each) < len(str(UINT_MAX)) for each in (partition, position)
         ):
-            self.fail(f"{value!r} is no PARTITION:POSITION", param, ctx)
+            self.fail(f"{value!r} is not PARTITION:POSITION", param, ctx)
         return int(partition), int(position)
 
 
@@ -131,9 +131,9 @@ def reset(options: Options, name: str, where: str) -> None:
     with options.store() as store:
         is_new = store.reset_group(name, parse_after(where))
     text = (
-        f"there was no group {name}: it is made, and begins at {where}"
+        f"there was no group {name}: it was created, and starts from {where}"
         if is_new
-        else f"group {name} goes on from {where}"
+        else f"group {name} resumes from {where}"
     )
     _print_result(options, {"group": name, "reset": where, "made": is_new}, text)
 

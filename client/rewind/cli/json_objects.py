@@ -95,7 +95,9 @@ class JsonObjects:
                 self._array_line = 0
                 self._advance_to(self._start + 1)
             else:
-                raise BadLineError(f"line {self.line}: {self._excerpt()} is no event, which is a JSON object: {{…}}")
+                raise BadLineError(
+                    f"line {self.line}: {self._excerpt()} is not an event, which is a JSON object: {{…}}"
+                )
 
     def _comment_end(self) -> int | None:
         """Return the end of the comment at the current offset: that offset if there is none, None if incomplete."""

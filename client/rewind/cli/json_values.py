@@ -162,7 +162,7 @@ def _is_lossless(number: float, text: str) -> bool:
 
 
 def _no_constant(text: str) -> float:
-    raise InvalidArgument(f"{text} is no JSON value")
+    raise InvalidArgument(f"{text} is not a JSON value")
 
 
 # Made once: `json.loads` and `json.dumps` would make them for each value.

@@ -140,7 +140,7 @@ def render(found: Status, *, plain: bool) -> RenderableType:
     return Group(
         _text(f"cluster {found.get('cluster_id') or 'unknown'}"),
         *(
-            [_text(f"told by {found.get('node')}, {IMPLEMENTATION_TEXTS[bool(found['native'])]}")]
+            [_text(f"reported by {found.get('node')}, {IMPLEMENTATION_TEXTS[bool(found['native'])]}")]
             if "native" in found
             else []
         ),

@@ -25,9 +25,7 @@ _REASONS = {
         "has another cluster key than {file}: is it the right cluster? If its key was changed: {renew}"
     ),
     HandshakeFailure.PLAIN: "does not encrypt, and {file} wants it: give the node its key, or use the right address",
-    HandshakeFailure.FOREIGN: (
-        "is no node: something answers there that speaks no ZeroMQ; take a node's address for clients"
-    ),
+    HandshakeFailure.FOREIGN: ("is not a node: the program there does not speak ZeroMQ; use a node's client address"),
 }
 
 

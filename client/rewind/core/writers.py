@@ -1,10 +1,13 @@
-"""The writers of a core, one for each context and partition, and their scheduling.
+"""The writers of a client, one for each context and partition, and their scheduling.
 
 A writer (`rewind.core.writer`) batches and retries the appends to its partition. It *lingers*, as a Kafka producer
 does, when it delays a batch so that more appends can join it.
 
-A writer with work sends to its partition's leader, once that is reachable and has opened a session. There is no
-retransmission timer: only a refusal, a lost connection or a new leader ends the send epoch.
+A writer with work sends to its partition's leader, once that is reachable and has opened a session. This starts a
+*send epoch*, a period in which appends go in order to one leader. There is no retransmission timer: only a refusal, a
+lost connection or a new leader ends the epoch, and unanswered appends are resent in the next one.
+
+The *core* is the client's I/O-free state machine (`rewind.core.core`), which owns the writers.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,7 +30,8 @@ SESSION_TIMEOUT_US = 10_000_000  # this limits the request; the appends that wai
 
 APPENDS_MIN = 64  # with fewer appends in flight there is little to coalesce, and every delay is noticeable
 WRITERS_MIN = 3  # with fewer writers, batches stay large without coalescing
-# The delay per append of the last round is twice an append's cost when client and nodes share two cores.
+# A round of `BatchCoalescer` may wait this long for each append of the previous round. That is twice the time that an
+# append takes when client and nodes share two cores.
 ROUND_DELAY_US = 80
 ROUND_DELAY_US_MAX = 50_000
 TIMEOUT_US_MIN = 10 * ROUND_DELAY_US_MAX  # an append with a shorter timeout is never delayed for a round
@@ -53,7 +57,7 @@ class Writers:
         want_map: Callable[[int], None],
     ) -> None:
         self.by_partition: dict[tuple[int, int], Writer] = {}  # keyed by context and partition
-        self.dirty: dict[Writer, None] = {}  # writers to process before the core's next `take` returns
+        self.dirty: dict[Writer, None] = {}  # The core processes these before it next hands out I/O.
         self.has_changes = False  # something other than plain sends and answers has happened
         self.leaderless = False  # a writer waits for a leader that is not known or not connected
         self._connections = connections
@@ -260,15 +264,17 @@ class BatchCoalescer:
         self._round_deadline_us = 0  # the latest time for the next round; 0 while no batch waits for it
 
     def update(self, now_us: int, appends: int, writers: int, *, some_completed: bool) -> bool:
-        """Set `due_us`, and return whether it has arrived or moved earlier for the waiting writers.
+        """Set `due_us`. Return whether the waiting writers must be rescheduled, because it is now or has moved earlier.
 
-        `some_completed`: calls have completed, and their callers may submit new ones once they are notified.
+        `appends` is the number in flight, and `writers` the number of writers. `some_completed`: calls have completed,
+        and their callers may submit new ones once they are notified.
         """
         have_waited = self._round_deadline_us != 0
         if appends < APPENDS_MIN or writers < WRITERS_MIN:
             self.due_us = self._round_deadline_us = 0
             return have_waited
         delay_us = max(BEHIND_US, min(self._appends_sent * ROUND_DELAY_US, ROUND_DELAY_US_MAX))
+        # Wait for the previous round's answers if any are missing, else briefly for the callers' next appends.
         due_us = now_us + (delay_us if self.awaited else LINGER_US if some_completed else 0)
         self.due_us = min(due_us, self._round_deadline_us) if have_waited else due_us
         if self.due_us > now_us:
@@ -282,7 +288,7 @@ class BatchCoalescer:
         return self.due_us != 0 and writer.has_small_batch and min(map(_TIMEOUT_US, writer.waiting)) >= TIMEOUT_US_MIN
 
     def sent(self, writer: Writer, appends: int) -> None:
-        """Record that a writer has sent so many appends in this round."""
+        """Record the number of appends that a writer has sent in this round."""
         self._appends_sent = appends + (self._appends_sent if self.awaited else 0)
         self.awaited.add(writer)
 

@@ -168,7 +168,7 @@ class Calls:
     def failed(self, append: Append, error: RewindError) -> None:
         """Record that an append failed in the current thread or task, so that a retry can be deduplicated."""
         if append.deletion is not None:
-            return  # Its tombstone is no event object of the caller's, so no later call can be its retry.
+            return  # Its tombstone is not an event object of the caller's, so no later call can be its retry.
         if isinstance(error, OutcomeUnknown) or (append.previous_attempt and error.retriable):
             self.deduplicator.record_unknown(append, this_caller())
 

@@ -283,8 +283,8 @@ class LoopEngine:
         if time_us >= self._warn_us:
             self._warn_us = time_us + WARN_AGAIN_US
             logger.warning(
-                "the event loop of this program did nothing for %.1f s, so nothing was sent or heard; what does not "
-                "await holds all of it up: run such work in a thread, as with asyncio.to_thread",
+                "the event loop of this program did nothing for %.1f s, so nothing was sent or received; code that "
+                "does not await blocks the whole loop: run such work in a thread, as with asyncio.to_thread",
                 (time_us - self._timer_us) / 1e6,
             )
 

@@ -1,7 +1,8 @@
 """Lightweight futures for the requests with which readers prefetch their next chunks.
 
-A reader's caller may wait for a reply, be interrupted and wait again, or never wait at all. Futures allow that too, but
-cost a fifth of a short read. To the engine a reply is the request's future: it has `set_result` and `set_exception`.
+A reader's caller may wait for a reply, be interrupted and wait again, or never wait at all. Standard futures allow that
+too, but take a fifth of the time of a short read. To the engine a reply is the request's future: it has `set_result`
+and `set_exception`.
 """
 
 import asyncio
@@ -44,7 +45,7 @@ class Reply:
             if lock.acquire(True, left_s) or lock.acquire(True, watchdog.grace_s()):
                 lock.release()  # another thread may be waiting too
             self.done = True
-        return watchdog.give_up(self._request)
+        return watchdog.give_up(self._request)  # It gives up only if there is neither a result nor an error.
 
 
 class AsyncReply:

@@ -110,7 +110,7 @@ def read_secret_file(path: Path) -> dict[str, Any]:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX)
     except (OSError, ValueError) as error:
-        raise InvalidArgumentError(f"it cannot be read: {getattr(error, 'strerror', 'that is no path')}") from None
+        raise InvalidArgumentError(f"it cannot be read: {getattr(error, 'strerror', 'that is not a path')}") from None
     is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))
     return parse_secret_text(data.decode("utf-16" if is_utf16 else "utf-8", errors="replace"))
 

@@ -15,7 +15,7 @@ from rewind_cluster.util.files import file_stamp, irregularity
 def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
     """Return a TLS server context for these files, or raise `InvalidArgumentError`."""
 
-    def refuse_password() -> NoReturn:  # without this callback, OpenSSL would prompt at the terminal
+    def refuse_password() -> NoReturn:  # Without this callback, OpenSSL would prompt at the terminal.
         raise InvalidArgumentError(f"--http-key: {key} needs a password; remove it: openssl pkey -in FILE -out NEW")
 
     for flag, path in (("--http-cert", certificate), ("--http-key", key)):

@@ -97,7 +97,7 @@ class Membership:
         self._check_voters(change)
         if change.placement_index < self.placement_index:
             raise InvalidArgumentError(
-                f"the group obeys place {self.placement_index} already, which is newer than {change.placement_index}"
+                f"the group already has placement {self.placement_index}, which is newer than {change.placement_index}"
             )
         for replica, member in change.members.items():
             known = self.members.get(replica)
@@ -147,7 +147,7 @@ class Membership:
         indexes = {row[MEMBER_FIELDS] if len(row) > MEMBER_FIELDS else 0 for row in rows} or {0}
         placement_index = indexes.pop()
         if indexes or type(placement_index) is not int or placement_index < 0:
-            raise DamagedError("a membership does not say which place it obeys")
+            raise DamagedError("a membership has no valid placement index")
         outgoing, incoming = (frozenset(row[0] for row in rows if row[2] == role) for role in (ONLY_OLD, ONLY_NEW))
         membership = cls(members, placement_index, outgoing, incoming)
         if membership.joint and not all(membership.voter_sets):
@@ -160,7 +160,7 @@ def _unpack_member(row: Any) -> tuple[ReplicaId, Member]:
         raise DamagedError("a member is not an array of replica, node and voter")
     replica, node, voter = row[:MEMBER_FIELDS]
     if type(replica) is not int or not NOBODY < replica <= UINT_MAX:
-        raise DamagedError(f"a member's replica ID {replica!r} is no positive 64-bit number")
+        raise DamagedError(f"a member's replica ID {replica!r} is not a positive 64-bit number")
     is_voter_valid = type(voter) is bool or voter in (ONLY_OLD, ONLY_NEW)
     if type(node) is not str or not 0 < len(node) <= NODE_BYTES_MAX or not is_voter_valid:
         raise DamagedError(f"the member {replica} has a malformed node or voter field")

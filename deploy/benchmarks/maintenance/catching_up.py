@@ -13,8 +13,8 @@ from own_cluster import cpu_s_of
 from programs import say
 
 from maintenance.steady_load import SteadyLoad, figures_between
-from rewind.bench.fleet import BenchError, Fleet, soon
-from rewind.bench.plan import LoadPlan, Where, new_tag
+from rewind.bench.fleet import BenchError, Fleet, next_start_s
+from rewind.bench.plan import LoadPlan, Target, new_tag
 from rewind.bench.tasks import AppendTask
 from rewind.bench.workloads import count_events
 from rewind.blocking.store import Store
@@ -69,16 +69,16 @@ class CaughtUp:
 
 def miss_and_catch_up(cluster: LocalCluster, sizes: Sizes) -> CaughtUp:
     """Run the scenario on the last node of an empty cluster."""
-    away, where = cluster.nodes[-1], Where(cluster.servers, CONTEXT, None)
+    away, target = cluster.nodes[-1], Target(cluster.servers, CONTEXT, None)
     say(f"stopping {away.name}")
     cluster.stop_node(away)
     say(f"appending {sizes.events:,} events that it misses")
-    loading_s = _append_missed(where, sizes)
+    loading_s = _append_missed(target, sizes)
     say(f"that took {loading_s:.1f} s; from here on {sizes.rate:,.0f} appends a second")
-    client = where.client()
+    client = target.client()
     with (
         Store(parse_target(client.servers, client.context, client.timeout_s)) as store,
-        SteadyLoad(where, sizes.rate, sizes.event_bytes) as load,
+        SteadyLoad(target, sizes.rate, sizes.event_bytes) as load,
     ):
         store.open_context()
         _watch(load, sizes.around_s)
@@ -104,12 +104,12 @@ def miss_and_catch_up(cluster: LocalCluster, sizes: Sizes) -> CaughtUp:
     )
 
 
-def _append_missed(where: Where, sizes: Sizes) -> float:
+def _append_missed(target: Target, sizes: Sizes) -> float:
     """Append the data that the node misses at full speed; return how long that took."""
     plan = LoadPlan(CLIENTS, IN_FLIGHT, 0.0, sizes.events, None, sizes.event_bytes, BATCH, "none", 1)
     tag = new_tag("missed")
-    with Fleet(where.client().line(), CLIENTS) as fleet:
-        begin_s = soon()
+    with Fleet(target.client().line(), CLIENTS) as fleet:
+        begin_s = next_start_s()
         outcomes = fleet.do(
             [AppendTask(plan.pace(number, begin_s), plan.events_of(f"{tag}-{number}")) for number in range(CLIENTS)]
         )

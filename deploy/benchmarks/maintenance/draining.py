@@ -8,9 +8,9 @@ from stores.server_processes import run
 
 from maintenance.catching_up import CONTEXT
 from maintenance.group_changes import changes_logged_by
-from maintenance.pauses import SightedLoad, acknowledged, pauses_ms
+from maintenance.pauses import TimedLoad, acknowledged, pauses_ms
 from maintenance.replacing import Sizes, wait_until, watch
-from rewind.bench.plan import Where
+from rewind.bench.plan import Target
 from rewind_node.local.local_cluster import LocalCluster
 
 BETWEEN_S = 1.0  # so that the leadership transfers of each node have a second of their own
@@ -20,7 +20,7 @@ COMMAND = (sys.executable, "-P", "-m", "rewind", "--servers")
 def drain_in_turn(cluster: LocalCluster, sizes: Sizes) -> list[float]:
     """Drain and undrain each node, and return the write pause at each leadership transfer."""
     said = cluster.nodes[0].directory.with_name("operator.log")
-    with SightedLoad(Where(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
+    with TimedLoad(Target(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
         watch(BETWEEN_S, load.check)
         began_s = time.monotonic()
         for node in cluster.nodes:

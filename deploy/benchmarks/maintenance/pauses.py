@@ -15,20 +15,20 @@ NEAR_S = 0.05  # a group's steps are a tenth of a second apart: so each has a ti
 Moment = tuple[int, float]  # a partition, and when by the monotonic clock
 
 
-class SightedLoad(SteadyLoad):
+class TimedLoad(SteadyLoad):
     """A steady load that also records when each append was acknowledged."""
 
     def _give(self, number: int) -> None:
         events = EventSpec(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)
         pace = Pace(self._begins_s(number), SLICE_S, ENDLESS, IN_FLIGHT, self._rate)
-        self._fleet.processes[number % PROCESSES].give(AppendTask(pace, events, sightings=True))
+        self._fleet.processes[number % PROCESSES].give(AppendTask(pace, events, position_times=True))
 
 
 def acknowledged(slices: Iterable[Slice]) -> dict[int, list[float]]:
     """Return when appends were acknowledged, by partition and in order."""
     times_s: dict[int, list[float]] = defaultdict(list)
     for each in slices:
-        for (partition, _), at_s in decoded(each.outcome.sightings).items():
+        for (partition, _), at_s in decoded(each.outcome.position_times).items():
             times_s[partition].append(at_s)
     return {partition: sorted(each) for partition, each in times_s.items()}
 

@@ -17,7 +17,7 @@ from workloads import BATCHES, clients_of, tasks_of
 from maintenance.catching_up import CONTEXT
 from maintenance.steady_load import SteadyLoad, figures_between
 from rewind.bench.fleet import BenchError
-from rewind.bench.plan import ENDLESS_S, Where
+from rewind.bench.plan import ENDLESS_S, Target
 from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
 POLL_S = 0.1
@@ -67,7 +67,7 @@ def replace_idle(cluster: LocalCluster, node: LocalNode) -> Replaced:
 
 def replace_beside(cluster: LocalCluster, node: LocalNode, sizes: Sizes) -> Replaced:
     """Replace a node beside a steady rate of appends."""
-    with SteadyLoad(Where(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
+    with SteadyLoad(Target(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
         watch(sizes.around_s, load.check)
         killed_s = time.monotonic()
         times_s = _replace(cluster, node, load.check)

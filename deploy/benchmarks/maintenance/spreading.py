@@ -14,10 +14,10 @@ from programs import say
 from maintenance.catching_up import CONTEXT
 from maintenance.commit_times import CommitTimes, commit_times
 from maintenance.group_changes import changes_logged_by, count_copies, joint_spans_s, least_moves, vote_changes
-from maintenance.pauses import NEAR_S, SightedLoad, acknowledged, pauses_ms
+from maintenance.pauses import NEAR_S, TimedLoad, acknowledged, pauses_ms
 from maintenance.replacing import POLL_S, Sizes, Status, wait_until
 from maintenance.steady_load import Slice, figures_between
-from rewind.bench.plan import Where
+from rewind.bench.plan import Target
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalCluster, LocalNode
 from rewind_node.placement.replica_lifecycle import GRACE_US
@@ -84,7 +84,7 @@ def spread(cluster: LocalCluster, sizes: Sizes, after_s: float) -> Spread:
     """Start as many nodes again as there are, and watch until long after the data that moved has been deleted."""
     old = list(cluster.nodes)
     before = _replicas(status_of(cluster))
-    with SightedLoad(Where(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
+    with TimedLoad(Target(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
         samples = _Samples(old, load.check)
         samples.look_until(time.monotonic() + sizes.around_s)
         say(f"starting {NODES} more nodes beside {sizes.rate:,.0f} appends a second")
@@ -142,7 +142,7 @@ def _commits(samples: _Samples, slices: list[Slice], moments: tuple[float, float
     ]
     while deleting_s + ROW_S <= ended_s:
         second = round(deleting_s - spread_s - GRACE_S)
-        parts.append((f"{second} to {second + ROW_S:.0f} s after that began", deleting_s, deleting_s + ROW_S))
+        parts.append((f"{second} to {second + ROW_S:.0f} s after deletion began", deleting_s, deleting_s + ROW_S))
         deleting_s += ROW_S
     found = []
     for name, from_s, until_s in parts:

@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import Self
 
 from rewind.bench.figures import MeasuredRun, figures_of
-from rewind.bench.fleet import Fleet, soon
+from rewind.bench.fleet import Fleet, next_start_s
 from rewind.bench.nodes import Usage
-from rewind.bench.plan import ENDLESS, Where, new_tag
+from rewind.bench.plan import ENDLESS, Target, new_tag
 from rewind.bench.tasks import AppendTask, EventSpec, Pace, TaskResult
 
 SLICE_S = 1.0
@@ -35,8 +35,8 @@ class Slice:
 class SteadyLoad:
     """A context manager that appends at a steady rate until `end` is called or the block exits."""
 
-    def __init__(self, where: Where, rate: float, event_bytes: int) -> None:
-        self._fleet = Fleet(where.client(paced=True).line(), PROCESSES)
+    def __init__(self, target: Target, rate: float, event_bytes: int) -> None:
+        self._fleet = Fleet(target.client(paced=True).line(), PROCESSES)
         self._rate = rate
         self._event_bytes = event_bytes
         self._tag = new_tag("steady")
@@ -48,7 +48,7 @@ class SteadyLoad:
 
     def __enter__(self) -> Self:
         self._fleet.__enter__()
-        self._began_s = soon()
+        self._began_s = next_start_s()
         self._thread.start()
         return self
 

@@ -33,7 +33,7 @@ class NatsServers(Servers):
         settings=f"{SERVERS} servers, {PARTITIONS} streams of three replicas on files, default options; "
         "`publish_async` of nats-py, each with the subject's last sequence expected to be 0; "
         "a command reads by a direct get of a batch",
-        promises="taken by two of three servers; the subject's last sequence checked",
+        promises="received by two of three servers; the subject's last sequence checked",
         not_promised="fsync: up to two minutes later (`sync_interval`); atomic batches: 100 events are 100 messages; "
         "a current read: any replica answers",
     )

@@ -111,7 +111,7 @@ def last_log_line(log: Path) -> str:
     with suppress(OSError), log.open("rb") as opened:
         opened.seek(max(0, opened.seek(0, os.SEEK_END) - LAST_WORDS_BYTES))
         return " ".join(opened.read().decode(errors="replace").split()[-40:])
-    return "it said nothing"
+    return "no output"
 
 
 def free_ports(count: int) -> list[int]:

@@ -1,5 +1,6 @@
 """Lookup scheduling: a node runs lookups between loop iterations, one at a time, with a pause after each.
 
+A *lookup* is a read-only query of the dashboard, such as a page of streams (`rewind_node.admin.lookups`).
 Lookups take at most a twentieth of the loop's time, however many browsers send them, here or through other nodes.
 A browser never wakes the loop; the scheduler polls for work when the loop runs anyway.
 """
@@ -51,7 +52,8 @@ class LookupScheduler:
         """When the loop should next wake up for lookups."""
         peers = self._state.peers
         if peers.to_links or peers.to_routes:
-            return 0
+            return 0  # A forwarded lookup or an answer is waiting to be sent to a peer.
+        # With nothing queued and no recent lookup, the loop is woken only rarely.
         return (
             self._due_us if peers.lookups or self._due_us < self._polling_until_us else self._due_us + ACTIVE_POLLING_US
         )

@@ -32,7 +32,9 @@ def listening(address: str) -> str:
     host, port = split(address)
     host = {"localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)  # noqa: S104 - asked for; options.py wants --insecure
     if _ip(host) is None:
-        raise ValueError(f"{address!r} is no IP address to listen on; a name belongs into what is advertised")
+        raise ValueError(
+            f"{address!r} is not an IP address to listen on; a host name belongs in the advertised address"
+        )
     return join(host, port)
 
 

@@ -29,7 +29,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         data = file.read(FILE_BYTES_MAX + 1)
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(
-            f"it is larger than {FILE_BYTES_MAX >> 20} MiB, so it is no configuration file; check the path"
+            f"it is larger than {FILE_BYTES_MAX >> 20} MiB, so it is not a configuration file; check the path"
         )
     try:
         return _parsed(data)
@@ -72,7 +72,7 @@ def _hint(line: str) -> str:
     if odd := ODD_SPACE.search(line):
         return f"it holds U+{ord(odd[0]):04X}, which only looks like a space or like nothing; retype it"
     if line.startswith("```"):
-        return "that is no part of the file, but of the text that it was copied from"
+        return "that is not part of the file, but of the text that it was copied from"
     if (bare := BARE_VALUE.match(line)) and bare["value"].lower() in ("true", "false"):
         return f"write {bare['value'].lower()}"
     return 'a text needs quotes, "…"' if bare else ""
@@ -87,7 +87,7 @@ def bare(text: str) -> str:
 def path_of(text: str) -> Path:
     """Return the path with `~` expanded, or raise `ValueError`. A path that exists as written is used unchanged."""
     if not text or "\0" in text:
-        raise ValueError(f"{text!r} is no path")
+        raise ValueError(f"{text!r} is not a path")
     if os.path.lexists(text):
         return Path(text)
     if KEY_TEXT.search(text):
@@ -95,7 +95,7 @@ def path_of(text: str) -> Path:
     if text.startswith("$"):
         raise ValueError(f"{text!r} begins with a variable, which nothing replaces here; write the path out")
     if COMMENT.search(text):
-        raise ValueError(f"{text!r} has a comment behind it, which belongs into a line of its own")
+        raise ValueError(f"{text!r} has a comment after it, which belongs on a line of its own")
     try:
         return Path(text).expanduser()
     except RuntimeError:

@@ -199,7 +199,7 @@ class Node:
             if full:
                 state.log.warning("too little free disk space: appends are refused; free some")
             else:
-                state.log.warning("there is enough free disk space again: appends are taken")
+                state.log.warning("there is enough free disk space again: appends are accepted")
         if exhausted != state.storage_exhausted:
             state.storage_exhausted = exhausted
             for replica in state.replicas.values():
@@ -212,10 +212,10 @@ class Node:
             state.out_of_descriptors = out_of_descriptors
             if out_of_descriptors:
                 state.log.warning(
-                    "too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE"
+                    "too few free file descriptors: new clients are refused; close idle ones, or raise LimitNOFILE"
                 )
             else:
-                state.log.warning("there are enough free file descriptors again: new clients are let in")
+                state.log.warning("there are enough free file descriptors again: new clients are accepted")
 
     def link_up(self, address: str) -> None:
         """Handle an outgoing connection that has come up."""

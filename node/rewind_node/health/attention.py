@@ -42,7 +42,7 @@ def attention(
         row["id"]: row for row in nodes if row["duty"] != NodeState.LEAVING or row["replicas"] or row["id"] in voting
     }
     lines = [
-        f"partition {row['partition']} has no leader: it takes no appends until a majority of its replicas is up"
+        f"partition {row['partition']} has no leader: it accepts no appends until a majority of its replicas is up"
         for row in partitions
         if row["leader"] is None and not _is_healthy(row, needed)
     ]
@@ -158,7 +158,7 @@ def _network_faults(nodes: Nodes) -> Iterator[str]:
     up = {node_id: row for node_id, row in nodes.items() if row["state"] == "up"}
     for row in up.values():
         if names := [_name(up[other]) for other in row["unheard"] or () if other in up]:
-            yield f"{_name(row)} does not hear {listed(names)}: check the network between them, in both directions"
+            yield f"{_name(row)} cannot reach {listed(names)}: check the network between them, in both directions"
 
 
 def _shared_addresses(nodes: Sequence[NodeStatus]) -> Iterator[str]:

@@ -31,7 +31,7 @@ def reasons_not_ready(state: State) -> list[str]:
     if state.storage_full:
         lines.append("too little free disk space: appends are refused; free some")
     if state.out_of_descriptors:
-        lines.append("too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE")
+        lines.append("too few free file descriptors: new clients are refused; close idle ones, or raise LimitNOFILE")
     lines += [
         f"partition {repair.partition}: the replica here is under quarantine: {repair.description}"
         for repair in state.repairs.values()
@@ -74,7 +74,7 @@ def _replica_reasons(state: State) -> list[str]:
     # A leader whose messages arrive here may still refuse this node's connection, because of its key.
     lines = handshake_failure_lines(state) if unconfirmed or not all(map(state.peers.is_up, leaders)) else []
     if unconfirmed and (unconnected := _unconnected(state)):
-        lines.append(f"no connection to {unconnected}: see whether they run, and whether the network lets them through")
+        lines.append(f"no connection to {unconnected}: check that they are running, and that no firewall blocks them")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]
     if behind := [each for each in unconfirmed if each not in leaderless]:
         lines.append(f"catching up in {partition_list(behind)}")

@@ -120,7 +120,7 @@ class Client:
             if code != 0:
                 log.seek(0)
                 last_line = log.read().decode(errors="replace").strip().split("\n")[-1]
-                raise DemoError(f"rewind {arguments[0]} ended with exit code {code}: {last_line or 'it said nothing'}")
+                raise DemoError(f"rewind {arguments[0]} ended with exit code {code}: {last_line or 'no output'}")
 
 
 def _import(command: Client, file: Path, total: int, loss: LeaderLoss, console: Console) -> dict[str, Any]:
@@ -161,7 +161,7 @@ def _messages(output: IO[bytes]) -> Iterator[dict[str, Any]]:
             line = lines.get(timeout=TICK_S)
         except Empty:
             if time.monotonic() - last_line_at > SILENCE_MAX_S:
-                raise DemoError(f"rewind import has said nothing for {SILENCE_MAX_S:.0f} s") from None
+                raise DemoError(f"rewind import has printed nothing for {SILENCE_MAX_S:.0f} s") from None
             yield {}
             continue
         if not line:

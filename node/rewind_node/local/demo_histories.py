@@ -65,8 +65,8 @@ class Histories:
                     stream, digest = event["stream"], _digest(event)
                 except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
                     raise ValueError(
-                        f"line {number} is no event ({type(error).__name__}: {error}); the demo wants one JSON object "
-                        "on each line, as `rewind export` writes them"
+                        f"line {number} is not an event ({type(error).__name__}: {error}); the demo needs one JSON "
+                        "object on each line, as `rewind export` writes them"
                     ) from None
                 self._digests.setdefault(stream, bytearray()).extend(digest)
 

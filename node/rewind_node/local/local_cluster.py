@@ -41,7 +41,7 @@ class NodeExitedError(NodeExit):
     """A node exited by itself; `code` is its exit code."""
 
     def __init__(self, name: str, code: int, last_log_line: str) -> None:
-        super().__init__(f"node {name} ended with exit code {code}: {last_log_line or 'it said nothing'}")
+        super().__init__(f"node {name} ended with exit code {code}: {last_log_line or 'no output'}")
         self.code = code if code > 0 else INTERNAL_ERROR  # negative: the signal that killed it
 
 

@@ -25,7 +25,7 @@ def deletion_changes(cluster_map: ClusterMap, name: str, number: int) -> list[Ch
     if cluster_map.context_numbers.get(name) != number:
         raise InvalidArgumentError(f"no context of this name has the number {number}")
     if name == DEFAULT_CONTEXT:
-        raise InvalidArgumentError("it is where clients go that name no context, and cannot be deleted")
+        raise InvalidArgumentError("it is the default context, and cannot be deleted")
     if blocker := level_obstacle(cluster_map, feature_levels.MARKS):
         raise InvalidArgumentError(blocker)
     return [ContextDeletion(number)]
@@ -53,11 +53,11 @@ def missing_context_error(cluster_map: ClusterMap | None, context: int) -> tuple
     """Return the refusal of a request about a context that the map lacks."""
     if cluster_map is not None and cluster_map.is_deleted(context):
         return DELETED
-    return Code.CONTEXT_LAGGING, "this node has not heard of the context yet"
+    return Code.CONTEXT_LAGGING, "this node does not know the context yet"
 
 
 def group_deletions(cluster_map: ClusterMap, groups: GroupTable) -> bytes:
-    """Return the records that delete the groups of deleted contexts, which would otherwise count against the limit."""
+    """Return the records that delete the groups of deleted contexts, so that they do not use up the group limit."""
     return b"".join(
         pack_operation(Delete(context, group, state.epoch))
         for (context, group), state in groups.items()

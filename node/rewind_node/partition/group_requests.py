@@ -125,7 +125,7 @@ class GroupRequestHandler:
             from_epoch = state.epoch
             if state.owner not in (NO_MEMBER, message.member) and self.is_alive(key):
                 silent_ms = (self._now_us() - self._last_renewal_us(key)) // 1000
-                text = f"member {state.owner.hex()} holds the partition and was heard {silent_ms} ms ago; ask again"
+                text = f"member {state.owner.hex()} holds the partition and was active {silent_ms} ms ago; ask again"
                 self._fail(client, message, Code.HELD, text)
                 return
         claim = Claim(
@@ -149,7 +149,7 @@ class GroupRequestHandler:
             settle = settle._replace(waits=unpack_waits(message.waits), time_us=self._time_us)
             if self._level < feature_levels.V0_3:  # older replicas would compute another state
                 needed = feature_levels.V0_3
-                text = f"delays and backlogs need level {needed}, and this node knows of {self._level}; ask again"
+                text = f"delays and backlogs need level {needed}, but this node is at level {self._level}; ask again"
                 self._fail(client, message, Code.NOT_READY, text)
                 return
         state = self._index.groups.find(*key)
@@ -181,7 +181,7 @@ class GroupRequestHandler:
         key = (message.context, message.group)
         state = self._index.groups.find(*key)
         if state is not None and state.owner != NO_MEMBER and self.is_alive(key):
-            text = f"member {state.owner.hex()} of group {message.group} is alive; end its members first"
+            text = f"member {state.owner.hex()} of group {message.group} is alive; stop its members first"
             self._fail(client, message, Code.HELD, text)
         else:
             self._log(client, message, Delete(*key, 0 if state is None else state.epoch))
@@ -206,7 +206,7 @@ class GroupRequestHandler:
         key = (operation.context, operation.group)
         blocker = self._blocker()
         if blocker is None and self._waiting >= WAITING_MAX:
-            blocker = (Code.OVERLOADED, f"{WAITING_MAX} requests about groups wait to be committed; retry later")
+            blocker = (Code.OVERLOADED, f"{WAITING_MAX} group requests are waiting to be committed; retry later")
         ends_claim = isinstance(operation, Claim | Reset | Delete)
         if blocker is None and ends_claim and key in self._ending:
             blocker = (Code.HELD, "another claim, reset or deletion of the group is in progress; ask again")
@@ -257,7 +257,7 @@ class GroupRequestHandler:
             self._fail(client, message, outcome.code, outcome.text)
         elif isinstance(message, ClaimGroup):
             self._renewed_us[key] = self._now_us()
-            self._outbox.send(client, self._claim_is(message, key, index))
+            self._outbox.send(client, self._claim_reply(message, key, index))
         elif isinstance(message, SettleGroup):
             state = self._index.groups.find(*key)
             checkpoint, replays = (0, []) if state is None else (state.settled_through, state.replays)
@@ -270,7 +270,7 @@ class GroupRequestHandler:
                 self._renewed_us.pop(key, None)
             self._outbox.send(client, GroupDone(message.request, outcome.concerned))
 
-    def _claim_is(self, message: ClaimGroup, key: GroupKey, epoch: int) -> ClaimIs:
+    def _claim_reply(self, message: ClaimGroup, key: GroupKey, epoch: int) -> ClaimIs:
         state = self._index.groups.find(*key)
         assert state is not None
         return ClaimIs(

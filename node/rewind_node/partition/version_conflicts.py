@@ -1,10 +1,10 @@
 """Version conflicts and stale marks: linearizable refusals, and deduplication by event ID.
 
-A leader that finds an unexpected version may have validated against a tail that is never committed, or may be deposed
-without knowing it. So a refusal waits until the entry that decided it has been committed and applied, and a read-index
-round begun after the request has succeeded. If the events after `expected` then have the request's IDs, types and data,
-the leader returns the original result instead. If an ID is stored with other content, the refusal names that ID. If
-those events are deleted or erased, nothing can be compared, and the refusal says so.
+A leader that finds an unexpected version may have validated against log entries that will never be committed, or may
+have been deposed without knowing it. So a refusal waits until the entry that decided it has been committed and applied,
+and a read-index round begun after the request has succeeded. If the events after `expected` then have the request's
+IDs, types and data, the leader returns the original result instead. If an ID is stored with other content, the refusal
+names that ID. If those events are deleted or erased, nothing can be compared, and the refusal says so.
 
 A deletion of a version that its stream has not reached is refused in the same way, because that depends on the state.
 
@@ -54,7 +54,7 @@ class Conflict:
     context: int
     session: int
     sequence: int
-    low: int
+    low: int  # This is the session's low-water mark, as the request gave it.
     open: bool  # an earlier attempt is in doubt, so the refusal must be logged
     parts: list[Part]
     mismatch: Mismatch
@@ -91,8 +91,8 @@ class Conflicts:
     """The pending refusals of one partition, by session and sequence number.
 
     Usually there are none. The leader checks for them at every step, so it reads the fields directly, without a call:
-    `open` holds them all, `highest` holds each session's upper bound on numbers with a pending refusal, and `fresh`
-    those added since the last `close_turn`.
+    `open` holds them all, and `fresh` those added since the last `close_turn`. `highest` has an upper bound for each
+    session on the sequence numbers of its pending refusals.
     """
 
     def __init__(self) -> None:

@@ -1,13 +1,14 @@
 """The handshakes of a prepared node, and a cluster's answer to prepared nodes and to nodes of its ancestors.
 
-A node with logs enters only the cluster whose bootstrap record was made from those logs. A prepared node without logs
-may also join a cluster that descends from its source cluster. Any other cluster that it meets decides as follows:
+A node is *prepared* after `recover` or `restore`: its logs, from the *source* cluster, are to begin a new cluster. It
+enters only the cluster whose bootstrap record was made from those logs. A prepared node without logs may also join a
+cluster that descends from its source. If it finds any other running cluster, it acts as follows:
 
-| that cluster                                    | the prepared node                        |
-|-------------------------------------------------|------------------------------------------|
-| the source of a recovery, at any address        | waits, and so holds up the bootstrap     |
-| another one, at a seed or with a member here    | exits if it has logs, and else waits     |
-| another one, elsewhere                          | ignores it                               |
+| the running cluster                                             | the prepared node                    |
+|-----------------------------------------------------------------|--------------------------------------|
+| is the source of a recovery, at any address                     | waits, and so blocks the bootstrap   |
+| answers at a seed, or expects a member at this node's address   | exits if it has logs, and else waits |
+| is any other                                                    | ignores it                           |
 """
 
 from msgspec.structs import replace
@@ -22,8 +23,8 @@ from rewind_node.exits import ForeignClusterError
 from rewind_node.peers.bootstrap import BOOTSTRAP_DELAY_US
 from rewind_node.state import State
 
-MEETING_US = 2_500_000  # An answer counts for this long, because hellos are repeated each second.
-LISTENING = "{} has just started, and waits a moment for running clusters to answer"
+BLOCKER_LIFETIME_US = 2_500_000  # A reason to wait expires unless it is confirmed; hellos are repeated each second.
+JUST_STARTED = "{} has just started, and waits a moment for running clusters to answer"
 LEFT_BEHIND = (
     "cluster {} was recovered without this node, as cluster {}. The data here is kept: to get its events out, recover "
     "this node alone, at other addresses. To add this machine again, start it with an empty --data-dir"
@@ -57,7 +58,7 @@ class PreparedNode:
     def __init__(self, state: State) -> None:
         self._state = state
         self._started_us = state.now_us
-        self._meetings: dict[str, int] = {}  # This maps each reason to wait to when it was last confirmed.
+        self._blockers: dict[str, int] = {}  # This maps each reason to wait to when it was last confirmed.
 
     def packed_report(self) -> bytes:
         """Return the log report for a hello, with this node's reasons to wait; no bytes if it is not prepared."""
@@ -65,44 +66,52 @@ class PreparedNode:
         return b"" if report is None else ENCODER.encode(replace(report, reasons=tuple(self.blockers())))
 
     def blockers(self) -> dict[str, bool]:
-        """Return why this node holds up a bootstrap, in the form of `Bootstrapper.blockers`."""
+        """Return this node's reasons against a bootstrap, each with whether an operator must fix it."""
         state = self._state
         if state.log_report is None:
             return {}
-        self._meetings = {line: at_us for line, at_us in self._meetings.items() if state.now_us - at_us < MEETING_US}
-        if not self._meetings and state.now_us - self._started_us < BOOTSTRAP_DELAY_US:
-            return {LISTENING.format(state.me.name): False}
-        return dict.fromkeys(self._meetings, True)
+        self._blockers = {
+            line: at_us for line, at_us in self._blockers.items() if state.now_us - at_us < BLOCKER_LIFETIME_US
+        }
+        if not self._blockers and state.now_us - self._started_us < BOOTSTRAP_DELAY_US:
+            return {JUST_STARTED.format(state.me.name): False}
+        return dict.fromkeys(self._blockers, True)
 
     def refusal(self, peer: NodeInfo, hello: PeerHello, theirs: BootstrapRecord | None) -> PeerRefused | None:
         """Return why this node refuses one that has dialled it, or None. Raises `ForeignClusterError`."""
         if self._state.log_report is None:
             return None
         if theirs is not None and not self._may_enter(theirs):
-            self._met(theirs.cluster_id, peer.peer_address, is_meant=bool(hello.expected))
+            self._found_other_cluster(theirs.cluster_id, peer.peer_address, shares_address=bool(hello.expected))
             return PeerRefused("prepared", "this node is prepared for a recovery or a restore", "")
         if peer.level < feature_levels.V0_3:  # It would ignore the report, and bootstrap an empty cluster.
             return PeerRefused("version", "this node is prepared for a recovery or a restore: upgrade yours", "")
         return None
 
     def ignores_welcome(self, address: str, theirs: BootstrapRecord | None) -> bool:
-        """Return whether the welcome of a node that this one has dialled does not count. May exit."""
+        """Return whether to ignore the welcome of a node that this one has dialled. Raises `ForeignClusterError`.
+
+        `theirs` is that node's bootstrap record. A node that has none yet matters only if it is a seed.
+        """
         is_seed = address in self._state.plan.seeds
         if theirs is None:
             return not is_seed
         if self._may_enter(theirs):
             return False
-        self._met(theirs.cluster_id, address, is_meant=is_seed)
+        self._found_other_cluster(theirs.cluster_id, address, shares_address=is_seed)
         return True
 
     def handles_refusal(self, address: str, refusal: PeerRefused) -> bool:
-        """Handle a refusal that concerns the preparation, and return whether it was one. May exit."""
+        """Return whether a refusal needs no further handling. Raises `ForeignClusterError`.
+
+        A prepared node handles refusals by clusters that it may not enter here. It ignores others, except from seeds.
+        """
         report = self._state.log_report
         if report is None:
             return False
         is_seed = address in self._state.plan.seeds
         if refusal.cluster_id and (refusal.code == "prepared" or refusal.cluster_id == report.source_cluster):
-            self._met(refusal.cluster_id, address, is_meant=is_seed)
+            self._found_other_cluster(refusal.cluster_id, address, shares_address=is_seed)
             return True
         return not is_seed
 
@@ -111,9 +120,10 @@ class PreparedNode:
         report = self._state.log_report
         return report is None or belongs_in(bootstrap_record, self._state.me.id, report)
 
-    def _met(self, cluster_id: str, address: str, *, is_meant: bool) -> None:
-        """Handle a cluster that this node may not enter. `is_meant`: it is at a seed, or has a member at this address.
+    def _found_other_cluster(self, cluster_id: str, address: str, *, shares_address: bool) -> None:
+        """Wait, exit or do nothing about a cluster that this node may not enter, as in the table above.
 
+        `shares_address`: it answers at a seed, or expects a member at this node's address.
         Raises `ForeignClusterError`.
         """
         state, report = self._state, self._state.log_report
@@ -124,7 +134,7 @@ class PreparedNode:
                 f"the node at {address} still runs as a member of the old cluster: stop it, and unless it is lost, "
                 "run the same rewind-node recover there"
             )
-        elif not is_meant:
+        elif not shares_address:
             return
         elif report.has_logs:
             raise ForeignClusterError(
@@ -137,5 +147,5 @@ class PreparedNode:
                 f"{address} belongs to cluster {cluster_id}, which does not descend from {source}: check --seeds, or "
                 f"run rewind-node recover --undo on {state.me.name}"
             )
-        if line in self._meetings or len(self._meetings) < REASONS_MAX:
-            self._meetings[line] = state.now_us
+        if line in self._blockers or len(self._blockers) < REASONS_MAX:
+            self._blockers[line] = state.now_us

@@ -129,7 +129,7 @@ def _already_done(store: Store, options: RestoreOptions, until_us: int | None) -
 
 def _parse_only(text: str | None) -> frozenset[int] | None:
     if text is not None and not _PARTITION_LIST.fullmatch(text):
-        raise UsageError(f"--only: {shown(text)} is no list of partitions, such as 3 or 1,2,5")
+        raise UsageError(f"--only: {shown(text)} is not a list of partitions, such as 3 or 1,2,5")
     return None if text is None else frozenset(map(int, text.split(",")))
 
 

@@ -192,7 +192,7 @@ def check_database(shard: Path) -> None:
             return  # The first start was interrupted before it wrote anything.
         check_format(read_format(reader))
         if reader.journal_state() is None:
-            raise StorageFailedError(f"{shard / DATA_FILE} does not tell which journal goes on from it; {RESTORE}")
+            raise StorageFailedError(f"{shard / DATA_FILE} does not say which journal continues it; {RESTORE}")
     finally:
         reader.close()
 

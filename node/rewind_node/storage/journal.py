@@ -183,7 +183,7 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
         ) from error
     if not state.size_bytes:
         if _has_unapplied_record(data, 0, state.generation + 1):
-            raise StorageFailedError(f"{path} goes on from other data than there is beside it; {RESTORE}")
+            raise StorageFailedError(f"{path} does not belong to the data file beside it; {RESTORE}")
         return []
     if found_bytes != state.size_bytes:
         raise StorageFailedError(f"{path} has {found_bytes} bytes and not {state.size_bytes}; {RESTORE}")

@@ -239,14 +239,14 @@ def segment_of_key(table: str, key: bytes) -> tuple[int, int, int]:
 def index_of_key(key: bytes) -> int:
     """Return the index that is the key of a log's entry."""
     if len(key) != U64.size:
-        raise DamagedError(f"the key {key.hex()} of a log is no index")
+        raise DamagedError(f"the key {key.hex()} of a log is not an index")
     return int.from_bytes(key)
 
 
 def partition_of_key(key: bytes) -> int:
     """Return the partition that is the key of a replica's row."""
     if len(key) != U16.size:
-        raise DamagedError(f"the key {key.hex()} of table {RAFT} is no partition")
+        raise DamagedError(f"the key {key.hex()} of table {RAFT} is not a partition")
     return int.from_bytes(key)
 
 

@@ -309,7 +309,7 @@ class LmdbEngine(LmdbWriter):
             failure = as_storage_error(error, self._path) if isinstance(error, lmdb.Error) else error
             if isinstance(failure, StorageFailedError):
                 raise failure from error
-            raise StorageFailedError(f"a damaged page in {self._path} cannot be passed: {error}") from error
+            raise StorageFailedError(f"a damaged page in {self._path} cannot be skipped: {error}") from error
         self._failed = False
 
     def _replay_all(self) -> bool:

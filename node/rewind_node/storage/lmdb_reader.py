@@ -183,7 +183,7 @@ class LmdbReader:
             return JournalState(*JOURNAL_STATE.unpack(unseal(JOURNAL_TABLE, JOURNAL_KEY, value)))
         except (lmdb.Error, DamagedError) as error:
             raise StorageFailedError(
-                f"{self._path / DATA_FILE} does not tell which journal goes on from it: {error}; {RESTORE}"
+                f"{self._path / DATA_FILE} does not say which journal continues it: {error}; {RESTORE}"
             ) from error
 
     def _begin(self) -> None:
@@ -251,7 +251,7 @@ def _check_length(environment: lmdb.Environment, path: Path) -> None:
     if found_bytes < needed_bytes and not holds_all_pages(file, page_bytes):
         environment.close()
         raise StorageFailedError(
-            f"{file} is cut short: it has {found_bytes} bytes and names pages up to {needed_bytes}; {RESTORE}"
+            f"{file} is cut short: it has {found_bytes} bytes, but its pages need {needed_bytes}; {RESTORE}"
         )
 
 

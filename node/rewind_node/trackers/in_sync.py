@@ -21,6 +21,7 @@ class Confirmation(NamedTuple):
     """A leader's confirmation that this node's replica is in sync.
 
     `at_us` is the time of the latest one, and `commit` the leader's commit index at the first of an unbroken series.
+    The node is ready only once it has applied that index, which unlike the newest one does not keep moving.
     """
 
     at_us: int
@@ -57,7 +58,7 @@ class InSyncReplicas:
         return [node for node, in_sync in nodes.items() if in_sync]
 
     def record(self, me: str, row: ReplicaReport, now_us: int, lifetime_us: int) -> None:
-        """Record a leader's report. A confirmation of this node that is older than `lifetime_us` starts over."""
+        """Record a leader's report. After `lifetime_us` without a confirmation of this node, a new series begins."""
         assert row.in_sync is not None
         assert row.voters is not None
         if me in row.in_sync:
@@ -90,7 +91,7 @@ def _has_caught_up(raft: Raft, progress: Progress, required_index: int) -> bool:
 def infer_in_sync(row: ReplicaReport, previous: Iterable[ReplicaReport], voters: list[str]) -> ReplicaReport:
     """Return the report of a leader older than 0.3.0 with its in-sync replicas filled in, which it does not send.
 
-    A replica counts as in sync if it has all that the node's `previous` report, a second earlier, gave as committed.
+    A replica counts as in sync if it has reached the commit index in the leader's `previous` report, a second earlier.
     """
     required_index = next((each.commit for each in previous if each.partition == row.partition), row.commit)
     in_sync = [node for node, match in row.matches if match >= max(required_index, 1)]

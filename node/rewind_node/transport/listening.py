@@ -40,7 +40,7 @@ def _explained(what: str, code: int) -> AddressUnavailableError | UsageError:
     if code == errno.EADDRINUSE:
         return AddressUnavailableError(f"{what} is in use by another program; stop it, or choose another address")
     if code == errno.EADDRNOTAVAIL:
-        return AddressUnavailableError(f"{what} is no address of this machine, or not yet; see `ip address`")
+        return AddressUnavailableError(f"{what} is not an address of this machine, or not yet; see `ip address`")
     if code in PERMANENT_ERRORS:
         return UsageError(f"{what}: {os.strerror(code)}; choose another address")
     return AddressUnavailableError(f"cannot listen on {what}: {os.strerror(code)}")

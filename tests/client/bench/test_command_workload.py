@@ -45,9 +45,9 @@ def test_each_command_reads_20_events_and_appends_one_on_a_free_connection() -> 
     commands = Commands(connections)
     asyncio.run(commands.fill(EventSpec("s", 8, 1, "exact", 5)))
 
-    account = asyncio.run(commands.run(Pace(0.0, ENDLESS_S, operations=100, in_flight=4)))
+    stats = asyncio.run(commands.run(Pace(0.0, ENDLESS_S, operations=100, in_flight=4)))
 
-    assert account.done == {"command": 100}
+    assert stats.done == {"command": 100}
     assert sum(versions.values()) == 5 * 20 + 100
     assert [Counter(each.read_sizes) for each in connections] == [{20: 25}] * 4
 

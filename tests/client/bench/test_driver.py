@@ -8,7 +8,7 @@ import pytest
 import virtual_time
 
 from rewind import InvalidArgument, OutcomeUnknown, RewindError, Unavailable
-from rewind.bench.driver import Account, Driver
+from rewind.bench.driver import Driver, RunStats
 from rewind.bench.tasks import Pace
 
 Service = Callable[[int], float]  # how long the operation of a number takes, in seconds
@@ -19,7 +19,7 @@ async def begun(operation: Coroutine[Any, Any, None]) -> "asyncio.Future[None]":
     return asyncio.ensure_future(operation)
 
 
-def drive(pace: Pace, service: Service, error: RewindError | None = None) -> Account:
+def drive(pace: Pace, service: Service, error: RewindError | None = None) -> RunStats:
     """Drive operations that take as long as `service` says, and fail with an error if one is given."""
 
     async def operate(number: int) -> None:
@@ -27,15 +27,15 @@ def drive(pace: Pace, service: Service, error: RewindError | None = None) -> Acc
         if error is not None:
             raise error
 
-    async def run() -> Account:
+    async def run() -> RunStats:
         return await Driver(pace).run(lambda number: ("append", 1, begun(operate(number))))
 
     return virtual_time.run(run())
 
 
-def slower_than(account: Account, milliseconds: float) -> int:
+def slower_than(stats: RunStats, milliseconds: float) -> int:
     """Return how many operations took longer."""
-    histogram = account.latencies["append"].histogram()
+    histogram = stats.latencies["append"].histogram()
     counts = [histogram.quantile_ms(100 * (number + 1) / histogram.count) for number in range(histogram.count)]
     return sum(each > milliseconds for each in counts)
 
@@ -48,28 +48,28 @@ def stall(number: int) -> float:
 def test_a_stall_delays_every_operation_that_was_due_meanwhile() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=1, rate=100.0)
 
-    account = drive(pace, stall)
+    stats = drive(pace, stall)
 
-    assert account.done["append"] == 500
+    assert stats.done["append"] == 500
     # Due every 10 ms during a stall of 1 s, answered one by one after it: half of the hundred wait for half a second.
-    assert slower_than(account, 500.0) == pytest.approx(56, abs=3)
+    assert slower_than(stats, 500.0) == pytest.approx(56, abs=3)
 
 
 def test_without_a_rate_a_stall_is_one_slow_operation() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=1)
 
-    account = drive(pace, stall)
+    stats = drive(pace, stall)
 
-    assert slower_than(account, 500.0) == 1
+    assert slower_than(stats, 500.0) == 1
 
 
 def test_scheduled_operations_that_never_began_are_reported() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=2, rate=10.0)
 
-    account = drive(pace, lambda _: 100.0)
+    stats = drive(pace, lambda _: 100.0)
 
-    assert account.done["append"] == 2
-    assert account.not_begun == 48
+    assert stats.done["append"] == 2
+    assert stats.not_begun == 48
 
 
 def test_the_in_flight_limit_is_kept() -> None:
@@ -92,20 +92,20 @@ def test_the_in_flight_limit_is_kept() -> None:
 
 
 def test_a_count_ends_a_run_as_exactly_as_it_is_given() -> None:
-    account = drive(Pace(begin_s=0.0, seconds=1e9, operations=123, in_flight=10), lambda _: 0.01)
+    stats = drive(Pace(begin_s=0.0, seconds=1e9, operations=123, in_flight=10), lambda _: 0.01)
 
-    assert account.done["append"] == account.events["append"] == 123
-    assert account.ended_s == pytest.approx(0.13)
+    assert stats.done["append"] == stats.events["append"] == 123
+    assert stats.ended_s == pytest.approx(0.13)
 
 
 @pytest.mark.parametrize("error", [Unavailable("no"), OutcomeUnknown("who knows")])
 def test_an_unacknowledged_operation_counts_only_as_a_failure(error: RewindError) -> None:
-    account = drive(Pace(begin_s=0.0, seconds=1e9, operations=5, in_flight=2), lambda _: 0.01, error)
+    stats = drive(Pace(begin_s=0.0, seconds=1e9, operations=5, in_flight=2), lambda _: 0.01, error)
 
-    assert account.failures == {type(error).__name__: 5}
-    assert not account.done
-    assert not account.events
-    assert not account.latencies
+    assert stats.failures == {type(error).__name__: 5}
+    assert not stats.done
+    assert not stats.events
+    assert not stats.latencies
 
 
 def test_an_error_that_is_the_benchmarks_own_ends_it() -> None:

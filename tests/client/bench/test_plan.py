@@ -66,7 +66,7 @@ def test_contradictory_options_are_refused_with_advice(wrong: dict[str, Any], ad
 @pytest.mark.parametrize(
     "task",
     [
-        AppendTask(Pace(1.0, 2.0, 3, 4, 5.0), EventSpec("tag", 1, 2, "exact", 3), sightings=True),
+        AppendTask(Pace(1.0, 2.0, 3, 4, 5.0), EventSpec("tag", 1, 2, "exact", 3), position_times=True),
         ReadTask(1.0, 1000, decode=True),
         SubscribeTask("blocking", from_leaders=True),
     ],

@@ -6,12 +6,12 @@ from rewind.bench.position_times import PositionTimes, decoded, delays
 
 
 def test_position_times_survive_serialization() -> None:
-    sightings = PositionTimes()
-    sightings.add(1, 7)
-    sightings.add(2, 7)
-    sightings.add(1, 8)
+    position_times = PositionTimes()
+    position_times.add(1, 7)
+    position_times.add(2, 7)
+    position_times.add(1, 8)
 
-    seen = decoded(sightings.encoded())
+    seen = decoded(position_times.encoded())
 
     assert list(seen) == [(1, 7), (1, 8), (2, 7)]
     assert seen[1, 7] <= seen[2, 7] <= seen[1, 8]

@@ -163,8 +163,8 @@ def test_a_reset_says_whether_the_group_was_there(run: Run) -> None:
         for line in lines(run("--json", "group", "reset", name, "--to", "now"))
     ]
 
-    assert made.stdout == "there was no group mailer: it is made, and begins at now\n"
-    assert reset.stdout == "group mailer goes on from start\n"
+    assert made.stdout == "there was no group mailer: it was created, and starts from now\n"
+    assert reset.stdout == "group mailer resumes from start\n"
     assert told == [False, True]
 
 

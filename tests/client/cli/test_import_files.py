@@ -71,10 +71,10 @@ def test_the_content_of_strings_never_splits_an_object(objects: list[object], si
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("stream,type,data\n", "line 1: 'stream,type,data' is no event"),
-        ('{"a":1}\n"b"\n', "line 2: '\"b\"' is no event"),
-        ('[[{"a":1}]]', "line 1: .* is no event"),
-        ('{"a":1}\n]', "line 2: .* is no event"),
+        ("stream,type,data\n", "line 1: 'stream,type,data' is not an event"),
+        ('{"a":1}\n"b"\n', "line 2: '\"b\"' is not an event"),
+        ('[[{"a":1}]]', "line 1: .* is not an event"),
+        ('{"a":1}\n]', "line 2: .* is not an event"),
         ('{"a":1}\n{"a":{"b":1}\n{"a":1}\n', "line 2: the event that begins here does not end before the next begins"),
         ('{"a":1}\n\n{"a":"b}\n{"a":1}\n', r"line 3: .* without its closing quote .* written \\n"),
         ('{"a":1}\n{"a":', "line 2: what begins here has no end: is the file cut off"),

@@ -232,7 +232,7 @@ def test_files_that_continue_each_other_are_imported_together(run: Run, tmp_path
     bad = run("import", march, write(tmp_path / "bad", ["", "no event"]))
 
     assert summary(together)["appended"] == 4
-    assert f"{tmp_path / 'bad'}: line 2: 'no event' is no event" in bad.stderr
+    assert f"{tmp_path / 'bad'}: line 2: 'no event' is not an event" in bad.stderr
 
 
 def test_data_may_come_from_a_file_or_from_standard_input(run: Run, tmp_path: Path) -> None:

@@ -57,6 +57,6 @@ def test_no_lag_is_shown_for_a_node_that_is_down() -> None:
 
 
 def test_the_status_shows_whether_the_node_has_its_native_module() -> None:
-    assert "told by n1, which has the native module" in printed(node="n1", native=True)
-    assert "told by n1, which runs in pure Python" in printed(node="n1", native=False)
-    assert "told by" not in printed(node="n1")
+    assert "reported by n1, which has the native module" in printed(node="n1", native=True)
+    assert "reported by n1, which runs in pure Python" in printed(node="n1", native=False)
+    assert "reported by" not in printed(node="n1")

@@ -107,7 +107,7 @@ def test_a_missing_option_is_named(missing: str) -> None:
         ({"listen": "127.0.0.1:7_0"}, "no port from 1 to 65535"),
         ({"listen": "::1:7070"}, "needs brackets"),
         ({"listen": "[::x]:7070"}, "no IPv6 address between its brackets"),
-        ({"listen": "n1.example:7070"}, "no IP address to listen on"),
+        ({"listen": "n1.example:7070"}, "not an IP address to listen on"),
         ({"advertise": "*:7070"}, "wildcard"),
         ({"listen": "0.0.0.0:7070", "insecure": True}, "--advertise is missing"),
         ({"peer_listen": "[::]:7070", "insecure": True}, "--peer-advertise is missing"),
@@ -249,7 +249,7 @@ def test_variables_hold_the_same_whether_or_not_their_quotes_were_taken_off() ->
     ("path", "says"),
     [
         ("$HOME/data", "begins with a variable"),
-        ("/data  # of this node", "has a comment behind it"),
+        ("/data  # of this node", "has a comment after it"),
         ("~nobody-of-that-name/data", "write the path out"),
     ],
 )

@@ -31,7 +31,7 @@ def test_all_is_well_where_every_condition_holds():
 @pytest.mark.parametrize(
     ("last_node", "row", "line"),
     [
-        ({}, partition(3, leader=None, in_sync=False), "partition 3 has no leader: it takes no appends"),
+        ({}, partition(3, leader=None, in_sync=False), "partition 3 has no leader: it accepts no appends"),
         ({}, partition(3, in_sync=False), "partition 3: no leader has confirmed yet that all voters are in sync"),
         ({}, partition(3, {"role": "quarantined"}), "partition 3: the replica on n3 is quarantined"),
         (
@@ -45,7 +45,7 @@ def test_all_is_well_where_every_condition_holds():
         ({}, partition(0, {"voter": False}), "partition 0 has 2 of 3 voters"),
         ({"state": "down"}, partition(3), "node n3 at n3:7070 is down"),
         ({"state": "unresponsive"}, partition(3), "node n3 at n3:7070 is unresponsive: it accepts connections"),
-        ({"unheard": ["n2"]}, partition(3), "n3 does not hear n2: check the network"),
+        ({"unheard": ["n2"]}, partition(3), "n3 cannot reach n2: check the network"),
         ({"reasons": ["its disk is full"]}, partition(3), "node n3: its disk is full"),
         ({"warnings": ["its key file is gone"]}, partition(3), "node n3: its key file is gone"),
         ({"clock_ahead_ms": 86_400_120}, partition(3), "the clock of node n3 is 86,400.1 s ahead of the others'"),

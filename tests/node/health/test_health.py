@@ -156,8 +156,8 @@ def test_a_node_that_hears_both_others_knows_that_they_do_not_hear_each_other(we
     well.cut(one, other)
     well.turns(DELAY_MS)
 
-    assert "n2 does not hear n3" in lines(observer)
-    assert "n3 does not hear n2" in lines(observer)
+    assert "n2 cannot reach n3" in lines(observer)
+    assert "n3 cannot reach n2" in lines(observer)
 
 
 @pytest.mark.parametrize("failure", ["crash", "freeze"])

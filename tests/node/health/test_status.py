@@ -36,7 +36,7 @@ def test_a_node_that_keeps_clients_out_is_not_ready_and_says_why(cluster):
 
     assert not while_crowded["ready"]
     assert while_crowded["reasons"] == [
-        "too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE"
+        "too few free file descriptors: new clients are refused; close idle ones, or raise LimitNOFILE"
     ]
     assert status(out_of_descriptors.state)["ready"]
 
@@ -59,7 +59,7 @@ def test_a_node_that_lost_the_others_says_whom_it_does_not_reach(cluster):
     first, *rest = status(left.state)["reasons"]
 
     names = ", ".join(sorted(host.name for host in others))
-    assert first == f"no connection to {names}: see whether they run, and whether the network lets them through"
+    assert first == f"no connection to {names}: check that they are running, and that no firewall blocks them"
     assert rest[0] == f"partition {CONTROL} has no leader that this node knows of"
 
 

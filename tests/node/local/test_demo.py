@@ -69,7 +69,7 @@ def test_a_line_that_is_not_an_event_is_named(tmp_path: Path, line: str) -> None
     file = tmp_path / "events.jsonl"
     file.write_text('{"stream":"a","type":"T","data":1}\n\n' + line)
 
-    with pytest.raises(UsageError, match="line 3 is no event"):
+    with pytest.raises(UsageError, match="line 3 is not an event"):
         Histories.of_file(file)
 
 

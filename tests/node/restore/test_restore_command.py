@@ -154,7 +154,7 @@ def test_the_key_may_come_from_a_variable(site, monkeypatch):
         (("--until", "2099-01-01"), "no backup covers"),
         (("--until", "2001-01-01"), "began later"),
         (("--until", "2099-01-01", "--follow"), "cannot be combined"),
-        (("--only", "1-3"), "no list of partitions"),
+        (("--only", "1-3"), "not a list of partitions"),
         (("--only", "4"), "no partition 4"),
         (("--cluster", "../other"), "no backup of cluster"),
         (("--backup-key", "absent.key"), "cannot be read"),

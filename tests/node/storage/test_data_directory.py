@@ -185,7 +185,7 @@ def test_a_database_that_has_lost_the_name_of_its_journal_is_refused(tmp_path: P
     file = tmp_path / "shard-0" / "data.mdb"
     file.write_bytes(file.read_bytes().replace(b"journal", b"jousnal"))
 
-    with pytest.raises(StorageFailedError, match="does not tell which journal"):
+    with pytest.raises(StorageFailedError, match="does not say which journal"):
         DataDirectory.open(tmp_path)
 
 

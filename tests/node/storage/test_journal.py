@@ -149,7 +149,7 @@ def test_where_lmdb_has_everything_a_journal_may_hold_what_it_has_applied(
     if is_taken_in:
         assert read_journal(tmp_path, JournalState(GENERATION, 0)) == []
     else:
-        with pytest.raises(StorageFailedError, match="goes on from other data"):
+        with pytest.raises(StorageFailedError, match="does not belong to the data file"):
             read_journal(tmp_path, JournalState(GENERATION, 0))
 
 

@@ -23,7 +23,9 @@ NOT_HERE = "192.0.2.1:7070"  # of a range for documentation
     ],
 )
 def test_an_address_that_is_not_there_yet_may_come(flag: str, begin: Callable[[], object]) -> None:
-    with pytest.raises(AddressUnavailableError, match=f"{flag} {NOT_HERE} is no address of this machine, or not yet"):
+    with pytest.raises(
+        AddressUnavailableError, match=f"{flag} {NOT_HERE} is not an address of this machine, or not yet"
+    ):
         begin()
 
 

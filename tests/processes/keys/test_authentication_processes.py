@@ -100,7 +100,7 @@ def test_a_port_that_speaks_no_zeromq_is_reported(secure, mailer):
     for credentials in ("", mailer):
         said = complaint("--servers", secure.nodes[0].http_address, "--credentials", credentials, "status")
 
-        assert "speaks no ZeroMQ" in said
+        assert "does not speak ZeroMQ" in said
 
 
 def test_one_address_that_refuses_does_not_keep_a_client_from_the_others(secure, mailer):

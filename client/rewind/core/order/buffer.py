@@ -1,7 +1,9 @@
 """The receive buffer of an ordered subscription: it holds events back until the watermark has passed them.
 
-A range frees its feed's window when all its events are merged, and events are merged only as fast as the consumer takes
-them. So the windows bound the buffer, and the partition that the merge waits for always has a free window.
+Each partition's feed delivers *ranges* of consecutive events, and has a flow-control *window*: a limit on the bytes
+that its node may send ahead. A range counts against the window until all its events are merged, and events are merged
+only as fast as the consumer takes them. So the windows bound the buffer. They cannot block the merge: the partition
+that it waits for has nothing buffered, so its window is free.
 
 `caught_up` must turn true with the last event at or below the cut taken at the start. Until the watermark has reached
 that cut, any event may turn out to be the last, so the newest merged event is held back.
@@ -44,12 +46,12 @@ class OrderedBuffer(BaseBuffer):
 
     @property
     def is_holding(self) -> bool:
-        """Whether the watermark has passed an event, so that a waiting consumer may find one."""
+        """Whether the buffer holds an event that the watermark has passed, so that a waiting consumer must be woken."""
         upcoming = self._merge.next_timestamp
         return upcoming is not None and upcoming <= self._watermark
 
     def put(self, batch: Batch) -> None:
-        """Add a range, which is contiguous with the partition's previous one, or a new watermark."""
+        """Add a partition's next range of events. A batch may instead carry a new watermark and the start cut."""
         if self.ended:
             return
         if batch.watermark is None:
@@ -67,6 +69,7 @@ class OrderedBuffer(BaseBuffer):
         """Return None, because only a new watermark frees an event, never the time."""
 
     def _discard(self) -> None:
+        """Drop the buffered events, but keep the checkpoint and the current value of `caught_up`."""
         self._caught_up = self.caught_up
         self._start_cut = None
         self._merge = Merge(self._merge.positions)

@@ -27,8 +27,10 @@ from rewind_cluster.clock import COUNTER_BITS, HybridClock, microseconds
 from rewind_cluster.ranges import CutIs, CutRow
 from rewind_cluster.util.formatting import partition_list
 
-AHEAD_MAX_US = 1_000_000  # a time this far beyond the cluster's is waited for: the caller's clock may be a little ahead
-CLOCK_POLL_MIN_US = 10_000  # between questions to a clock that was pushed ahead, and so stands still
+# A read waits for a time up to this far beyond the cluster's, because the caller's clock may be a little ahead.
+AHEAD_MAX_US = 1_000_000
+# Polls are at least this far apart, because a cluster clock that was pushed ahead stands still.
+CLOCK_POLL_MIN_US = 10_000
 
 
 @dataclass(frozen=True, slots=True)

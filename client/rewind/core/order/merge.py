@@ -22,7 +22,8 @@ from operator import attrgetter, length_hint
 from rewind.core.rows import EventList, Rows
 from rewind.events import Event
 
-SLICE_EVENTS = 200  # are decoded at a time: few enough that they are freed before the garbage collector looks at them
+# Events are decoded this many at a time, so that they are freed before the garbage collector scans them.
+SLICE_EVENTS = 200
 
 
 @dataclass(slots=True)

@@ -23,11 +23,14 @@ from rewind.tokens import Origin, make_token
 from rewind_cluster.clock import TIMESTAMP_MAX
 from rewind_cluster.names import CONTROL
 
-PARTITION_BYTES = 256 * 1024  # of a round, for each partition: smaller chunks make a read noticeably slower
-BUFFER_BYTES_MIN = 4 * 1024 * 1024  # of a round: as much as an unordered read has in flight
-BUFFER_BYTES_MAX = 16 * 1024 * 1024  # of a round: 64 partitions have their full share
-CHUNK_BYTES_MIN = 64 * 1024  # with very many partitions: a smaller chunk costs more than its events
-REQUESTS_MAX = 16  # in flight at once: enough to keep all nodes busy, and a bound on chunks that are over their size
+# A round reads this much of each partition, because smaller chunks make a read noticeably slower.
+PARTITION_BYTES = 256 * 1024
+BUFFER_BYTES_MIN = 4 * 1024 * 1024  # A round reads at least as much as an unordered read has in flight.
+BUFFER_BYTES_MAX = 16 * 1024 * 1024  # Up to 64 partitions get their full share of a round.
+# Even with very many partitions chunks are this large, because a smaller one costs more than its events.
+CHUNK_BYTES_MIN = 64 * 1024
+# This many requests in flight keep all nodes busy. The limit also bounds the number of oversized chunks.
+REQUESTS_MAX = 16
 
 
 @dataclass(slots=True)

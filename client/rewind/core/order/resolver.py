@@ -19,8 +19,9 @@ from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.ranges import Cut, CutIs, CutRow
 
-REQUEST_TIMEOUT_US = WARN_AFTER_US  # of one request to one node; it is repeated for as long as somebody waits
-NOW_CLOCK = 0  # the `clock` of a `Cut` that asks for the node's current time
+# This limits one request to one node, which is repeated for as long as a caller waits.
+REQUEST_TIMEOUT_US = WARN_AFTER_US
+NOW_CLOCK = 0  # A `Cut` with this `clock` asks for the node's current time.
 
 Submit = Callable[
     [Request, Callable[[Request], None], int], None

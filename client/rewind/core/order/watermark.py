@@ -24,7 +24,8 @@ from rewind.errors import DeadlineExceeded, RewindError
 from rewind_cluster.ranges import CutRow
 from rewind_cluster.util.formatting import partition_list
 
-PROMISES_MAX = 4  # of a partition whose feed has not reached their positions: more would only pile up behind a lag
+# A partition keeps this many promises that its feed has not reached; more would only pile up while it lags.
+PROMISES_MAX = 4
 
 logger = logging.getLogger("rewind.client")
 

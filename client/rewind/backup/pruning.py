@@ -5,12 +5,13 @@ These rules keep the last good copy, also while other runs work in the same repo
 1. The chains come from a listing taken *before* the cut of the recovery point that this run has just reported. That
    point is therefore later than any in the chains that it deletes.
 2. Only chains older than the *successor* are deleted. That is the newest chain which is complete, old enough and not
-   known to be damaged, and it must have passed a verification within the last day.
+   known to be damaged, and it must have passed a verification within the last day, and still open.
 3. A chain is deleted only if the cluster's logs continue it.
 4. Files are deleted newest first, so what a crash leaves is a valid, shorter chain.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from rewind.backup import markers
@@ -51,31 +52,42 @@ class Pruner:
 
     def prune(self, chains: Sequence[Chain], successor: Chain, cut: LogCut) -> Steps[list[str]]:
         """Delete the chains that are older than a verified successor, and return their names."""
+        older = chains[: chains.index(successor)]
+        continued = list(chains[len(older) :])
+        for chain in reversed(older):  # A newer chain may be the evidence for an older one.
+            with self._warning_if_kept(chain):
+                yield from self._check_history(chain, continued, cut)
+                continued.append(chain)
         pruned = []
-        for place, chain in enumerate(chains[: chains.index(successor)]):
-            try:
-                yield from self._check_history(chain, chains[place + 1 :], cut)
-                yield from self._delete(chain)
-            except RolledBackError as error:
-                self._warn(f"chain {chain.name} is not pruned, because {error}")
-            except WrongKeyError:
-                self._warn(
-                    f"chain {chain.name} is not pruned, because it cannot be compared with the cluster without its "
-                    f"secret: add that to the key file, or delete the folder {chain.folder}"
-                )
-            except (NewerFormatError, RepositoryError) as error:
-                self._warn(f"chain {chain.name} is not pruned: {error}")
-            else:
-                pruned.append(chain.name)
+        for chain in older:
+            if chain in continued:
+                with self._warning_if_kept(chain):
+                    yield from self._delete(chain)
+                    pruned.append(chain.name)
         return pruned
 
-    def _check_history(self, chain: Chain, newer: Sequence[Chain], cut: LogCut) -> Steps[None]:
+    @contextmanager
+    def _warning_if_kept(self, chain: Chain) -> Iterator[None]:
+        try:
+            yield
+        except RolledBackError as error:
+            self._warn(f"chain {chain.name} is not pruned, because {error}")
+        except WrongKeyError:
+            self._warn(
+                f"chain {chain.name} is not pruned, because it cannot be compared with the cluster without its "
+                f"secret: add that to the key file, or delete the folder {chain.folder}"
+            )
+        except (NewerFormatError, RepositoryError) as error:
+            self._warn(f"chain {chain.name} is not pruned: {error}")
+
+    def _check_history(self, chain: Chain, continued: Sequence[Chain], cut: LogCut) -> Steps[None]:
+        """Raise unless the cluster's logs continue a chain. They are known to continue the newer chains `continued`."""
         try:
             file = yield from open_newest_file(self._runtime, self._repository, chain, self._keys)
         except WrongKeyError:
             # A run that wrote one recovery point to both chains had both secrets, and has compared the logs.
             times_us = {name.time_us for name in chain.sizes} - {0}
-            if not any(each.first_point_us in times_us for each in newer):
+            if not any(each.first_point_us in times_us for each in continued):
                 raise
         else:
             if file is not None:

@@ -193,6 +193,11 @@ class Backup:
         cut, random_bytes = survey.cut, self._runtime.random_bytes
         if survey.current is None and (replaced := [chain for chain in survey.chains if chain.listed_until_us]):
             self._listener.warn(f"chain {replaced[-1].name} is damaged or has another key, so a new chain is written")
+        if survey.current is not None and self._key is not None and survey.current.key != self._key:
+            self._listener.warn(
+                f"the new chain needs the new secret {self._key.id}: update the copies of the backup key that you "
+                "keep outside the cluster"
+            )
         if survey.unfinished is not None:
             writer = ChainWriter.after(survey.unfinished, random_bytes)
         else:
@@ -296,10 +301,10 @@ class Backup:
 
     def _is_verified(self, chain: Chain, point: RecoveryPoint) -> Steps[bool]:
         """Return whether a chain has passed a verification within the last day, and verify it if need be."""
-        if markers.is_recently_verified(chain, self._runtime.wall_us()):
-            return True
         verifier = Verifier(self._runtime, self._repository, self._policy.keys, self._listener.warn)
         try:
+            if markers.is_recently_verified(chain, self._runtime.wall_us()) and (yield from verifier.can_open(chain)):
+                return True
             verdict = yield from verifier.verify(chain, self._during_long_work)
         except (NewerFormatError, RepositoryError, WrongKeyError) as error:
             self._listener.warn(f"nothing is pruned, because chain {chain.name} cannot be verified: {error}")

@@ -12,7 +12,7 @@ from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, Re
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.backups.names import NO_PARENT, FileName
-from rewind_cluster.backups.reader import BackupFile, renamed_files
+from rewind_cluster.backups.reader import BackupFile, read_header, renamed_files
 from rewind_cluster.backups.repository import Repository
 
 
@@ -65,6 +65,25 @@ class Verifier:
         verdict.problems += [problem for problem in (*renamed, *chain.holes) if problem.path not in named]
         yield from self._leave_marker(verdict)
         return verdict
+
+    def can_open(self, chain: Chain) -> Steps[bool]:
+        """Return whether the files of a complete chain's full backup have their headers and sizes.
+
+        A marker alone proves little: the files may have been replaced since, their secret may be lost, and anybody who
+        may write to the repository can make one. Raises as `verify` does.
+        """
+
+        def open_files() -> None:
+            point = next(name for name in chain.reachable if name.time_us)
+            BackupFile(self._repository, point, self._keys, chain.sizes[point])
+            for name in chain.path_to(point)[:-1]:
+                read_header(self._repository, name, chain.sizes[name])
+
+        try:
+            yield from wait(self._runtime.call(open_files))
+        except DamagedFileError:
+            return False
+        return True
 
     def _read_files(self, verdict: Verdict, on_progress: OnProgress) -> Steps[None]:
         """Read all files, also those after a damaged one, so that one verification names them all."""

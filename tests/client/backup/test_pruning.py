@@ -174,3 +174,50 @@ def test_a_chain_that_was_left_behind_after_a_rollback_is_never_deleted(model, k
 
     assert before.items() <= model.repository.files.items()
     assert ("rolled back" if OLD_KEY in keys else "without its secret") in process.warnings[0]
+
+
+@pytest.mark.parametrize("fault", ["truncated", "overwritten"])
+def test_a_marker_does_not_count_once_the_files_that_it_was_left_for_have_changed(two, fault):
+    two.verify()
+    two.run(full=True)
+    names, path = two.chain_names, first_file(two.chains[1])
+    data = two.repository.files[path]
+    two.repository.files[path] = data[:-1] if fault == "truncated" else bytes(len(data))
+
+    process = two.run(keep_us=two.now_us - two.chains[1].first_point_us)
+
+    assert two.chain_names == names
+    assert [path in text for text in process.warnings] == [True]
+
+
+def test_a_verified_chain_whose_secret_is_lost_replaces_nothing(model):
+    model.run(keys=[OLD_KEY])
+    model.run(keys=[NEW_KEY, OLD_KEY])
+    model.verify(keys=[NEW_KEY, OLD_KEY])
+    names, first_us = model.chain_names, model.chains[1].first_point_us
+
+    process = model.run(keys=[OLD_KEY], full=True, keep_us=model.now_us - first_us)
+
+    assert model.chain_names[:2] == names
+    assert any("nothing is pruned" in text and NEW_KEY.id in text for text in process.warnings)
+
+
+def test_chains_whose_secret_is_missing_do_not_justify_the_pruning_of_each_other(model):
+    model.run(keys=[OLD_KEY])
+    model.run(keys=[OLD_KEY], full=True)
+    model.corrupt(first_file(model.chains[1]))
+    before = dict(model.repository.files)
+    del model.logs.entries[1][-6:]
+
+    model.run(keys=[NEW_KEY], full=True, keep_us=0)
+
+    assert before.items() <= model.repository.files.items()
+
+
+def test_chains_with_a_dropped_secret_are_all_pruned_if_runs_have_compared_each_with_the_next(model):
+    model.run(keys=[OLD_KEY])
+    model.run(keys=[OLD_KEY], full=True)
+    names = model.chain_names
+    model.run(keys=[NEW_KEY, OLD_KEY])
+
+    assert model.run(keys=[NEW_KEY], keep_us=0).point.pruned == names

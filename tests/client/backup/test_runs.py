@@ -228,7 +228,8 @@ def test_a_new_first_secret_starts_a_chain_and_runs_warn_while_an_old_one_lacks_
     lacking = model.run(keys=[NEW_KEY])
     pruning = model.run(keys=[NEW_KEY], keep_us=0)
 
-    assert (rotated.point.is_full, rotated.warnings, key_ids) == (True, [], [OLD_KEY.id, NEW_KEY.id])
+    assert (rotated.point.is_full, key_ids) == (True, [OLD_KEY.id, NEW_KEY.id])
+    assert [f"new secret {NEW_KEY.id}: update the copies" in text for text in rotated.warnings] == [True]
     assert [f"needs the secret {OLD_KEY.id}" in text for text in lacking.warnings] == [True]
     assert (len(pruning.point.pruned), pruning.warnings) == (1, [])
 

@@ -1,5 +1,6 @@
 """`rewind backup`: the commands and their options. `backup_work`, which needs the extra `backup`, runs them."""
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,9 +17,11 @@ from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import shown
 from rewind_cluster.settings import UNITS_US
+from rewind_cluster.util.terminal import escape_text
 
 DURATION = re.compile(r"([0-9]{1,6})([smhd])")
 CLUSTER_ID = re.compile(r"[0-9A-Za-z_-]{1,64}")
+NODE_DATA = "shard-0"  # Every data directory has this folder.
 
 
 def _duration_us(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int | None:
@@ -65,6 +68,16 @@ def _opened(url: str) -> Iterator[Repository]:
         yield repository
     except BackupError as error:
         raise RewindError(str(error)) from None
+
+
+def _warn_if_in_data_directory(url: str) -> None:
+    if url.startswith("s3://"):
+        return
+    path = Path(url).resolve()
+    # Unlike `Path.is_dir`, this function does not raise for a directory that belongs to the node's user.
+    if found := next((each for each in (path, *path.parents) if os.path.isdir(each / NODE_DATA)), None):  # noqa: PTH112
+        text = f"the repository is inside a node's data directory, {found}, and would be lost with it: move it"
+        click.echo(f"rewind: warning: {escape_text(text)}", err=True)
 
 
 @click.group()
@@ -130,6 +143,7 @@ def run(
     with _opened(url) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
 
+        _warn_if_in_data_directory(url)
         policy = backup_work.Policy(keys, full_every_us, keep_us)
         if every_us is None:
             backup_work.run_once(options, repository, policy, full=full)

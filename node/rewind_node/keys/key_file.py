@@ -78,7 +78,10 @@ def make(path: Path) -> str:
     if os.path.lexists(path):
         raise UsageError(f"{path} exists and is left as it is; choose another name, or begin to change it with --add")
     write_secret_file(path, _text([ClusterKey.of(new_secret())], "", 1))
-    return f"{path} is written, for its owner only.\nCopy it to each node, and give it there as --key."
+    return (
+        f"{path} is written, for its owner only. Keep a copy outside the cluster.\n"
+        "A cluster key goes to each node, as --key. A backup key goes to `rewind backup`, as --backup-key."
+    )
 
 
 def add(path: Path) -> str:

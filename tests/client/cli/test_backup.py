@@ -12,6 +12,7 @@ from rewind.cli import backup_work
 from rewind.cli.program import run
 from rewind_cluster.backups import extra
 from rewind_node.cli import execute
+from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.testing import MemoryCluster
 
 
@@ -164,6 +165,15 @@ def test_bad_input_is_refused_before_anything_is_written(backup, repository, key
 
     assert (found, list(repository.iterdir())) == (code, [])
     assert text in errors[-1]
+
+
+def test_a_repository_inside_a_data_directory_is_a_warning(backup, repository, tmp_path):
+    DataDirectory.open(tmp_path).close()
+
+    code, _, (warning,) = backup("run", repository)
+
+    assert code == 0
+    assert f"inside a node's data directory, {tmp_path}," in warning
 
 
 def test_without_the_extra_the_error_says_what_to_install(backup, repository, monkeypatch):

@@ -177,12 +177,24 @@ def revert_to_finished(store: Store, cluster_id: str, until_us: int) -> None:
     prepared, progress = read_prepared(store), read_progress(store)
     if prepared is None or prepared.restore is None or prepared.restore.finished:
         return
-    finished = prepared.source_cluster, progress.finished_us, progress.finished_partitions
-    if finished == (cluster_id, until_us, tuple(store.partitions())):
+    if (prepared.source_cluster, progress.finished_us) == (cluster_id, until_us):
         row = replace(prepared.restore, until=last_timestamp(until_us))
         commit = partial(commit_progress, store, cluster_id, row, progress)
-        RestoredLogs(store, store.partitions(), row.until, progress, partial(commit, finished=False)).finish()
+        truncate_to_finished(store, progress, partial(commit, finished=False)).finish()
         commit(finished=True)
+
+
+def truncate_to_finished(store: Store, progress: Progress, commit: Callable[[], None]) -> RestoredLogs:
+    """Delete the entries and partitions that were added since the last finished run, and return that run's logs."""
+    added = sorted(set(store.partitions()) - set(progress.finished_partitions))
+    RestoredLogs(store, added, 0, progress, commit)  # Opening empties them, and corrects the totals.
+    for partition in added:
+        progress.waiting.pop(partition, None)
+        while not store.drop_partition(partition, SLICE_BYTES):
+            pass
+    logs = RestoredLogs(store, progress.finished_partitions, last_timestamp(progress.finished_us), progress, commit)
+    progress.since_us = min(progress.since_us, progress.finished_us)
+    return logs
 
 
 def stored_entries(store: Store, partition: int, first: int) -> Iterator[list[Entry]]:

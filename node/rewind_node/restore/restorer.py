@@ -25,7 +25,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_node.exits import UsageError
 from rewind_node.restore.catalog import Catalog
-from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, stored_entries
+from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, stored_entries, truncate_to_finished
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.source import Source
 from rewind_node.restore.state import (
@@ -146,11 +146,15 @@ class Restorer:
         # The partitions of an earlier run are continued too, because all logs must end at the same time.
         earlier = self._store.partitions() if self._progress.entry_bytes else ()
         partitions = sorted({*self._options.partitions(self._store, record.partitions), *earlier})
-        if self._progress.since_us > until_us:  # An interrupted run to a later time has stored compacted entries.
-            self._progress, self._logs = Progress(), None
-        self._progress.since_us = max(self._progress.since_us, source.last_file.header.since_us)
         goes_back = self._row is not None and until < self._row.until
         self._row = Restore(record.partitions, tuple(record.ancestors), until)
+        if self._progress.since_us > until_us:  # An interrupted run to a later time has stored compacted entries.
+            self._logs = None
+            if self._progress.finished_us:  # The finished logs stay, because the repository may not have them any more.
+                truncate_to_finished(self._store, self._progress, self._commit)
+            else:
+                self._progress = Progress()
+        self._progress.since_us = max(self._progress.since_us, source.last_file.header.since_us)
         if self._logs is None or goes_back:
             self._logs = self._open_logs(partitions, until)
         ends = self._logs.ends

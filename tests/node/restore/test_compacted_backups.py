@@ -10,7 +10,8 @@ from rewind_node.recovery.log_report import read_log_report
 from rewind_node.restore import logs
 from rewind_node.restore.logs import revert_to_finished
 from rewind_node.restore.options import RestoreOptions
-from rewind_node.restore.restorer import Restorer, SilentObserver
+from rewind_node.restore.restorer import Restorer, SilentObserver, UnusableBackupError
+from rewind_node.restore.state import finished_restore
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.prepared import Prepared, Recovery, read_prepared
 from rewind_node.storage.store import Store
@@ -114,6 +115,46 @@ def test_a_standby_that_is_interrupted_after_a_gap_returns_to_its_last_finished_
 
     assert read_prepared(store).restore.finished
     assert list(store.scan_entries(1, 1, store.last_index(1))) == [entry.data for entry in expected]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_standby_that_is_interrupted_after_a_gap_keeps_its_logs_in_a_run_to_an_earlier_time(
+    store, history, is_damaged
+):
+    old_chain = history.new_chain()
+    (first,) = history.grow_backup(1, chain=old_chain)
+    restorer(store, history).restore()
+    (second,) = history.grow_backup(1, chain=old_chain)
+    expected = history.log_until(1, (first if is_damaged else second).time_us)
+    compact_and_back_up(history, history.new_chain())
+    with pytest.raises(KeyboardInterrupt):
+        restorer(store, history, Interrupter(store)).restore()
+
+    if is_damaged:
+        history.repository.files[first.path] = b""
+        history.repository.files[second.path] = history.repository.files[second.path][:-1] + b"?"
+        with pytest.raises(UnusableBackupError):
+            restorer(store, history).restore(second.time_us)
+        revert_to_finished(store, history.cluster_id, first.time_us)
+    else:
+        restorer(store, history).restore(second.time_us)
+
+    assert read_prepared(store).restore.finished
+    assert list(store.scan_entries(1, 1, store.last_index(1))) == [entry.data for entry in expected]
+
+
+def test_a_run_that_is_interrupted_while_it_adds_partitions_returns_to_the_finished_ones(store, history):
+    compact_and_back_up(history, history.new_chain())
+    done = Restorer(store, history.repository, RestoreOptions(only=frozenset({2}))).restore()
+    with pytest.raises(KeyboardInterrupt):
+        restorer(store, history, Interrupter(store)).restore()
+
+    revert_to_finished(store, history.cluster_id, done.until_us)
+
+    assert finished_restore(store) == done
+    history.assert_restored(store, done.until_us, [0, 2])
+    restorer(store, history).restore()
+    assert_same_state(store, history)
 
 
 def test_a_restore_counts_the_later_deletions_that_it_undoes(store, history):

@@ -84,6 +84,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     `term_starts`: its latest terms, each with the index of its first entry. `raft_term`: the replica's current term.
     `voter`: the log is intact, and a voter's or restored. `damaged`: it is reported only up to its first damage.
     `incomplete`: it ends before the snapshot that its compacted entries need, so it is reported as damaged and empty.
+    `stored_index`: the index of a damaged log's last entry behind the damage, 0 for an intact log.
     """
 
     partition: Number
@@ -99,6 +100,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     voter: bool
     damaged: bool
     incomplete: bool = False
+    stored_index: Number = 0
 
     @property
     def last_term(self) -> int:

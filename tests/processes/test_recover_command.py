@@ -119,6 +119,7 @@ def test_verify_finds_damage_in_the_middle_of_a_log_and_a_repetition_remembers_i
 
     ends = [(log["index"], log["voter"], log["damaged"]) for log in logs]
     assert ends == [(7, True, False), (3, False, True), (3, False, True)]
+    assert "log of partition 1. Copy the directory" in recover(directory).out
 
 
 def test_an_empty_directory_can_be_prepared_but_has_nothing_to_show(tmp_path, old_id):

@@ -83,13 +83,15 @@ class Seeds:
 
     def _unusable_partitions(self) -> list[str]:
         accepted = {partition for report in self._reports.values() for partition in report.accept_loss}
-        missing, diverged = [], []
+        missing, diverged, cut_off = [], [], []
         for partition in sorted(set(range(self._source.partitions + 1)) - accepted):
             logs = list(self._logs.get(partition, {}).values())
             if not any(log.voter for log in logs):
                 missing.append(partition)
             elif not _complete_logs(logs):
                 diverged.append(partition)
+            elif max(log.stored_index for log in logs) > max(_complete_logs(logs), key=_rank).index:
+                cut_off.append(partition)
         lines = []
         if missing:
             lines.append(
@@ -101,6 +103,11 @@ class Seeds:
             lines.append(
                 f"the seeds have applied different entries in {partition_list(diverged)}: leave out the seeds with the "
                 f"wrong history, or keep the newest log: repeat recover with --accept-loss {_numbers(diverged)}"
+            )
+        if cut_off:
+            lines.append(
+                f"a damaged log of {partition_list(cut_off)} is longer than every intact one: add a seed with a newer "
+                f"log or backup, or delete its later entries: repeat recover with --accept-loss {_numbers(cut_off)}"
             )
         return lines
 

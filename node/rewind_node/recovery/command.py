@@ -178,6 +178,11 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
             f"warning: this directory counts as having no log of {partition_list(incomplete)}, even with "
             "--accept-loss: the log is compacted, and ends before the snapshot that it needs"
         )
+    if damaged := [log.partition for log in report.logs if log.stored_index > log.index]:
+        yield (
+            f"warning: the new cluster deletes the entries that do not count from this directory's log of "
+            f"{partition_list(damaged)}. Copy the directory before you start the node"
+        )
     if missing := sorted(set(document["missing"]) - set(report.accept_loss)):
         yield (
             f"warning: no survivor should have an intact log of {partition_list(missing)}. Add a seed that is restored "

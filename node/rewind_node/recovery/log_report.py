@@ -23,6 +23,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.records import RecordKind, iterate_body
+from rewind_cluster.wire import UINT_MAX
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.partition.repair import LogCheck
 from rewind_node.storage import layout
@@ -60,7 +61,7 @@ def read_log_report(store: Store, prepared: Prepared) -> LogReport:
         _read_log(store, partition, recovery.damaged.get(partition), is_restored=restore is not None)
         for partition in held_partitions(store)
     ]
-    ends = tuple(log.end for log in logs)
+    ends = tuple(_with_stored_index(store, log.end) if log.end.damaged else log.end for log in logs)
     is_survivor = isinstance(source, BootstrapRecord)
     return LogReport(
         source_cluster=prepared.source_cluster,
@@ -143,6 +144,13 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
     if _horizon_after(log, 0) > log.last_index:
         return _Log(_incomplete_end(store, partition, max(term, log.last_term)), context)
     return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context)
+
+
+def _with_stored_index(store: Store, end: LogEnd) -> LogEnd:
+    """Add the highest index at which a damaged log may end. A corrupt index can be too large for a report."""
+    with suppress(DamagedError):
+        return replace(end, stored_index=min(store.farthest_index(end.partition), UINT_MAX))
+    return end
 
 
 def _horizon_after(log: RaftLog, index: int) -> int:

@@ -8,15 +8,18 @@ from corruption_by_hand import flip
 
 from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import ANY_VERSION, Code, CreateContext, GetVersion, Hello, Refused
-from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.clock import COUNTER_BITS, microseconds
+from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import RemovedNodeError
 from rewind_node.health.status import status
 from rewind_node.placement.controller import current_situation
 from rewind_node.storage.data_directory import read_format
 from rewind_node.storage.layout import LEVEL_5_RECORDS, U64, log_table
 from rewind_node.storage.store import Store
+from rewind_node.trackers.last_backup import LastBackup
 
 
 def create_context(site, name):
@@ -360,14 +363,18 @@ def test_a_recovered_cluster_can_be_recovered_again_and_old_limits_never_rise(lo
     assert second.ancestors[0] == first.ancestors[0]
 
 
-def test_the_status_names_the_origin_for_good(lone_survivor):
+def test_the_status_names_the_origin_and_the_old_clusters_last_backup_for_good(lone_survivor):
     site = lone_survivor
+    backup_us = microseconds(Entry.decode(Store(site.hosts[0].engine).entry(CONTROL, 2)).timestamp)
+    LastBackup(store := Store(site.hosts[0].engine)).record(backup_us << COUNTER_BITS, backup_us)
+    store.commit()
     site.recover(lost=("n2", "n3"))
     site.start()
-    site.await_service()
+    site.await_well()
     site.stop()
     site.start()
 
+    assert status(site.hosts[2].state)["backup"]["until"] == shown_time(backup_us)
     origin = status(site.hosts[2].state)["origin"]
 
     assert (origin["kind"], origin["source_cluster"], origin["lost"]) == ("recovery", site.old_id, ["n2", "n3"])
@@ -457,6 +464,8 @@ def test_a_backup_that_is_newer_than_the_survivor_wins(site):
 
     assert site.client().read("order", host=n1, fresh=False) == ["a", "b", "c"]
     assert record.lineage.source.recovered
+    restored_until = shown_time(microseconds(max(log[-1].last_timestamp for log in backup[1].values())))
+    assert [status(host.state)["backup"]["until"] for host in site.hosts] == [restored_until] * 3
     assert record.lineage.source.until
 
 
@@ -489,3 +498,31 @@ def test_seeds_that_applied_different_histories_wait_and_then_keep_one_without_v
     assert "have applied different entries in partition 1" in reasons
     assert site.read("order") == ["a", "after the rollback"]
     assert record.lineage.source.limits[1] == 0
+
+
+@pytest.mark.parametrize("accept_loss", [False, True])
+def test_the_only_copy_of_entries_behind_damage_is_not_deleted_unasked(site, accept_loss):
+    n1, n2, n3 = site.hosts
+    partition = site.cluster.partition_of("order")
+    index_of_a = site.cluster.await_leader(partition).state.store.last_index(partition) - 1
+    site.stop(n2)
+    site.cluster.until(lambda: site.cluster.leader(partition))
+    site.append("order", "c", "d")
+    backup = site.back_up()
+    site.stop()
+    flip(n1, log_table(partition), U64.pack(index_of_a))
+    n3.wipe()
+    site.recover(lost=("n3",), verify=True)
+    site.start()
+    reasons = site.reasons_to_wait(n1)
+    site.stop()
+
+    if accept_loss:
+        site.recover(lost=("n3",), accept_loss=(partition,))
+    else:
+        site.restore(n3, backup)
+    site.start()
+    site.await_well()
+
+    assert f"a damaged log of partition {partition} is longer than every intact one" in reasons
+    assert site.read("order") == (["a", "b"] if accept_loss else ["a", "b", "c", "d"])

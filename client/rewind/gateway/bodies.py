@@ -4,7 +4,7 @@ Data, metadata and marks are first taken as raw JSON. Data is never parsed, so i
 parsed once their size is checked, because Python objects can take twenty times the memory of their JSON.
 """
 
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, Literal, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -111,6 +111,24 @@ class AppendManyBody(Struct, forbid_unknown_fields=True):
         if any(each.idempotent for each in self.appends):
             raise InvalidArgument("idempotent is for /v1/append only; here, give expected or a mark")
         return [each.arguments() for each in self.appends], _object("marks", self.marks)
+
+
+class DeleteBody(WriteBody, kw_only=True):
+    """The deletion of a stream."""
+
+    force: bool = False
+
+
+class TruncateBody(DeleteBody, kw_only=True):
+    """The deletion of a stream's events below a version."""
+
+    before: int
+
+
+class EraseBody(WriteBody, kw_only=True):
+    """The erasure of the content of events."""
+
+    versions: list[int] | Literal["all"]
 
 
 def _check_count(count: int) -> None:

@@ -25,7 +25,7 @@ def event_json(event: Event, *, base64: bool) -> bytes:
     ) % (
         name_text(stream), version, name_text(kind), _data_field(data, base64=base64),
         digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:],
-        b'"metadata":{}' if packed_metadata is None else _metadata_fields(packed_metadata),
+        b'"metadata":{}' if packed_metadata is None else _metadata_fields(event, packed_metadata),
         time_field(timestamp), timestamp, position, partition,
     )  # fmt: skip
 
@@ -40,11 +40,11 @@ def _data_field(data: bytes, *, base64: bool) -> bytes:
     return b'"data_base64":"%b"' % b64encode(data)
 
 
-def _metadata_fields(packed: bytes) -> bytes:
+def _metadata_fields(event: Event, packed: bytes) -> bytes:
     metadata = json_metadata(packed)
     if metadata is None:  # Nodes store any msgpack, although this client sends only what JSON can hold.
         return b'"metadata":{},"metadata_base64":"%b"' % b64encode(packed)
-    return b'"metadata":' + encode(metadata)
+    return b'"metadata":' + encode(metadata) + (b',"erased":true' if event.erased else b"")
 
 
 def page_json(events: list[bytes], **fields: object) -> bytes:

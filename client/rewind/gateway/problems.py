@@ -20,11 +20,13 @@ STATUS_BY_ERROR: dict[type, HTTPStatus] = {
     errors.ContextNotFound: HTTPStatus.NOT_FOUND,
     errors.WrongExpectedVersion: HTTPStatus.CONFLICT,
     errors.StaleMark: HTTPStatus.CONFLICT,
+    errors.EventsDeleted: HTTPStatus.GONE,
     errors.TooLarge: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     errors.Unavailable: HTTPStatus.SERVICE_UNAVAILABLE,
     errors.Overloaded: HTTPStatus.SERVICE_UNAVAILABLE,
     errors.StorageFull: HTTPStatus.SERVICE_UNAVAILABLE,
     errors.DeadlineExceeded: HTTPStatus.SERVICE_UNAVAILABLE,
+    errors.GroupBehind: HTTPStatus.SERVICE_UNAVAILABLE,
     errors.OutcomeUnknown: HTTPStatus.GATEWAY_TIMEOUT,
 }
 # The client's own advice is about Python objects, which a caller does not have.

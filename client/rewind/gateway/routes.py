@@ -11,8 +11,8 @@ from rewind.aio.store import AsyncStore
 from rewind.arguments import Consistency
 from rewind.core.feed import Now
 from rewind.errors import InvalidArgument
-from rewind.events import Event
-from rewind.gateway.bodies import AppendBody, AppendManyBody, parse_body
+from rewind.events import ALL, Event
+from rewind.gateway.bodies import AppendBody, AppendManyBody, DeleteBody, EraseBody, TruncateBody, parse_body
 from rewind.gateway.event_json import encode, event_json, page_json, result_fields
 from rewind.gateway.limits import Limits, Slots
 from rewind.gateway.queries import Query
@@ -38,9 +38,12 @@ def json_routes(limits: Limits, timeout_s: float) -> dict[str, Route]:
         "/v1/append": Route("POST", _append),
         "/v1/append-many": Route("POST", _append_many),
         "/v1/read": Route("GET", reads.read, ("stream", *of_pages)),
-        "/v1/read-all": Route("GET", reads.read_all, (*of_pages, "until", "type", "prefix", "ordered")),
+        "/v1/read-all": Route("GET", reads.read_all, (*of_pages, "until", "type", "prefix", "ordered", "skip_expired")),
         "/v1/version": Route("GET", _version, ("stream",)),
         "/v1/marks": Route("GET", _marks),
+        "/v1/delete-stream": Route("POST", _delete_stream),
+        "/v1/truncate-stream": Route("POST", _truncate_stream),
+        "/v1/erase": Route("POST", _erase),
     }
 
 
@@ -52,6 +55,23 @@ async def _append(store: AsyncStore, _: Query, body: bytearray) -> bytes:
 async def _append_many(store: AsyncStore, _: Query, body: bytearray) -> bytes:
     appends, marks = parse_body(body, AppendManyBody).arguments()
     return encode({"results": [result_fields(each) for each in await store.append_many(appends, marks=marks)]})
+
+
+async def _delete_stream(store: AsyncStore, _: Query, body: bytearray) -> bytes:
+    given = parse_body(body, DeleteBody)
+    return encode(result_fields(await store.delete_stream(given.stream, given.expected_version, force=given.force)))
+
+
+async def _truncate_stream(store: AsyncStore, _: Query, body: bytearray) -> bytes:
+    given = parse_body(body, TruncateBody)
+    result = await store.truncate_stream(given.stream, given.before, given.expected_version, force=given.force)
+    return encode(result_fields(result))
+
+
+async def _erase(store: AsyncStore, _: Query, body: bytearray) -> bytes:
+    given = parse_body(body, EraseBody)
+    versions = given.versions if isinstance(given.versions, list) else ALL
+    return encode(result_fields(await store.erase(given.stream, versions, given.expected_version)))
 
 
 async def _version(store: AsyncStore, query: Query, _: bytearray) -> bytes:
@@ -131,6 +151,7 @@ class _Reads:
                 prefix=query.text("prefix", ""),
                 reverse=page.reverse,
                 ordered=query.flag("ordered", default=True),
+                skip_expired=query.flag("skip_expired"),
                 consistency=_consistency(query),
                 at_least=query.optional("at_least"),
             )

@@ -21,7 +21,7 @@ from rewind.gateway.problems import problem_of
 from rewind.gateway.queries import Query
 
 PATH = "/v1/subscribe"
-PARAMETERS = ("after", "type", "prefix", "ordered", "base64")
+PARAMETERS = ("after", "type", "prefix", "ordered", "skip_expired", "base64")
 HEADERS = (
     (b"content-type", b"text/event-stream"),
     (b"cache-control", b"no-store, no-transform"),
@@ -47,11 +47,12 @@ class Subscribers:
             types=query.types(),
             prefix=query.text("prefix", ""),
             ordered=query.flag("ordered", default=True),
+            skip_expired=query.flag("skip_expired"),
         )
         with self._quota.share() as take:
             take(1)
             # A subscription begins without asking a node. This read lets a missing permission or context be a status.
-            await store.version(PATH, consistency="any")
+            await anext(store.read(PATH, limit=1, reverse=True, consistency="any"), None)
             async with subscription:
                 await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
                 await _until_first_ends(

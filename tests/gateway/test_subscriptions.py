@@ -1,0 +1,84 @@
+"""Subscriptions as Server-Sent Events."""
+
+import json
+
+from rewind import NewEvent
+
+
+def append_numbers(store, numbers):
+    for number in numbers:
+        store.append(f"s{number % 5}", NewEvent("T", b"%d" % number))
+
+
+def test_a_subscriber_gets_past_and_live_events_in_one_order(caller, store):
+    append_numbers(store, range(20))
+
+    with caller.subscribe() as subscription:
+        past = subscription.events(20)
+        append_numbers(store, range(20, 40))
+        live = subscription.events(20)
+
+    assert [event["data"] for event in past + live] == list(range(40))
+    assert subscription.response.headers["x-accel-buffering"] == "no"
+
+
+def test_the_first_page_comes_at_once_and_its_id_takes_precedence_over_after(caller, store):
+    append_numbers(store, [0])
+    with caller.subscribe(after="now") as subscription:
+        first = subscription.page()
+    append_numbers(store, [1, 2])
+
+    with caller.subscribe({"Last-Event-ID": first["checkpoint"]}, after="now") as subscription:
+        resumed = subscription.events(2)
+
+    assert first["events"] == []
+    assert [event["data"] for event in resumed] == [1, 2]
+
+
+def test_a_page_ends_with_the_event_that_passes_32_kib_and_its_checkpoint_is_exact(caller, store):
+    store.append("s", [NewEvent("T", json.dumps("x" * 10_000).encode())] * 10)
+
+    with caller.subscribe() as subscription:
+        page = next(each for each in iter(subscription.page, None) if each["events"])
+    with caller.subscribe(after=page["checkpoint"]) as subscription:
+        rest = subscription.events(6)
+
+    assert [event["version"] for event in page["events"]] == [1, 2, 3, 4]
+    assert [event["version"] for event in rest] == [5, 6, 7, 8, 9, 10]
+
+
+def test_catching_up_without_an_event_is_reported_before_the_next_heartbeat(make_caller, store):
+    append_numbers(store, range(5))
+
+    with make_caller(heartbeat_s=3000).subscribe(type="Other", ordered=False) as subscription:
+        page = next(each for each in iter(subscription.page, None) if each["caught_up"])
+
+    assert list(store.read_all(after=page["checkpoint"])) == []
+
+
+def test_an_idle_subscription_has_empty_pages_as_heartbeats(make_caller):
+    with make_caller(heartbeat_s=0.05).subscribe() as subscription:
+        assert [subscription.page()["events"] for _ in range(5)] == [[]] * 5
+
+
+def test_filters_and_base64_apply(caller, store):
+    for stream, kind in (("a", "A"), ("b", "A"), ("a", "B"), ("a", "C")):
+        store.append(stream, NewEvent(kind, b"1"))
+
+    with caller.subscribe(prefix="a", type=["A", "C"], base64=True) as subscription:
+        events = subscription.events(2)
+
+    assert [(each["stream"], each["type"], each["data_base64"]) for each in events] == [
+        ("a", "A", "MQ=="),
+        ("a", "C", "MQ=="),
+    ]
+
+
+def test_an_error_is_a_last_message_after_the_beginning_and_a_status_before_it(caller, context, store):
+    with caller.subscribe() as subscription:
+        subscription.page()
+        store.delete_context(context)
+        subscription.wait_for_end()
+
+    assert subscription.problem["code"] == "ContextNotFound"
+    assert caller.subscribe_status() == 404

@@ -76,6 +76,8 @@ def _print_welcome(cluster: LocalCluster, directory: Path, console: Console) -> 
         f"{rewind} read order-1",
         f"{rewind} status --watch",
         f"kill -9 {first.pid}        # {first.name}; it comes back",
+        f"{rewind} gateway        # HTTP for other languages. While it runs:",
+        "curl 'http://127.0.0.1:7073/v1/read?stream=order-1'",
     ):
         console.print(f"    {escape_text(command)}", soft_wrap=True, markup=False)
     console.print(

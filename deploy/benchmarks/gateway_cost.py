@@ -1,0 +1,191 @@
+"""Measures the CPU time that `rewind gateway` takes for a call, beside that of the Python client for the same call.
+
+    python deploy/benchmarks/gateway_cost.py [--events 200000] [--rounds 3]
+
+Three nodes with four partitions and a gateway are started in a temporary directory (`TMPDIR`). Events have 256 bytes of
+JSON. Reads and subscriptions are in one order on both sides. The figures are medians of the rounds, and include the
+processes' I/O threads. The last column is what one core of a gateway carries at that cost.
+"""
+
+import asyncio
+import http.client
+import json
+import statistics
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+from uuid import uuid4
+
+import click
+import psutil
+from own_cluster import running
+from programs import exit_on_error
+
+import rewind
+from rewind import AsyncStore, NewEvent
+from rewind.bench.fleet import BenchError
+from rewind_node.local.parent_death import dying_with_this_process
+
+DATA = {"text": "x" * 245}
+DATA_BYTES = json.dumps(DATA, separators=(",", ":")).encode()
+BATCH = 100
+IN_FLIGHT = 32
+EVENTS_PER_SINGLE = 50  # A single append costs about as much as this many events in batches, so fewer are made.
+TIMEOUT_S = 120
+BATCHES, SUBSCRIPTION, READ, SINGLES = (
+    "an event in appends of 100",
+    "an event of a subscription",
+    "an event of a read of the context",
+    "an append of one event",
+)
+
+
+class Direct:
+    """The workloads on the Python client."""
+
+    def __init__(self, store: AsyncStore) -> None:
+        self._store = store
+
+    async def append(self, count: int, size: int) -> None:
+        """Make `count` appends of `size` events, each to a new stream."""
+        # The events are made beforehand, because the gateway's callers make theirs in another process.
+        events = [NewEvent("Measured", DATA_BYTES)] * size
+
+        async def write(share: range) -> None:
+            for number in share:
+                await self._store.append(f"s{size}-{number}", events, rewind.NO_STREAM)
+
+        await asyncio.gather(*(write(range(first, count, IN_FLIGHT)) for first in range(IN_FLIGHT)))
+
+    async def follow(self, count: int) -> None:
+        """Take `count` events from a subscription."""
+        async with self._store.subscribe(ordered=True) as subscription:
+            for _ in range(count):
+                await anext(subscription)
+
+    async def read(self) -> None:
+        """Read the whole context."""
+        async for _ in self._store.read_all(ordered=True):
+            pass
+
+
+class OverHttp:
+    """The same workloads through a gateway. They block, because nothing else runs meanwhile."""
+
+    def __init__(self, url: str, context: str) -> None:
+        self._address = urlsplit(url).netloc
+        self._context = context
+
+    def _connect(self) -> "closing[http.client.HTTPConnection]":
+        return closing(http.client.HTTPConnection(self._address, timeout=TIMEOUT_S))
+
+    def _call(self, to: http.client.HTTPConnection, route: str, body: object = None, **query: str) -> Any:
+        target = f"/v1/{route}?{urlencode({'context': self._context, **query})}"
+        if body is None:
+            to.request("GET", target)
+        else:
+            to.request("POST", target, json.dumps(body).encode(), {"Content-Type": "application/json"})
+        response = to.getresponse()
+        if response.status != http.client.OK:
+            raise BenchError(f"the gateway answered {response.read().decode()}")
+        return response
+
+    async def append(self, count: int, size: int) -> None:
+        """Make `count` appends of `size` events, each to a new stream."""
+
+        def write(share: range) -> None:
+            with self._connect() as connection:
+                for number in share:
+                    events = [{"id": str(uuid4()), "type": "Measured", "data": DATA} for _ in range(size)]
+                    body = {"stream": f"s{size}-{number}", "expected": 0, "events": events}
+                    self._call(connection, "append", body).read()
+
+        with ThreadPoolExecutor(IN_FLIGHT) as pool:
+            list(pool.map(write, (range(first, count, IN_FLIGHT) for first in range(IN_FLIGHT))))
+
+    async def follow(self, count: int) -> None:
+        """Take `count` events from a subscription."""
+        with self._connect() as connection, self._call(connection, "subscribe") as response:
+            while count > 0:
+                if not (line := response.readline()):
+                    raise BenchError("the gateway has ended the subscription")
+                count -= line.count(b'"type":"Measured"')
+
+    async def read(self) -> None:
+        """Read the whole context."""
+        page = {"more": True, "checkpoint": "start"}
+        with self._connect() as connection:
+            while page["more"]:
+                page = json.load(self._call(connection, "read-all", after=str(page["checkpoint"])))
+
+
+async def costs_us(side: Direct | OverHttp, events: int, cpu_s: Callable[[], float]) -> dict[str, float]:
+    """Run the workloads, and return the CPU time for each unit of them."""
+
+    async def cost_us(workload: Awaitable[None], units: int) -> float:
+        before_s = cpu_s()
+        await workload
+        return (cpu_s() - before_s) * 1e6 / units
+
+    singles = events // EVENTS_PER_SINGLE
+    return {
+        BATCHES: await cost_us(side.append(events // BATCH, BATCH), events),
+        SUBSCRIPTION: await cost_us(side.follow(events), events),
+        READ: await cost_us(side.read(), events),
+        SINGLES: await cost_us(side.append(singles, 1), singles),
+    }
+
+
+@contextmanager
+def gateway_of(servers: str) -> Iterator[tuple[str, psutil.Process]]:
+    """Run a gateway, and yield its URL and its process."""
+    options = ("--servers", servers, "--credentials", "", "--timeout", str(TIMEOUT_S))
+    command = dying_with_this_process([sys.executable, "-m", "rewind", *options, "gateway", "--listen", "127.0.0.1:0"])
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603 - It is our own program.
+        try:
+            assert process.stdout is not None
+            if not (url := process.stdout.readline().strip()):
+                raise BenchError("the gateway did not start")
+            yield url, psutil.Process(process.pid)
+        finally:
+            process.kill()
+
+
+async def measure(servers: str, url: str, gateway: psutil.Process, events: int, rounds: int) -> list[str]:
+    """Return the lines of the table."""
+    samples: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    async with rewind.connect_async(servers, timeout=TIMEOUT_S, credentials="") as store:
+        for number in range(rounds):
+            direct, over_http = [(await store.create_context(f"{side}-{number}")).name for side in ("direct", "http")]
+            async with store.with_context(direct) as own:
+                alone = await costs_us(Direct(own), events, time.process_time)
+            through = await asyncio.to_thread(
+                asyncio.run, costs_us(OverHttp(url, over_http), events, lambda: sum(gateway.cpu_times()[:2]))
+            )
+            for name in alone:
+                samples[name].append((alone[name], through[name]))
+    lines = ["| µs of CPU time for | client | gateway | ratio | a second |", "|---|--:|--:|--:|--:|"]
+    for name, pairs in samples.items():
+        client_us, gateway_us = (statistics.median(column) for column in zip(*pairs, strict=True))
+        rate = f"{1e6 / gateway_us:,.0f}" if gateway_us else "too short to measure"
+        lines.append(f"| {name} | {client_us:.1f} | {gateway_us:.1f} | {gateway_us / client_us:.1f} | {rate} |")
+    return lines
+
+
+@click.command()
+@click.option("--events", default=200_000, type=click.IntRange(BATCH), show_default=True, help="For each workload.")
+@click.option("--rounds", default=3, type=click.IntRange(1), show_default=True)
+def main(events: int, rounds: int) -> None:
+    """Measure what the HTTP gateway costs."""
+    with exit_on_error("gateway_cost"), running("gateway_cost", 4) as cluster, gateway_of(cluster.servers) as gateway:
+        click.echo("\n".join(asyncio.run(measure(cluster.servers, *gateway, events // BATCH * BATCH, rounds))))
+
+
+if __name__ == "__main__":
+    main()

@@ -21,7 +21,7 @@ COPY cluster cluster
 COPY client client
 COPY node node
 RUN python3 -m venv --without-pip /opt/rewind \
-    && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node,backup]"
+    && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node,backup,gateway]"
 
 FROM python
 # A new volume inherits the owner of its mount point.
@@ -40,5 +40,5 @@ ENV PATH=/opt/rewind/bin:/usr/sbin:/usr/bin \
 # Numeric, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
 WORKDIR /tmp
-EXPOSE 7070 7071 7072
+EXPOSE 7070 7071 7072 7073
 CMD ["rewind-node", "run"]

@@ -13,6 +13,9 @@
 #
 #     export REWIND_CREDENTIALS=shop.rewind REWIND_SERVERS=127.0.0.1:7070,127.0.0.1:7080,127.0.0.1:7090
 #
+# `docker compose --profile gateway up --detach` adds the HTTP gateway at http://127.0.0.1:7073. Its callers send the
+# secret-key of a file such as shop.rewind: see ../../client/GATEWAY.md.
+#
 # After a change, `docker compose up` restarts all nodes at once: no event is lost, but appends wait meanwhile.
 # `docker compose down` keeps events and key; with `--volumes` it deletes both.
 name: rewind
@@ -93,7 +96,33 @@ services:
     ports: ["127.0.0.1:7090:7070"]
     volumes: ["key:/etc/rewind:ro", "n3:/var/lib/rewind"]
 
+  # This creates the gateway's user at the first start, and exits. The gateway itself never sees the cluster key.
+  gateway-user:
+    <<: *confined
+    profiles: [gateway]
+    depends_on:
+      n1: {condition: service_healthy}
+    environment: *environment
+    command:
+      - sh
+      - -c
+      - cd /var/lib/rewind; test -e gateway.rewind || rewind --timeout 60 user add gateway
+    volumes: ["key:/etc/rewind:ro", "gateway:/var/lib/rewind"]
+
+  gateway:
+    <<: *confined
+    profiles: [gateway]
+    depends_on:
+      gateway-user: {condition: service_completed_successfully}
+    restart: unless-stopped
+    stop_grace_period: 30s
+    # It has no certificate, so it is published on loopback only. Callers still need their keys.
+    command: [rewind, --credentials, /var/lib/rewind/gateway.rewind, gateway, --listen, "0.0.0.0:7073", --insecure]
+    ports: ["127.0.0.1:7073:7073"]
+    volumes: ["gateway:/var/lib/rewind:ro"]
+
 volumes:
+  gateway:
   key:
   n1:
   n2:

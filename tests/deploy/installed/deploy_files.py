@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,29 @@ ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy"
 UNIT = DEPLOY / "systemd/rewind-node.service"
 BACKUP_UNIT = DEPLOY / "systemd/rewind-backup.service"
+GATEWAY_UNIT = DEPLOY / "systemd/rewind-gateway.service"
 DOCKERFILE = DEPLOY / "container/Dockerfile"
 COMPOSE = DEPLOY / "container/compose.yaml"
 MANIFEST = DEPLOY / "kubernetes/rewind.yaml"
+GATEWAY_MANIFEST = DEPLOY / "kubernetes/gateway.yaml"
 MONITORING = DEPLOY / "monitoring"
+
+# This program prints a stream through a gateway. Its arguments are the URL, a credentials file and the certificate.
+READ_THROUGH_GATEWAY = """
+import ssl, sys, tomllib, urllib.request
+url, credentials, certificate = sys.argv[1:]
+key = tomllib.load(open(credentials, "rb"))["secret-key"]
+trust = ssl.create_default_context(cafile=certificate or None)
+trust.check_hostname = False
+opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trust))
+print(opener.open(urllib.request.Request(url, headers={"Authorization": "Bearer " + key})).read().decode())
+"""
+
+
+def reading_through_gateway(url: str, stream: str, credentials: str, certificate: str = "") -> str:
+    """Return a shell command that prints a page of a stream, with the key in a credentials file."""
+    words = (READ_THROUGH_GATEWAY, f"{url}/v1/read?stream={stream}", credentials, certificate)
+    return shlex.join(("/opt/rewind/bin/python", "-c", *words))
 
 
 def _text(path: Path) -> str:

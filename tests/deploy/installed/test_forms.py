@@ -16,6 +16,8 @@ from containers import run
 from deploy_files import (
     BACKUP_UNIT,
     COMPOSE,
+    GATEWAY_MANIFEST,
+    GATEWAY_UNIT,
     MANIFEST,
     MONITORING,
     UNIT,
@@ -46,7 +48,9 @@ esac
 """
 
 
-@pytest.mark.parametrize("name", [UNIT.name, BACKUP_UNIT.name, BACKUP_UNIT.with_suffix(".timer").name])
+@pytest.mark.parametrize(
+    "name", [UNIT.name, GATEWAY_UNIT.name, BACKUP_UNIT.name, BACKUP_UNIT.with_suffix(".timer").name]
+)
 def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> None:
     for file in UNIT.parent.iterdir():
         (tmp_path / file.name).write_text(file.read_text("utf-8").replace("/opt/rewind/bin", str(PROGRAMS)), "utf-8")
@@ -54,7 +58,7 @@ def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> N
     run("systemd-analyze", "verify", "--recursive-errors=no", tmp_path / name)  # so, a warning about it is an error
 
 
-@pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT], ids=["node", "backup"])
+@pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT, GATEWAY_UNIT], ids=["node", "backup", "gateway"])
 def test_the_unit_s_exposure_is_at_most_2_of_10(unit: Path) -> None:
     run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
 
@@ -77,6 +81,17 @@ def test_kubernetes_knows_every_field_of_the_backup_and_of_the_patched_manifests
     said = run(PROGRAMS / "kubernetes-validate", "--strict", manifest)
 
     assert said.count("passed for resource") == 4
+
+
+def test_kubernetes_knows_every_field_of_the_gateway_whose_pods_are_not_taken_for_nodes() -> None:
+    said = run(PROGRAMS / "kubernetes-validate", "--strict", GATEWAY_MANIFEST)
+
+    service, budget, deployment = (each["spec"] for each in documents(GATEWAY_MANIFEST))
+    labels, (gateway,) = deployment["template"]["metadata"]["labels"], deployment["template"]["spec"]["containers"]
+    (node,) = resource("StatefulSet")["spec"]["template"]["spec"]["containers"]
+    assert said.count("passed for resource") == 3
+    assert service["selector"] == budget["selector"]["matchLabels"] == labels != resource("Service")["spec"]["selector"]
+    assert (gateway["image"], gateway["securityContext"]) == (node["image"], node["securityContext"])
 
 
 def test_backup_pods_do_not_overlap_have_no_time_limit_and_are_not_taken_for_nodes() -> None:
@@ -170,11 +185,12 @@ def test_the_health_check_of_compose_asks_the_node_and_no_proxy(status: int, cod
 
 
 def test_the_compose_file_names_the_ports_that_it_publishes() -> None:
-    published = [
+    *nodes, gateway = (
         port.rpartition(":")[0] for each in parsed(COMPOSE)["services"].values() for port in each.get("ports", ())
-    ]
+    )
 
-    assert f"REWIND_SERVERS={','.join(published)}" in commands(COMPOSE)[-1][0]
+    assert f"REWIND_SERVERS={','.join(nodes)}" in commands(COMPOSE)[-1][0]
+    assert f"gateway at http://{gateway}." in COMPOSE.read_text("utf-8")
 
 
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml"])

@@ -7,8 +7,20 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+import trustme
 from containers import Buildah, Container, Site, run, site_of
-from deploy_files import COMPOSE, DOCKERFILE, MANIFEST, commands, parsed, pod_variables, resource
+from deploy_files import (
+    COMPOSE,
+    DOCKERFILE,
+    GATEWAY_MANIFEST,
+    MANIFEST,
+    commands,
+    parsed,
+    pod_variables,
+    reading_through_gateway,
+    resource,
+)
+from fake_kubernetes import documents
 from real_cluster import WAIT_MAX_S
 
 IMAGE = "rewind"
@@ -103,7 +115,39 @@ def test_three_containers_bootstrap_a_cluster_lose_one_and_get_it_back(
 
         read = n1.shell("rewind --credentials shop.rewind --timeout 60 --json read greetings")
 
+        for _ in range(2):  # It runs at each `up`.
+            composed(site, "gateway-user", tmp_path).run(*services["gateway-user"]["command"])
+        composed(site, "gateway", tmp_path).start(*services["gateway"]["command"])
+        n1.wait_for('"data":"with n3"', reading_through_gateway("http://gateway:7073", "greetings", "shop.rewind"))
+
     assert [json.loads(line)["data"] for line in read.splitlines()] == ["hello", "without n3", "with n3"]
+
+
+def check_gateway_pod(site: Site, node: Container, folder: Path) -> None:
+    """Start a pod of the gateway with the secrets that its file asks for, and read through it from a node's pod."""
+    spec = documents(GATEWAY_MANIFEST)[-1]["spec"]["template"]["spec"]
+    (gateway,), authority = spec["containers"], trustme.CA()
+    issued = authority.issue_cert("rewind-gateway")
+    add_user, print_file = executed(GATEWAY_MANIFEST, "kubectl exec rewind-0 -- ")
+    node.shell(add_user)
+    secrets = {
+        "user/gateway.rewind": node.shell(print_file).encode(),
+        "tls/tls.crt": issued.cert_chain_pems[0].bytes(),
+        "tls/tls.key": issued.private_key_pem.bytes(),
+    }
+    for name, content in secrets.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).parent.chmod(0o755)
+        (folder / name).write_bytes(content)
+        os.chown(folder / name, 0, spec["securityContext"]["fsGroup"])
+        (folder / name).chmod(spec["volumes"][0]["secret"]["defaultMode"])
+    volumes = (f"{folder / each['name']}:{each['mountPath']}:ro" for each in gateway["volumeMounts"])
+    confined(site, "rewind-gateway", {}, *volumes).start(*gateway["command"])
+
+    (node.root / "tmp/authority.crt").write_bytes(authority.cert_pem.bytes())
+    (node.root / "tmp/authority.crt").chmod(0o644)
+    url = f"https://rewind-gateway:{gateway['ports'][0]['containerPort']}"
+    node.wait_for('"type":"Said"', reading_through_gateway(url, "greetings", "shop.rewind", "authority.crt"))
 
 
 def test_pods_bootstrap_a_cluster_answer_their_probes_and_admit_a_fourth(
@@ -120,7 +164,7 @@ def test_pods_bootstrap_a_cluster_answer_their_probes_and_admit_a_fourth(
         os.chown(tmp_path / name, 0, spec["securityContext"]["fsGroup"])
         (tmp_path / name).chmod(0o2775)
 
-    with site_of(buildah, ["operator", *hosts.values()]) as site:
+    with site_of(buildah, ["operator", "rewind-gateway", *hosts.values()]) as site:
         site.container(IMAGE, "operator", "--user=root", f"--volume={tmp_path}/key:/root").shell(
             commands(MANIFEST)[0][0]
         )
@@ -138,6 +182,8 @@ def test_pods_bootstrap_a_cluster_answer_their_probes_and_admit_a_fourth(
         first.shell("unset REWIND_SERVERS", f"REWIND_CREDENTIALS=shop.rewind {APPEND} 1")
         for probe in probes:
             fourth.get(f"http://{site.address(hosts['rewind-0'])}:{ports[probe['port']]}{probe['path']}")
+
+        check_gateway_pod(site, first, tmp_path)
 
         fourth.start(*default_command)
         first.wait_for(f"{hosts['rewind-3']}:{ports['clients']}", "rewind --json status")

@@ -17,6 +17,7 @@ import pytest
 from containers import Buildah, Container, run, site_of
 from deploy_files import (
     BACKUP_UNIT,
+    GATEWAY_UNIT,
     MONITORING,
     ROOT,
     UNIT,
@@ -24,6 +25,7 @@ from deploy_files import (
     block,
     commands,
     grafana_dashboard,
+    reading_through_gateway,
     unit_start,
     unit_words,
 )
@@ -173,6 +175,29 @@ def assert_confined(trace: str, unit: Path, expected_calls: set[str], writable: 
     assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies", unit))
     assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) == []
     assert [path for path in written if not path.startswith((writable, "/dev/null"))] == []
+
+
+def test_the_gateway_unit_serves_a_caller_and_keeps_to_its_confinement(machines: Machines) -> None:
+    (install,), (user,), operator = commands(GATEWAY_UNIT), unit_words("User", GATEWAY_UNIT), machines.prometheus
+    machines.wait_well()
+    operator.shell(
+        *before_systemctl(install), f"{AS_OPERATOR}rewind user add shop --read default --file /root/shop.rewind"
+    )
+    read = reading_through_gateway("https://127.0.0.1:7073", "order-1", "/root/shop.rewind", "/root/gateway-http.crt")
+
+    # The shell that strace starts becomes the gateway, so its process ID is the one to signal.
+    page = operator.shell(
+        f"cd /; setpriv --reuid={user} --regid={user} --clear-groups --no-new-privs "
+        "strace --follow-forks --output=/tmp/gateway-trace "
+        f"sh -c 'echo $$ >/tmp/gateway-pid; exec {' '.join(unit_words('ExecStart', GATEWAY_UNIT))}' >&2 &",
+        f"for try in $(seq 90); do {read} 2>/dev/null && break; sleep 1; done",
+        "kill $(cat /tmp/gateway-pid)",
+        "wait $!",
+    )
+
+    assert '"type":"Placed"' in page
+    trace = (operator.root / "tmp/gateway-trace").read_text("utf-8")
+    assert_confined(trace, GATEWAY_UNIT, {"accept4", "connect"}, "/tmp/gateway-pid")  # noqa: S108
 
 
 def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_as_the_page_says(

@@ -89,9 +89,10 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
     listed = kubernetes.shell(["; ".join(block("list"))])
     (choice,) = re.findall(r"--cluster (\w+) --until (\S+)", listed)
     kubernetes.variables |= dict(zip(("ID", "TIME"), choice, strict=True))
+    assert "ok, restorable" in kubernetes.shell(["; ".join(["set -a; . ~/s3.env", *block("verify")])])
     kubernetes.shell([*block("secrets"), *header("rewind.yaml")[0][2:4]])  # the pods start on empty volumes
     rewind(kubernetes, "append too-early --type Said --data 2")
-    progress = kubernetes.shell([*block("clear"), *block("restore")])
+    progress = kubernetes.shell([*block("export"), *block("clear"), *block("restore")])
     wait, status, *rest = block("finish")
     assert "all is well" in kubernetes.shell([wait, status])
 

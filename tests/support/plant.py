@@ -81,7 +81,7 @@ def _told(catch: Catch) -> str:
         last = f": {catch.text.rstrip().splitlines()[-1]}" if catch.text else ""
         return f"{catch.plant}: NOT FOUND on {catch.seeds} seeds{crashed}, {catch.seconds:.0f} s{last}"
     dirty = "" if catch.clean else "; THE SEED FAILS WITHOUT IT"
-    where = f'the plan "{catch.seed}"' if isinstance(catch.seed, str) else f"seed {catch.seed}"
+    where = f'"{catch.seed}"' if isinstance(catch.seed, str) else f"seed {catch.seed}"
     found = f"found on {where} ({catch.flavour}), the {_ordinal(catch.seeds)}{crashed}"
     return f"{catch.plant}: {found}: {', '.join(catch.kinds)}; {catch.seconds:.0f} s{dirty}"
 

@@ -5,6 +5,7 @@ from planted import (
     clients,
     consensus,
     consumers,
+    disasters,
     durability,
     groups,
     health,
@@ -31,5 +32,6 @@ MODULES = (
     marks,
     health,
     ordering,
+    disasters,
 )
 PLANTS: dict[str, Plant] = {plant.name: plant for module in MODULES for plant in module.PLANTS}

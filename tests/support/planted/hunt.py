@@ -2,16 +2,21 @@
 
 A bug is found if the checker reports a broken guarantee or the cluster does not recover. A failed assertion in the code
 does not count, because the next such bug might not hit one. The seed must be clean without the bug.
+A few bugs are left to an ordinary test, which must fail with them and pass without.
 """
 
+import subprocess
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import chain, count, islice
+from pathlib import Path
 
 from histories.violations import Kind
 from simulator.clients.group_operations import has_groups
+from simulator.disasters import plans as disasters
 from simulator.faults import elastic
 from simulator.faults.identities import FIRST_SEED
 from simulator.findings import (
@@ -21,20 +26,43 @@ from simulator.findings import (
     GROUP_BEHIND,
     NO_CATCH_UP,
     NO_SERVICE,
+    OF_DISASTERS,
     TERMS_RISE,
 )
 from simulator.flavours import draw_plan, flavour_of
 from simulator.plan import Plan
 from simulator.run import run
 
+from planted.disaster_plans import SHOWN_BY_TEST
 from planted.made_plans import PLANS, SHOWN_BY
 from planted.plant import Plant, planted
 
 COUNTED = frozenset(
-    {*map(str, Kind), *ELASTIC, CALL_NEVER_ENDS, CONSUMER_BEHIND, GROUP_BEHIND, NO_CATCH_UP, NO_SERVICE, TERMS_RISE}
+    {
+        *map(str, Kind),
+        *ELASTIC,
+        *OF_DISASTERS,
+        CALL_NEVER_ENDS,
+        CONSUMER_BEHIND,
+        GROUP_BEHIND,
+        NO_CATCH_UP,
+        NO_SERVICE,
+        TERMS_RISE,
+    }
 )
 
 VARIANTS = 30  # of a made plan, with other random choices: which of them shows a bug changes with the product
+TESTS = Path(__file__).parents[2]
+RUN_TEST = """
+import sys, pytest
+from planted.catalogue import PLANTS
+from planted.plant import planted
+name, *arguments = sys.argv[1:]
+clean = pytest.main(arguments) == pytest.ExitCode.OK
+with planted(PLANTS[name]):
+    found = pytest.main(arguments) == pytest.ExitCode.TESTS_FAILED
+print(f"\\n{clean} {found}")
+"""
 
 Seed = int | str  # the number of a drawn plan, or the name and variant of a made one
 
@@ -66,6 +94,7 @@ class Catch:
 def seeds_of(plant: Plant, lowest: int = 1) -> Iterator[int]:
     """Yield the campaign's seeds, from the first that a plant can show on, that are of its flavours and kind."""
     first = elastic.FIRST_SEED if plant.elastic else FIRST_SEED if plant.of_identity else 1
+    first = disasters.FIRST_SEED if disasters.FLAVOUR in plant.flavours else first
     seeds = (seed for seed in count(max(first, lowest)) if flavour_of(seed).name in plant.flavours)
     return (seed for seed in seeds if has_groups(draw_plan(seed).operations)) if plant.in_groups else seeds
 
@@ -75,9 +104,21 @@ def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
 
     A plan that is made for it comes before the first seed.
     """
+    if plant.name in SHOWN_BY_TEST:
+        return _hunt_with_test(plant, *SHOWN_BY_TEST[plant.name])
     variants = range(VARIANTS if plant.name in SHOWN_BY and lowest <= 1 else 0)
     made = [f"{SHOWN_BY[plant.name]}, {variant}" for variant in variants]
     return hunt_on(plant, chain(made, islice(seeds_of(plant, lowest), seeds_max)))
+
+
+def _hunt_with_test(plant: Plant, file: str, test: str) -> Catch:
+    """Run a test without a bug and with it. That takes a process of its own, because the caller may be a test too."""
+    started = time.monotonic()
+    command = [sys.executable, "-c", RUN_TEST, plant.name, "-q", "-p", "no:cacheprovider", f"{TESTS / file}::{test}"]
+    output = subprocess.run(command, cwd=TESTS / "support", capture_output=True, text=True, check=True).stdout
+    clean, found = (word == "True" for word in output.split()[-2:])
+    seconds = round(time.monotonic() - started, 1)
+    return Catch(plant.name, 1, test if found else None, "a test", ("the test fails",), output, 0, clean, seconds)
 
 
 def _plan(seed: Seed) -> Plan:

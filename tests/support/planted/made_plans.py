@@ -5,7 +5,7 @@ from dataclasses import replace
 from simulator.faults import outages
 from simulator.plan import Fault, Operation, Plan
 
-from planted import order_plans
+from planted import disaster_plans, order_plans
 from planted.two_leaders import two_leaders_plan
 
 
@@ -75,6 +75,7 @@ PLANS = {
         *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=1
     ),
     **order_plans.PLANS,
+    **disaster_plans.PLANS,
 }
 SHOWN_BY = {
     "attempts forgotten on takeover": "waiting streams",
@@ -101,4 +102,5 @@ SHOWN_BY = {
     "level raised over an old node": "half upgraded",
     "balance from reports": "two at once",
     **order_plans.SHOWN_BY,
+    **disaster_plans.SHOWN_BY,
 }

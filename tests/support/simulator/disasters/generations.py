@@ -32,7 +32,7 @@ from simulator.disasters.plans import (
 from simulator.disasters.procedures import OldCluster, Operator
 from simulator.disasters.remains import Remains
 from simulator.faults.elastic import newest_map
-from simulator.findings import HALF_COPIED, TWO_LEADERS, Finding, of_exception
+from simulator.findings import HALF_COPIED, TWO_HISTORIES, TWO_LEADERS, Finding, of_exception
 from simulator.host import Host
 from simulator.plan import Plan
 from simulator.short_timeouts import hurried
@@ -101,7 +101,7 @@ class Generation:
             self.world.note("generation", after=self._cause, previous=previous.world.trace_hash())
             self.snapshot_time = previous.snapshot_time if self._cause == LATE_RECOVERY else self._snapshot_time()
             self._operator = Operator(self.world, self.past[-1], self._origin, self.snapshot_time)
-        self.world.turned.append(self._observe_leaders)
+        self.world.turned.append(self._observe_replicas)
 
     @property
     def _cause(self) -> str:
@@ -127,11 +127,14 @@ class Generation:
                 times += [entry.timestamp - 1 for entry in log[common_length(log, truth[partition]) :]]
         return max(1, min(times))
 
-    def _observe_leaders(self, host: Host) -> None:
-        """Record the leader of each term and what it has committed, after each turn of a host."""
+    def _observe_replicas(self, host: Host) -> None:
+        """Check memberships and leaders after each turn of a host, and record what each leader has committed."""
         if host.node is None or host in self.world.twins:
             return
         for partition, replica in host.node.state.replicas.items():
+            if 0 < (index := replica.raft.membership_index) <= host.bootstrap_record.fork_index(partition):
+                text = f"{host.name} uses the old cluster's membership at entry {index} of partition {partition}"
+                self._findings.setdefault(TWO_HISTORIES, Finding(TWO_HISTORIES, text))
             if replica.raft.role is Role.LEADER and replica.raft.committed_in_term:
                 key = partition, replica.raft.term
                 self._commits[key] = replica.raft.commit

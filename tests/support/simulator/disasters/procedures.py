@@ -92,6 +92,8 @@ class Operator:
             host.labels = disk.labels
             if host not in self._empty:
                 host.take_disk(disk.engine, disk.name, host.level)
+            elif self._random.random() < 0.5:
+                host.node_name = f"{host.name}-of-{world.seed}"  # A replacement may keep the lost node's name, or not.
 
     @property
     def has_data(self) -> bool:

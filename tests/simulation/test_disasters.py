@@ -1,0 +1,42 @@
+"""Backups, restores and recoveries under faults: a few seeds are clean, and the planted bugs are found."""
+
+from collections import Counter
+
+import pytest
+from planted import disasters
+from planted.disaster_plans import PLANS
+from planted.hunt import hunt
+from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED
+from simulator.flavours import draw_plan
+from simulator.plan import from_json
+from simulator.run import run
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 12))
+def test_every_invariant_holds_across_disasters(seed: int) -> None:
+    outcome = run(draw_plan(seed))
+
+    assert not outcome.findings, f"see its report with: python tests/support/simulate.py --seed {seed}"
+    assert outcome.counts["cluster"]["recovery points"]
+
+
+def test_the_seeds_have_every_disaster_and_circumstance() -> None:
+    kinds = Counter(fault.kind for seed in range(FIRST_SEED, FIRST_SEED + 50) for fault in draw_plan(seed).faults)
+
+    assert kinds.keys() >= {*DISASTERS, *CIRCUMSTANCES}
+
+
+def test_a_stored_plan_takes_the_same_course_through_all_generations() -> None:
+    plan = PLANS["restore with clocks behind"]
+
+    first, again = run(plan), run(from_json(plan.to_json()))
+
+    assert first.counts["faults"]["total-loss"] == 1
+    assert again.trace_hash == first.trace_hash
+
+
+@pytest.mark.parametrize("plant", disasters.PLANTS, ids=lambda plant: plant.name)
+def test_a_planted_bug_is_found_by_its_plan_or_its_test(plant) -> None:
+    catch = hunt(plant, seeds_max=0)
+
+    assert catch.good, catch

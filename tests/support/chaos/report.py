@@ -38,6 +38,7 @@ PROMISES = {
     "8 sound": ("phantom", "damaged replica"),
     "9 one log": ("diverged replica",),
     "10 bounded": ("grows without bound",),
+    "one order": ("event at or below a cut", "not the one order", "effect below its cause"),
     "serves": ("partition does not serve", "replica does not catch up", "cluster does not come up"),
     "health": ("falsely well", "never well"),
     "stands": ("broke down", "surprise"),

@@ -139,7 +139,7 @@ def test_an_empty_directory_can_be_prepared_but_has_nothing_to_show(tmp_path, ol
         ("--cluster ID --lost n2,", 2, "is no node's name"),
         ("--cluster ID --verify --accept-loss -1", 2, "is no partition's number"),
         ("--cluster ID --verify --accept-loss 2", 2, "there is no partition 2"),
-        ("--cluster ID --snapshot-time yesterday", 2, "is no ISO time"),
+        ("--cluster ID --snapshot-time yesterday", 2, "is not an ISO time"),
         ("--cluster ID --snapshot-time 2099-01-01", 2, "is in the future"),
         ("--undo --lost n2", 2, "leave out the other options"),
         (f"--cluster {OTHER_ID} --lost n2", 5, "belongs to cluster"),

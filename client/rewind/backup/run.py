@@ -4,6 +4,8 @@ An increment (1) lists the repository, (2) takes a cut, (3) checks that the logs
 the cut, (5) lists again and reports the recovery point only if its chain is still the newest complete one, and (6)
 prunes. There are no locks. Concurrent runs make branches of a chain, each a valid backup, and step 5 keeps a run from
 reporting a point in a chain that another run is pruning.
+
+Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
 from collections.abc import Sequence
@@ -61,13 +63,13 @@ class Listener(Protocol):
     """The receiver of a run's output."""
 
     def recovery_point(self, point: RecoveryPoint) -> None:
-        """Take a recovery point, which stays restorable until a later one is."""
+        """Receive a recovery point. It stays restorable at least until a later one has become restorable."""
 
     def warn(self, text: str) -> None:
-        """Take a warning."""
+        """Receive a warning."""
 
     def progress(self, progress: Progress) -> None:
-        """Take the progress of long work."""
+        """Receive the progress of a copy or a verification."""
 
 
 class _Survey(NamedTuple):
@@ -114,7 +116,7 @@ class Backup:
             elif self._current is None:
                 raise BackupError(f"{self._repository.url} does not return the chain just written: check the storage")
             elif point := (yield from self._increment(survey.cut)):
-                yield from self._finish(survey, _including(point, copied))
+                yield from self._finish(survey, _with_full_backup(point, copied))
                 return
             del survey  # A long listing should be in memory only once.
         raise BackupError(f"other runs keep starting new chains in {self._repository.url}: run one backup at a time")
@@ -161,8 +163,8 @@ class Backup:
                 raise WrongKeyError(f"{error}; to start a new chain without that secret, add --full") from None
             if file is not None:
                 yield from check_logs(self._source, cut, file.table.ends)
-                is_allowed = file.key is not None or not self._policy.keys
-                return file if chain is chains[-1] and _is_intact(chain, file) and is_allowed else None
+                meets_key_policy = file.key is not None or not self._policy.keys
+                return file if chain is chains[-1] and _is_intact(chain, file) and meets_key_policy else None
         return None
 
     @property
@@ -245,7 +247,7 @@ class Backup:
         check_time(cut, writer.last.time_us if writer.last else 0)
 
     def _copy_increment(self, cut: LogCut) -> Steps[tuple[Copier, LogCut]]:
-        """Continue the current chain to a cut or a later one, and return that too.
+        """Continue the current chain to a cut or a later one. Return the copier and the cut that it has reached.
 
         The chain is no longer current, because an error leaves its writer unusable.
         """
@@ -257,7 +259,10 @@ class Backup:
         return copier, cut
 
     def _increment(self, cut: LogCut) -> Steps[RecoveryPoint | None]:
-        """Continue the current chain to a cut. Return the recovery point, or None if it may not be reported."""
+        """Continue the current chain to a cut. Return the recovery point, or None if it must not be reported.
+
+        That is when the chain is no longer the newest complete one, lacks a file of this run, or is marked as damaged.
+        """
         copier, cut = yield from self._copy_increment(cut)
         writer, base = copier.writer, copier.base
         assert base is not None
@@ -344,7 +349,7 @@ def _is_intact(chain: Chain, newest_readable: BackupFile) -> bool:
     return newest_readable.name == chain.head and not markers.is_known_damaged(chain)
 
 
-def _including(point: RecoveryPoint, full_backup: Copier | None) -> RecoveryPoint:
+def _with_full_backup(point: RecoveryPoint, full_backup: Copier | None) -> RecoveryPoint:
     """Add the figures of the full backup that preceded an increment in the same chain."""
     if full_backup is not None and full_backup.writer.chain == point.chain:
         point.is_full = True

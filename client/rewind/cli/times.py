@@ -58,6 +58,6 @@ def _from_iso(given: str) -> datetime:
 
 def _invalid_time(given: object) -> InvalidArgument:
     return InvalidArgument(
-        f"its time {shown(given)} is no ISO time such as 2024-05-01T12:00:00+02:00; convert it, or move it into "
+        f"its time {shown(given)} is not an ISO time such as 2024-05-01T12:00:00+02:00; convert it, or move it into "
         "the metadata, where any value is kept"
     )

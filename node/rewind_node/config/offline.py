@@ -42,4 +42,4 @@ def parse_time_us(flag: str, text: str) -> int:
             time_us = ((time if time.tzinfo else time.replace(tzinfo=UTC)) - EPOCH) // MICROSECOND
             if 0 < time_us < microseconds(CLOCK_MAX):
                 return time_us
-    raise UsageError(f"{flag}: {shown(text)} is no ISO time between 1970 and 2103, such as 2026-12-20T04:00:00Z")
+    raise UsageError(f"{flag}: {shown(text)} is not an ISO time between 1970 and 2103, such as 2026-12-20T04:00:00Z")

@@ -108,7 +108,7 @@ def test_a_time_is_kept_as_given_and_without_an_offset_means_utc(given_time: str
     "given_time", ["1711011200000", "2024-05-01+02:00", "2024-05-01-02:00", "2024-05-01T12:30.5", "20240501120"]
 )
 def test_a_time_that_would_become_another_is_refused(given_time: str) -> None:
-    with pytest.raises(RewindError, match="is no ISO time"):
+    with pytest.raises(RewindError, match="is not an ISO time"):
         parse_line(line(time=given_time))
 
 

@@ -27,7 +27,7 @@ def test_a_time_is_read_to_the_microsecond(text):
 
 @pytest.mark.parametrize("text", ["", "yesterday", "1711011200000", "2026-13-01", "1969-12-31", "2200-01-01"])
 def test_another_text_is_no_time(text):
-    with pytest.raises(UsageError, match=r"--until: .* is no ISO time"):
+    with pytest.raises(UsageError, match=r"--until: .* is not an ISO time"):
         parse_time_us("--until", text)
 
 

@@ -150,7 +150,7 @@ def test_the_key_may_come_from_a_variable(site, monkeypatch):
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (("--until", "noon"), "is no ISO time"),
+        (("--until", "noon"), "is not an ISO time"),
         (("--until", "2099-01-01"), "no backup covers"),
         (("--until", "2001-01-01"), "began later"),
         (("--until", "2099-01-01", "--follow"), "cannot be combined"),

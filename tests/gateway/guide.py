@@ -1,0 +1,17 @@
+"""The examples in client/GATEWAY.md, and the environment to run them in."""
+
+import os
+import re
+from pathlib import Path
+
+GUIDE = Path(__file__).parents[2] / "client/GATEWAY.md"
+
+
+def examples(language: str) -> list[str]:
+    """Return the blocks of code in a language."""
+    return re.findall(rf"^```{language}\n(.*?)^```", GUIDE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+
+
+def environment(url: str) -> dict[str, str]:
+    """Return the variables for a program that calls the gateway at `url`. No proxy may come between."""
+    return {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")} | {"GATEWAY": url}

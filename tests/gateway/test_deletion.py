@@ -1,0 +1,82 @@
+"""Deletion, erasure and retention over HTTP."""
+
+from gateways import new
+from real_cluster import eventually
+
+from rewind import NewEvent
+from rewind_node.core import retention
+
+ANY = {"stream": "s", "any_version": True}
+
+
+def test_a_truncated_or_deleted_stream_is_410_and_what_is_left_can_be_read(caller):
+    caller.append("s", new(), new(), new())
+
+    truncated = caller.post("/v1/truncate-stream", {"stream": "s", "expected": 3, "before": 3})
+    gone = caller.get("/v1/read", stream="s")
+    left = caller.get("/v1/read", stream="s", after=gone.json["first_version"] - 1).json["events"]
+    deleted = caller.post("/v1/delete-stream", ANY)
+
+    assert (truncated.json["version"], deleted.json["version"]) == (4, 5)
+    assert gone.problem == (410, "EventsDeleted")
+    assert [(event["version"], event["type"]) for event in left] == [(3, "T"), (4, "$truncated")]
+    assert caller.get("/v1/read", stream="s").json["first_version"] == 5
+
+
+def test_an_erased_event_is_marked(caller):
+    caller.append("s", new(), new())
+
+    def erased():
+        return [event.get("erased", False) for event in caller.get("/v1/read", stream="s", limit=2).json["events"]]
+
+    caller.post("/v1/erase", ANY | {"versions": [2]})
+    one = erased()
+    caller.post("/v1/erase", ANY | {"versions": "all"})
+
+    assert (one, erased()) == ([False, True], [True, True])
+
+
+def test_a_deletion_needs_a_version_that_fits_and_ignores_a_missing_stream(caller):
+    missing = caller.post("/v1/delete-stream", ANY)
+    caller.append("s")
+
+    assert missing.json == {"version": 0}
+    assert caller.post("/v1/delete-stream", {"stream": "s"}).problem == (400, "InvalidArgument")
+    assert caller.post("/v1/erase", {"stream": "s", "expected": 7, "versions": [1]}).problem == (
+        409,
+        "WrongExpectedVersion",
+    )
+    assert caller.get("/v1/version", stream="s").json["version"] == 1
+
+
+def test_a_deletion_waits_for_consumer_groups_unless_it_is_forced(caller, make_caller, store):
+    store.append("s", NewEvent("T", b"1"))
+    store.reset_group("mailer", after=None)
+    impatient = make_caller(timeout=1)
+
+    eventually(lambda: impatient.post("/v1/delete-stream", ANY).json.get("groups") == ["mailer"], "it names the group")
+
+    assert caller.post("/v1/delete-stream", ANY | {"force": True}).json["version"] == 2
+
+
+def test_a_reader_that_retention_has_overtaken_is_told_unless_it_skips(caller, context, store, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    start = caller.get("/v1/read-all").json["checkpoint"]
+    for _ in range(5):
+        store.append("s", NewEvent("T", b"1"))
+    store.set_retention(context, max_age=None, max_events=1)
+    eventually(lambda: caller.get("/v1/read", stream="s").json.get("first_version") == 5, "the events have expired")
+
+    overtaken = caller.get("/v1/read-all", after=start)
+    pages = [
+        caller.get("/v1/read-all", after=start, skip_expired=True),
+        caller.get("/v1/read-all", after=overtaken.json["checkpoint"]),
+    ]
+    with caller.subscribe(after=start, skip_expired=True) as skipping:
+        followed = skipping.events(1)
+
+    assert overtaken.problem == (410, "EventsDeleted")
+    assert caller.subscribe_status(after=start) == 410
+    assert [[event["version"] for event in each] for each in (*(page.json["events"] for page in pages), followed)] == [
+        [5]
+    ] * 3

@@ -121,7 +121,8 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
 
     `partitions`, `replication_factor` and `nodes` are 0 or empty if the directory does not know them. `until`: the
     timestamp to which it was restored, or 0. `recovers`: `rewind-node recover` was run, with the three options that
-    follow. `reasons`: why the node holds up the bootstrap at the moment.
+    follow. `reasons`: why the node holds up the bootstrap at the moment. `report_id`: random bytes that tell the
+    directory from its earlier copies.
     """
 
     source_cluster: Text
@@ -137,6 +138,7 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
     snapshot_time: Number
     accept_loss: tuple[Number, ...]
     reasons: Annotated[tuple[Text, ...], Meta(max_length=REASONS_MAX)] = ()
+    report_id: bytes = b""
 
     @property
     def has_logs(self) -> bool:
@@ -148,7 +150,8 @@ def logs_digest(report: LogReport | None) -> bytes:
     """Return the digest by which a bootstrap record identifies a node's logs; no bytes for a node without any."""
     if report is None or not report.has_logs:
         return b""
-    return xxh3_128_digest(ENCODER.encode([(log.partition, log.digest, log.applied) for log in report.logs]))
+    logs = [(log.partition, log.digest, log.applied) for log in report.logs]
+    return xxh3_128_digest(ENCODER.encode((report.report_id, logs)))
 
 
 def unpack_report(packed: bytes) -> LogReport | None:

@@ -108,7 +108,7 @@ class Node:
             keyring=keyring or Keyring(),
         )
         self._new_id = new_id
-        self.state.log_report = report_at_start(store)
+        self.state.log_report = report_at_start(store, nonce)
         self._bootstrapper = Bootstrapper(me, plan, self.state.log_report)
         self._started_us = now_us
         self._maintenance_us = now_us

@@ -9,6 +9,7 @@ from rewind_cluster.lineage import LogEnd, LogReport
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Membership
 from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, record_id
+from rewind_node.recovery.preparation import REPORT_ID_KEY
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import delete_prepared
 from rewind_node.storage.store import ReplicaState, Store
@@ -43,6 +44,7 @@ def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, 
         term = bootstrap_record.first_term(partition)
         store.put_replica_state(partition, ReplicaState(replica, term, 0, applied, membership.pack(), 0, b"", 0))
     delete_prepared(store)
+    store.engine.delete(layout.NODE, [REPORT_ID_KEY.encode()])
 
 
 def _keep(store: Store, log: LogEnd) -> int:

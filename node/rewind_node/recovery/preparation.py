@@ -1,4 +1,4 @@
-"""Preparation of a stopped node's store for a recovery. It writes the row `prepared`, and changes nothing else."""
+"""Preparation of a stopped node's store for a recovery. It writes the row `prepared`, and changes no log."""
 
 from collections.abc import Callable
 
@@ -19,6 +19,7 @@ from rewind_node.storage.prepared import (
 )
 from rewind_node.storage.store import Store
 
+REPORT_ID_KEY = "report-id"  # `--undo` keeps this row, so that a node which is prepared again can still enter.
 UNFINISHED_RESTORE = (
     "the restore into this data directory is not finished: run the same rewind-node restore again, which resumes it"
 )
@@ -74,14 +75,21 @@ def prepare_recovery(store: Store, cluster_id: str, recovery: Recovery) -> None:
         store.commit()
 
 
-def report_at_start(store: Store) -> LogReport | None:
-    """Return the log report of a node that starts, None if it is not prepared. Raises `UsageError`."""
+def report_at_start(store: Store, nonce: bytes) -> LogReport | None:
+    """Return the log report of a node that starts, None if it is not prepared. Raises `UsageError`.
+
+    The random `nonce` of the first such start becomes the report's ID. A copy of the directory from before that start
+    gets another ID, so it cannot enter the new cluster again. It may be a sole voter there, and would elect itself.
+    """
     prepared = read_prepared(store)
     if prepared is None:
         return None
     if prepared.restore is not None and not prepared.restore.finished:
         raise UsageError(UNFINISHED_RESTORE)
-    return read_log_report(store, prepared)
+    if (report_id := store.node_value(REPORT_ID_KEY)) is None:
+        store.put_node_value(REPORT_ID_KEY, report_id := nonce)
+        store.commit()
+    return replace(read_log_report(store, prepared), report_id=report_id)
 
 
 def undo_recovery(store: Store) -> bool:

@@ -1,5 +1,7 @@
 """Prepared nodes before the bootstrap: when they wait, what they refuse, and which cluster they enter."""
 
+from copy import deepcopy
+
 import pytest
 
 from rewind_cluster import feature_levels
@@ -362,3 +364,23 @@ def test_a_restore_to_a_time_before_the_source_began_lowers_the_older_limits(lon
 
     assert site.read("order") == ["a"]
     assert [each.limits[partition] for each in record.ancestors] == [first_event.timestamp] * 2
+
+
+@pytest.mark.parametrize("is_prepared", [False, True], ids=["copied before recover", "copied after it"])
+def test_a_copy_of_the_survivor_that_is_put_back_later_does_not_become_a_second_leader(lone_survivor, is_prepared):
+    site, (n1, _, _) = lone_survivor, lone_survivor.hosts
+    if is_prepared:
+        site.recover(n1, lost=("n2", "n3"))
+    copy = deepcopy(n1.engine)
+    site.recover(lost=("n2", "n3"))
+    site.start()
+    site.await_well()
+    site.append("order", "c")
+    n1.crash()
+
+    n1.engine = copy
+    site.recover(n1, lost=("n2", "n3"))  # An init container that is still in place does this.
+    n1.start()
+
+    assert "start with an empty --data-dir" in site.exit_of(n1, ForeignClusterError)
+    assert site.read("order") == ["a", "b", "c"]

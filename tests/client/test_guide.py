@@ -77,3 +77,12 @@ def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -
 
     assert states == [(120, 120), (125, 125)]
     assert names["store"].version("snapshot-cart-1") == 1
+
+
+def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> None:
+    run("Forgetting a person", names)
+    run("Forgetting a person", names, block=1)
+    run("Closing the books on a long stream", names)
+    run("Retention for click data", names)
+
+    assert (names["people"], names["balance"], names["clicks"].group_status("statistics").lag) == ({}, 100, 0)

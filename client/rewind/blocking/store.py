@@ -81,8 +81,8 @@ class Store:
         self._ownership = Ownership(self._engine, repr(self), lender)
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
-    def open_context(self, timeout_us: int | None = None) -> None:
-        """Fetch the cluster map and look up the context. `connect` calls this."""
+    def open_context(self, timeout_us: int | None = None) -> Context:
+        """Fetch the cluster map, and look up the context and return it. `connect` calls this."""
         left_us = timeout_us or self._target.timeout_us
         if self._ownership.owner is None:
             deadline_us = now_us() + left_us
@@ -90,6 +90,7 @@ class Store:
             left_us = max(1, deadline_us - now_us())
         found: Context = self._engine.execute(request_types.find_context(self._target.context, left_us))
         self._calls.open_context(found, self._engine.core.cluster_id)
+        return found
 
     def with_context(self, name: str, *, timeout: float | None = None) -> "Store":
         """Return a store for another context, over the same connections and thread. It costs one request.

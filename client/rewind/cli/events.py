@@ -17,9 +17,10 @@ from rewind.cli.terminal import print_name
 from rewind.cli.times import parse_time
 from rewind.core.feed import NOW, Now
 from rewind.engine.calls import After
-from rewind.errors import InvalidArgument
+from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent
 from rewind_cluster import names
+from rewind_cluster.settings import UNITS_US
 from rewind_cluster.wire import UINT_MAX
 
 POLL_S = 0.5  # short, because on Windows Ctrl-C does not interrupt a wait for a lock
@@ -109,7 +110,9 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
 
 @click.command()
 @click.argument("stream")
-@click.option("--after", type=click.IntRange(min=0), default=0, metavar="N", help="Only versions above N.")
+@click.option(
+    "--after", type=click.IntRange(min=0), metavar="N", help="Only versions above N, all of which must be left."
+)
 @click.option("--limit", type=click.IntRange(min=0), metavar="N", help="N events at most.")
 @click.option("--reverse", is_flag=True, help="Newest first.")
 @click.option(
@@ -124,13 +127,13 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
 def read(
     options: Options,
     stream: str,
-    after: int,
+    after: int | None,
     limit: int | None,
     reverse: bool,
     consistency: Consistency,
     at_least: str | None,
 ) -> None:
-    """Print the events of STREAM."""
+    """Print the events of STREAM that are left."""
     with options.store() as store:
         for event in store.read(
             stream, after=after, limit=limit, reverse=reverse, consistency=consistency, at_least=at_least
@@ -169,7 +172,7 @@ def marks(options: Options) -> None:
 
 @click.group()
 def context() -> None:
-    """Create, list and delete contexts."""
+    """Create, list and delete contexts, and set their retention."""
 
 
 @context.command("create")
@@ -179,7 +182,7 @@ def context() -> None:
 def create_context(options: Options, name: str, ordered: bool) -> None:
     """Create the context NAME unless it exists already."""
     with options.cluster() as store:
-        _print_context(options, store.create_context(name, ordered))
+        print_context(options, store.create_context(name, ordered))
 
 
 @context.command("list")
@@ -200,7 +203,7 @@ def list_contexts(options: Options, consistency: Consistency) -> None:
         with options.cluster() as store:
             contexts = store.contexts()
     for found in sorted(contexts, key=lambda found: found.name):
-        _print_context(options, found)
+        print_context(options, found)
 
 
 @context.command("delete")
@@ -210,29 +213,41 @@ def list_contexts(options: Options, consistency: Consistency) -> None:
 def delete_context(options: Options, name: str, yes: bool) -> None:
     """Delete the context NAME permanently.
 
-    Its events, marks and groups can no longer be reached, and its name is free. Its bytes stay on the nodes' disks.
+    Its events, marks and groups are deleted with it, and its name is free.
     """
     if not yes:
-        if not sys.stdin.isatty():
-            raise click.UsageError("deleting a context cannot be undone: say --yes")
-        click.confirm(f"Delete the context {name!r} with all its events?", abort=True, err=True)
+        confirm("deleting a context", f"Delete the context {name!r} with all its events?")
     with options.cluster() as store:
         store.delete_context(name)
     if options.as_json:
         print_json({"name": name, "deleted": True})
     else:
-        click.echo(
-            f"context {name} is deleted\nits bytes stay in the nodes' logs: nothing is erased, no space is freed"
-        )
+        click.echo(f"context {name} is deleted")
 
 
-def _print_context(options: Options, found: Context) -> None:
+def confirm(action: str, question: str) -> None:
+    """Ask before an action that cannot be undone. Without a terminal, the command must be given `--yes`."""
+    if not sys.stdin.isatty():
+        raise click.UsageError(f"{action} cannot be undone: say --yes")
+    click.confirm(question, abort=True, err=True)
+
+
+def print_context(options: Options, found: Context) -> None:
+    """Print a context with its retention."""
+    age_s = None if found.max_age is None else found.max_age.total_seconds()
+    seconds = int(age_s) if age_s is not None and age_s.is_integer() else age_s
     if options.as_json:
-        print_json({"name": found.name, "number": found.number, "ordered": found.ordered, "partition": found.partition})
-    elif found.ordered:
-        click.echo(f"{found.name}  ordered, in partition {found.partition}")
-    else:
-        click.echo(f"{found.name}  partitioned")
+        fields = {"name": found.name, "number": found.number, "ordered": found.ordered, "partition": found.partition}
+        print_json({**fields, "max_age_seconds": seconds, "max_events": found.max_events})
+        return
+    facts = [f"ordered, in partition {found.partition}" if found.ordered else "partitioned"]
+    if seconds is not None:
+        whole = ((unit, us // 1_000_000) for unit, us in reversed(UNITS_US.items()) if not seconds * 1_000_000 % us)
+        unit, unit_s = next(whole, ("s", 0))
+        facts.append(f"max age {seconds // unit_s if unit_s else seconds}{unit}")
+    if found.max_events is not None:
+        facts.append(f"max {found.max_events:,} events per partition")
+    click.echo(f"{found.name}  {', '.join(facts)}")
 
 
 @click.command()
@@ -246,19 +261,25 @@ def _print_context(options: Options, found: Context) -> None:
 @click.option("--types", metavar="T,…", help="Only events of these types.")
 @click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
 @click.option("--ordered", is_flag=True, help="One order over all partitions, causes before their effects.")
+@click.option("--skip-expired", is_flag=True, help="Continue with a warning if events expire before they are printed.")
 @pass_options
-def tail(options: Options, after: str, types: str | None, prefix: str, ordered: bool) -> None:
+def tail(options: Options, after: str, types: str | None, prefix: str, ordered: bool, skip_expired: bool) -> None:
     """Print events as they are appended, until interrupted."""
     start = parse_after(after)
     type_list = None if types is None else types.split(",")
     with (
         options.store() as store,
-        store.subscribe(after=start, types=type_list, prefix=prefix, ordered=ordered) as subscription,
+        store.subscribe(
+            after=start, types=type_list, prefix=prefix, ordered=ordered, skip_expired=skip_expired
+        ) as subscription,
     ):
         try:
             while True:
                 for event in subscription.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
                     _print_live(options, event, subscription)
+        except EventsDeleted as error:
+            click.echo(f"rewind: to go on from here: --after {error.checkpoint}, or --skip-expired", err=True)
+            raise
         except KeyboardInterrupt:
             click.echo(f"rewind: to go on from here: --after {subscription.checkpoint}", err=True)
             raise

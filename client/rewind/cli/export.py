@@ -1,6 +1,7 @@
 """`rewind export`: a context, or a part of it, as JSON lines. `rewind.cli.lines` has the format."""
 
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from itertools import chain, islice, takewhile
@@ -21,6 +22,7 @@ from rewind.events import Event
 from rewind_cluster.util.formatting import partition_list
 from rewind_cluster.util.terminal import escape_error
 
+CHECKED_STREAMS_MAX = 100_000  # An export by prefix checks this many streams for missing events, in some 15 MB.
 TIMESTAMP_DIGITS = range(18, 21)  # of a timestamp since 1971; an ISO date without dashes has eight
 
 
@@ -79,7 +81,7 @@ def _parse_until(given: str) -> datetime | int:
 def _export_now(store: Store, stream: str | None, prefix: str) -> None:
     is_whole = stream is None and not prefix
     marks = _marks(store) if is_whole else {}  # read first: a mark ahead of the events would skip work
-    _write_events(_events(store, stream, prefix))
+    _write_events(_events(store, stream, prefix), stream, prefix)
     _write_marks(marks)
     if is_whole and _marks(store) != marks:
         _warn(
@@ -90,7 +92,7 @@ def _export_now(store: Store, stream: str | None, prefix: str) -> None:
 
 def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:
     if stream is not None:
-        return store.read(stream)
+        return store.read(stream, after=None)
     ordered = store.read_all(prefix=prefix, ordered=True)
     try:
         first = list(islice(ordered, 1))
@@ -100,7 +102,8 @@ def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:
 
 
 def _export_until(store: Store, stream: str | None, prefix: str, until: datetime | int) -> None:
-    _write_events(store.read_all(prefix=prefix, until=until) if stream is None else _stream_until(store, stream, until))
+    events = store.read_all(prefix=prefix, until=until) if stream is None else _stream_until(store, stream, until)
+    _write_events(events, stream, prefix)
     if stream is None and not prefix and _marks(store):
         _warn("the context's marks were left out: they have no history, and would be ahead of the exported events")
 
@@ -108,7 +111,7 @@ def _export_until(store: Store, stream: str | None, prefix: str, until: datetime
 def _stream_until(store: Store, stream: str, until: datetime | int) -> Iterator[Event]:
     list(store.read_all(until=until, limit=0))  # takes the cut, so that no event up to `until` is still in flight
     last = arguments.check_until(until)
-    return takewhile(lambda event: event.timestamp <= last, store.read(stream))
+    return takewhile(lambda event: event.timestamp <= last, store.read(stream, after=None))
 
 
 def _export_reachable(store: SurvivingReplicas, stream: str | None, prefix: str) -> None:
@@ -121,7 +124,9 @@ def _export_reachable(store: SurvivingReplicas, stream: str | None, prefix: str)
     for partition, replica in sorted(replicas.items()):
         try:
             _write_events(
-                store.events_of(replica, event_filter) if stream is None else store.stream_of(replica, stream)
+                store.events_of(replica, event_filter) if stream is None else store.stream_of(replica, stream),
+                stream,
+                prefix,
             )
         except (DeadlineExceeded, ProtocolError) as error:
             _warn(escape_error(str(error)))
@@ -144,11 +149,25 @@ def _marks(store: Store) -> dict[str, int]:
         return {}
 
 
-def _write_events(events: Iterable[Event]) -> None:
+def _write_events(events: Iterable[Event], stream: str | None, prefix: str) -> None:
+    """Write events, and warn if their numbers show that some are missing."""
     write = json_writer()
+    is_whole = stream is None and not prefix
+    # A whole context has consecutive positions in each partition, and each stream has consecutive versions.
+    counts: Counter[int | str] = Counter()
+    is_complete = True
     for event in events:
         write(export_line(event))
+        key, number = (event.partition, event.position) if is_whole else (event.stream, event.version)
+        if key in counts or len(counts) < CHECKED_STREAMS_MAX:
+            counts[key] += 1
+            is_complete = is_complete and counts[key] == number
     sys.stdout.flush()
+    if not is_complete:
+        _warn(
+            "events were deleted or have expired, so a copy gets other versions and positions;\n"
+            "marks and checkpoints that refer to this context would skip work: to move it, use a backup"
+        )
 
 
 def _write_marks(marks: Mapping[str, int]) -> None:

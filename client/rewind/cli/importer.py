@@ -24,7 +24,7 @@ from rewind.cli.input_files import read_text
 from rewind.cli.json_objects import BadLineError, JsonObjects
 from rewind.cli.lines import Line, is_stored, parse_line
 from rewind.cli.stored_events import StoredEvents
-from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, StaleMark, WrongExpectedVersion
+from rewind.errors import DeadlineExceeded, EventsDeleted, OutcomeUnknown, RewindError, StaleMark, WrongExpectedVersion
 from rewind.events import ANY, NewEvent
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
@@ -241,6 +241,11 @@ class Importer:
                 else:
                     self._conflict(stream, error.actual, "some that were there are gone")
                 return False
+            except EventsDeleted:
+                # A stream has grown and has lost events meanwhile. The comparison finds out which one.
+                for stream in {item.stream for item in batch}:
+                    await self._fetch_version(stream)
+                return False
             except RewindError as error:
                 if not (error.retriable or isinstance(error, OutcomeUnknown)):
                     raise
@@ -266,10 +271,14 @@ class Importer:
         """Compare events with the stored events of the same stream and version."""
         found = await self._stored.find([(item.stream.name, item.ordinal) for item in items])
         for item in items:
-            stream, event = item.stream, found[item.stream.name, item.ordinal]
+            stream, event = item.stream, found.get((item.stream.name, item.ordinal))
             if stream.conflict:
                 continue
-            if event.id != item.event.id:
+            if event is None:
+                self._conflict(stream, stream.present, f"event {item.ordinal} was deleted or has expired")
+            elif event.erased and event.id != item.event.id:
+                self._conflict(stream, stream.present, f"event {event.version} was erased")
+            elif event.id != item.event.id:
                 self._conflict(stream, stream.present, f"event {event.version} has another ID")
             elif not is_stored(item.event, event):
                 reason = f"event {event.version} has the same ID and other content; to correct it, append a new event"

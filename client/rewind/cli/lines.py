@@ -43,7 +43,7 @@ from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX
 FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata", "metadata_base64")
 # A line with all of these is taken for the output of `rewind read` or `tail`.
 LOCATION_FIELDS = frozenset(("version", "timestamp", "position", "partition"))
-PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint"))
+PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint", "erased"))
 TIME = "time"
 TIME_BYTES = 48  # the size of a time in packed metadata, with its key
 SMALL_MAP = 0x80  # msgpack's "fixmap" header; the number of pairs, up to 15, is added to it

@@ -59,6 +59,7 @@ def event_fields(event: Event) -> dict[str, Any]:
         "time": iso(event),
         "position": event.position,
         "partition": event.partition,
+        **({"erased": True} if event.erased else {}),
     }
 
 

@@ -18,6 +18,7 @@ from click.exceptions import NoArgsIsHelpError
 from rewind.cli.access import token, unsecure, user
 from rewind.cli.backup import backup
 from rewind.cli.bench import bench
+from rewind.cli.deleting import delete, erase, truncate
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.export import export
 from rewind.cli.gateway import gateway
@@ -95,6 +96,9 @@ for command in (
     tail,
     streams,
     marks,
+    delete,
+    truncate,
+    erase,
     import_events,
     export,
     backup,

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from rewind.aio.store import AsyncStore
-from rewind.errors import DeadlineExceeded
+from rewind.errors import DeadlineExceeded, EventsDeleted
 from rewind.events import Event
 
 KEPT_EVENTS_MAX = 65_536  # the buffer holds one chunk of 4,096 events from each of sixteen partitions
@@ -35,7 +35,7 @@ class StoredEvents:
         self._reads_ahead = True
 
     async def find(self, keys: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
-        """Return the events with these streams and versions. The versions of each stream must ascend."""
+        """Return the events with these streams and versions, if they are left. A stream's versions must ascend."""
         async with self._reading:
             found = {key: event for key in keys if (event := await self._read_ahead_to(key)) is not None}
         missing: dict[str, list[int]] = {}
@@ -49,7 +49,7 @@ class StoredEvents:
     async def _read_ahead_to(self, key: StreamVersion) -> Event | None:
         """Read ahead to an event. Return None if the context ends or the buffer fills before it is found."""
         if self._context is None:
-            self._context = self._store.read_all(timeout=self._timeout_s)
+            self._context = self._store.read_all(timeout=self._timeout_s, skip_expired=True)
         context = self._context
         while key not in self._buffer and self._reads_ahead:
             event = await self._with_retries(lambda: anext(context, None))
@@ -71,7 +71,10 @@ class StoredEvents:
             reader = self._store.read(stream, after=after, limit=limit, timeout=self._timeout_s)
             return [event async for event in reader]
 
-        return await self._with_retries(read)
+        try:
+            return await self._with_retries(read)
+        except EventsDeleted:
+            return []
 
     async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
         while True:

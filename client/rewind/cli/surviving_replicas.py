@@ -78,7 +78,7 @@ class SurvivingReplicas(Store):
         return {each.partition: each for each in sorted(found, key=lambda it: (it.position, sum(it.marks.values())))}
 
     def events_of(self, replica: Replica, event_filter: Filter) -> Iterator[Event]:
-        """Yield a replica's events. Raises `DeadlineExceeded` if it stops answering."""
+        """Yield the events that a replica has left. Raises `DeadlineExceeded` if it stops answering."""
         through = 0
         while through < replica.position:
             request = request_types.read_range(
@@ -102,7 +102,7 @@ class SurvivingReplicas(Store):
     def stream_of(self, replica: Replica, stream: str) -> Iterator[Event]:
         """Return a stream's events, from a replica that has at least those of `replica`."""
         token = make_token(self._calls.origin, {replica.partition: replica.position})
-        return self.read(stream, consistency="any", at_least=token)
+        return self.read(stream, after=None, consistency="any", at_least=token)
 
     def _reachable_nodes(self) -> set[str]:
         """Return the IDs of the nodes that answer. Asking each for its map gives this client the newest."""

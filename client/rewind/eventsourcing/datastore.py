@@ -20,6 +20,7 @@ ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
     errors.WrongExpectedVersion: IntegrityError,
     errors.StaleMark: IntegrityError,
     errors.TooLarge: DataError,
+    errors.EventsDeleted: DataError,
     errors.Closed: InterfaceError,
     errors.ProtocolError: InterfaceError,
 }
@@ -77,12 +78,14 @@ class RewindDatastore:
         """Open the context before trying to create it, because the application may lack that permission."""
         name = self._target.context
         try:
-            store.open_context()
+            context = store.open_context()
         except errors.ContextNotFound:
             if not create:
                 raise
             store.create_context(name, self._ordered)
-            store.open_context()
+            context = store.open_context()
+        if context.max_age is not None or context.max_events is not None:
+            raise ProgrammingError(f"context {name!r} has a retention, but the library needs all events; lift it")
         if self._ordered and not _is_ordered(store):
             raise ProgrammingError(f"context {name!r} is not ordered; delete it, or set another REWIND_CONTEXT_PREFIX")
 

@@ -6,7 +6,7 @@ than its aggregate's, see `rewind.eventsourcing.versions`.
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 from typing import Any
 from uuid import UUID
 
@@ -27,7 +27,7 @@ from rewind.engine.calls import PartArgument
 from rewind.errors import WrongExpectedVersion
 from rewind.events import AppendResult, Event
 from rewind.eventsourcing.datastore import RewindDatastore
-from rewind.eventsourcing.versions import Part, originator_version, parts_of
+from rewind.eventsourcing.versions import TOMBSTONES, Part, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
 
 AHEAD_MAX = 10_000  # this many cached stream names take a megabyte; a miss costs two extra round trips
@@ -131,14 +131,15 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
             events: Iterable[Event] = store.read_all(
                 after=after, limit=limit if types or not topics else scanned_max, types=types
             )
+            events = events if types else _without_gaps(events, after)
             if stop is not None:
                 events = takewhile(lambda event: event.position <= stop, events)
             return list(islice(_notifications(events, topics, text_ids=self.text_ids), limit))
 
     def _is_filter_cheaper(self, after: int, stop: int) -> bool:
         """Return whether the node should filter a range. It does not know `stop`, and may scan to the context's end."""
-        count = stop - after
-        return count > SHORT_RANGE_MAX and (self.max_notification_id() or 0) - after <= count * FILTER_SPEEDUP
+        length = stop - after
+        return length > SHORT_RANGE_MAX and (self.max_notification_id() or 0) - after <= length * FILTER_SPEEDUP
 
     def max_notification_id(self) -> int | None:
         """Return the newest notification's ID."""
@@ -157,7 +158,8 @@ class RewindSubscription(Subscription[RewindApplicationRecorder]):
         super().__init__(recorder, gt, topics)
         with recorder.datastore as store:
             self._events = store.subscribe(after=max(0, gt or 0), types=_types(topics), from_leaders=True)
-        self._notifications = _notifications(self._events, topics, text_ids=recorder.text_ids)
+        events = self._events if _types(topics) else _without_gaps(self._events, max(0, gt or 0))
+        self._notifications = _notifications(events, topics, text_ids=recorder.text_ids)
 
     def stop(self) -> None:
         """End the iteration, from any thread."""
@@ -232,7 +234,18 @@ def _read_backward(store: Store, stream: str, after: int, last: int | None, limi
 
 def _types(topics: Sequence[str]) -> Sequence[str] | None:
     """Return the types for nodes to filter by. If there are too many topics, `_notifications` filters them."""
-    return topics if 0 < len(topics) <= TYPES_MAX else None
+    return [*topics, *sorted(TOMBSTONES)] if 0 < len(topics) <= TYPES_MAX - len(TOMBSTONES) else None
+
+
+def _without_gaps(events: Iterable[Event], after: int) -> Iterator[Event]:
+    """Return unfiltered events, with a `DataError` in place of each one that follows a deleted event."""
+
+    def check(event: Event, position: int) -> Event:
+        if event.position != position:
+            raise DataError(f"notification {position} was deleted, which the library cannot handle")
+        return event
+
+    return map(check, events, count(after + 1))
 
 
 def _notifications(events: Iterable[Event], topics: Sequence[str], *, text_ids: bool) -> Iterator[Notification]:
@@ -243,7 +256,10 @@ def _notifications(events: Iterable[Event], topics: Sequence[str], *, text_ids: 
         originator_id = event.stream if text_ids else _uuid(event.stream)
         return Notification(originator_id, originator_version(event), event.type, event.data, event.position)
 
-    return map(notification, filter(lambda event: event.type in wanted, events) if wanted else events)
+    return map(
+        notification,
+        filter(lambda event: event.type in wanted or event.type in TOMBSTONES, events) if wanted else events,
+    )
 
 
 @lru_cache(UUIDS_MAX)

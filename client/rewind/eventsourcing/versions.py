@@ -10,14 +10,18 @@ from collections.abc import Iterable
 from eventsourcing.persistence import DataError, StoredEvent
 
 from rewind.events import Event, NewEvent
+from rewind_cluster.deletion.requests import Tombstone
 
 VERSION_KEY = "originator_version"
+TOMBSTONES = frozenset(tombstone.value for tombstone in Tombstone)
 
 Part = tuple[str, list[NewEvent], int]  # stream, events and expected version, as for `append_many`
 
 
 def originator_version(event: Event) -> int:
-    """Return the aggregate's version at an event."""
+    """Return the aggregate's version at an event. Raises `DataError` at a tombstone or an erased event."""
+    if event.type in TOMBSTONES or (event.packed_metadata is not None and event.erased):
+        raise DataError(f"events of aggregate {event.stream!r} were deleted or erased, which the library cannot handle")
     return event.version if event.packed_metadata is None else int(event.metadata.get(VERSION_KEY, event.version))
 
 

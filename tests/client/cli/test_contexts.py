@@ -89,5 +89,5 @@ def test_deleting_a_context_needs_confirmation(run):
     deleted = run("context", "delete", "shop", "--yes")
 
     assert (unasked[0], deleted[0]) == (2, 0)
-    assert "its bytes stay" in deleted[1]
+    assert "is deleted" in deleted[1]
     assert "shop" not in run("context", "list")[1]

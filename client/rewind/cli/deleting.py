@@ -1,0 +1,153 @@
+"""`rewind delete`, `truncate`, `erase` and `context retention`: the commands that delete events."""
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any
+
+import click
+
+from rewind import arguments
+from rewind.blocking.store import Store
+from rewind.cli.events import ExpectedType, confirm, context, print_context
+from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.output import iso
+from rewind.core.request_types import ReadConsistency
+from rewind.core.seek import Seek, SeekResult, seek_position, seek_time
+from rewind.events import ALL, AppendResult
+from rewind_cluster.names import shown
+from rewind_cluster.settings import DURATION, UNITS_US
+from rewind_cluster.wire import UINT_MAX
+
+_yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
+_force_option = click.option("--force", is_flag=True, help="Do not wait until consumer groups have the events.")
+_expected_option = click.option(
+    "--expected", type=ExpectedType(), default="any", metavar="N", help="The version that the stream must have."
+)
+
+
+@click.command()
+@click.argument("stream")
+@_force_option
+@_expected_option
+@_yes_option
+@pass_options
+def delete(options: Options, stream: str, force: bool, expected: int, yes: bool) -> None:
+    """Delete all events of STREAM permanently."""
+    if not yes:
+        confirm("deleting a stream", f"Delete all events of the stream {stream!r}?")
+    with options.store() as store:
+        result = store.delete_stream(stream, expected, force=force)
+    _print_result(options, result, "is deleted", operation="delete", stream=stream)
+
+
+@click.command()
+@click.argument("stream")
+@click.option("--before", type=click.IntRange(min=1), required=True, metavar="N", help="The first version to keep.")
+@_force_option
+@_expected_option
+@_yes_option
+@pass_options
+def truncate(options: Options, stream: str, before: int, force: bool, expected: int, yes: bool) -> None:
+    """Delete the oldest events of STREAM permanently."""
+    if not yes:
+        confirm("truncating a stream", f"Delete the events of the stream {stream!r} before version {before}?")
+    with options.store() as store:
+        result = store.truncate_stream(stream, before, expected, force=force)
+    outcome = f"is truncated before version {before}"
+    _print_result(options, result, outcome, operation="truncate", stream=stream, before=before)
+
+
+@click.command()
+@click.argument("stream")
+@click.argument("versions", nargs=-1, type=click.IntRange(min=1), metavar="[VERSION]...")
+@click.option("--all", "is_all", is_flag=True, help="Erase every event that the stream has so far.")
+@_expected_option
+@_yes_option
+@pass_options
+def erase(options: Options, stream: str, versions: tuple[int, ...], is_all: bool, expected: int, yes: bool) -> None:
+    """Erase the data, metadata and IDs of events of STREAM permanently.
+
+    The events keep their versions, types and times.
+    """
+    if is_all == bool(versions):
+        raise click.UsageError("name the versions to erase, or give --all")
+    chosen = sorted(set(versions))
+    what = "all events" if is_all else f"version{'s' * (len(chosen) > 1)} {', '.join(map(str, chosen))}"
+    if not yes:
+        confirm("erasing events", f"Erase {what} of the stream {stream!r}?")
+    with options.store() as store:
+        result = store.erase(stream, ALL if is_all else chosen, expected)
+    _print_result(options, result, f"has {what} erased", operation="erase", stream=stream, versions=chosen or "all")
+
+
+def _print_result(options: Options, result: AppendResult | None, outcome: str, **request: Any) -> None:
+    """Print the request and its tombstone, which is missing if the stream does not exist."""
+    if not options.as_json:
+        outcome = "does not exist" if result is None else f"{outcome}; its tombstone is version {result.version}"
+        click.echo(f"{request['stream']} {outcome}")
+    elif result is None:
+        print_json({**request, "version": 0})
+    else:
+        location = {"version": result.version, "partition": result.partition, "position": result.position}
+        print_json({**request, **location, "time": iso(result), "token": result.token})
+
+
+class _CountingStore(Store):
+    """A store that can count the events that a retention policy would expire."""
+
+    def count_expiring(self, max_age: timedelta | None, max_events: int | None) -> int:
+        """Return how many positions a policy would expire now, beyond those that have expired already."""
+        extents = self._ask(partial(seek_position, 0))
+        due = {number: extent.newest - max_events if max_events else 0 for number, extent in extents.items()}
+        if max_age is not None:
+            by_age = self._ask(partial(seek_time, arguments.check_time(datetime.now(UTC) - max_age)))
+            due = {number: max(position, by_age[number].after) for number, position in due.items()}
+        return sum(max(0, due[number] - extent.expired) for number, extent in extents.items())
+
+    def _ask(self, seek: Seek) -> dict[int, SeekResult]:
+        calls, newest = self._calls, ReadConsistency(fresh=True, at_least=0)
+        requests = [(number, seek(calls.origin, number, newest, calls.timeout_us)) for number in calls.partitions]
+        return dict(self._engine.execute_all(requests))
+
+
+def _parse_age(text: str) -> timedelta | None:
+    if text == "never":
+        return None
+    found = DURATION.match(text)
+    if not found:
+        raise click.UsageError(f"--max-age {shown(text)} is neither a time such as 30d nor never")
+    return timedelta(microseconds=int(found[1]) * UNITS_US[found[2]])
+
+
+def _parse_count(text: str) -> int | None:
+    if text == "never":
+        return None
+    if not (text.isascii() and text.isdigit() and len(text) < len(str(UINT_MAX)) - 1 and int(text)):
+        raise click.UsageError(f"--max-events {shown(text)} is neither a number from 1 on nor never")
+    return int(text)
+
+
+@context.command("retention")
+@click.argument("name")
+@click.option("--max-age", metavar="TIME|never", help="Expire events that are older than this, such as 30d.")
+@click.option("--max-events", metavar="N|never", help="Expire all but the newest N events of each partition.")
+@_yes_option
+@pass_options
+def retention(options: Options, name: str, max_age: str | None, max_events: str | None, yes: bool) -> None:
+    """Show or set how long the context NAME keeps its events.
+
+    A limit that is left out stays as it is. Expired events cannot be brought back.
+    """
+    changes: dict[str, Any] = {} if max_age is None else {"max_age": _parse_age(max_age)}
+    changes |= {} if max_events is None else {"max_events": _parse_count(max_events)}
+    with _CountingStore(replace(options.target, context=arguments.check_context(name))) as store:
+        found = store.open_context()
+        limits: dict[str, Any] = {"max_age": found.max_age, "max_events": found.max_events, **changes}
+        arguments.check_retention(**limits)
+        if any(changes.values()) and not yes:
+            count = store.count_expiring(**limits)
+            confirm("expiring events", f"Up to {count:,} events of the context {name!r} would expire now. Continue?")
+        if changes:
+            found = store.set_retention(name, **limits)
+    print_context(options, found)

@@ -1,0 +1,112 @@
+"""The commands that delete events, and `read`, `export` and `import` afterwards, against the real node."""
+
+import json
+import sys
+
+import click
+import pytest
+
+import rewind
+from rewind import NewEvent
+from rewind.cli import program
+from rewind_node.testing import MemoryCluster
+
+
+@pytest.fixture
+def store():
+    with MemoryCluster(partitions=1) as cluster, rewind.connect(cluster.url) as store:
+        store.url = cluster.url
+        store.append("person", [NewEvent("Said", b"%d" % number) for number in (1, 2, 3)])
+        yield store
+
+
+@pytest.fixture
+def run(store, capsys):
+    """Return a function that runs the command, and returns its exit code, stdout and stderr."""
+    return lambda *words: (program.run(["--servers", store.url, *words]), *capsys.readouterr())
+
+
+def lines(output):
+    return [json.loads(line) for line in output[1].splitlines()]
+
+
+def test_erase_prints_its_tombstone_and_read_marks_the_erased_events(run):
+    (result,) = lines(run("--json", "erase", "person", "3", "1", "--yes"))
+
+    assert list(result) == ["operation", "stream", "versions", "version", "partition", "position", "time", "token"]
+    assert (result["operation"], result["versions"], result["version"]) == ("erase", [1, 3], 4)
+    assert [line.get("erased") for line in lines(run("--json", "read", "person"))] == [True, None, True, None]
+
+
+def test_read_shows_what_a_truncation_has_left(run):
+    assert run("truncate", "person", "--before", "3", "--expected", "3", "--yes")[:2] == (
+        0,
+        "person is truncated before version 3; its tombstone is version 4\n",
+    )
+    assert [line["version"] for line in lines(run("--json", "read", "person"))] == [3, 4]
+    assert run("read", "person", "--after", "1")[0] == 1
+
+
+def test_a_missing_stream_has_version_0(run):
+    assert lines(run("--json", "delete", "nobody", "--yes")) == [
+        {"operation": "delete", "stream": "nobody", "version": 0}
+    ]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "delete person",
+        "truncate person --before 2",
+        "erase person --all",
+        "erase person --yes",
+        "erase person 1 --all --yes",
+        "context retention default --max-events 1",
+        "context retention default --max-events 0 --yes",
+        "context retention default --max-age 0s --yes",
+        "context retention default --max-age soon --yes",
+    ],
+)
+def test_nothing_is_deleted_without_confirmation_or_with_wrong_options(run, store, command):
+    assert run(*command.split())[0] == 2
+    assert (store.version("person"), store.contexts()[0].max_events, store.contexts()[0].max_age) == (3, None, None)
+
+
+def test_retention_counts_what_would_expire_and_keeps_an_omitted_limit(run, monkeypatch):
+    questions = []
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    monkeypatch.setattr(click, "confirm", lambda question, **_: questions.append(question))
+
+    run("context", "retention", "default", "--max-age", "30d")
+    changed = run("context", "retention", "default", "--max-events", "1")
+    run("context", "retention", "default", "--max-events", "never")
+
+    assert [question.split()[2] for question in questions] == ["0", "2"]
+    assert changed[1] == "default  partitioned, max age 30d, max 1 events per partition\n"
+    (listed,) = lines(run("--json", "context", "list"))
+    assert (listed["max_age_seconds"], listed["max_events"]) == (30 * 86_400, None)
+
+
+@pytest.mark.parametrize("what", [(), ("person",), ("--prefix", "per")])
+def test_an_export_warns_only_if_events_are_missing(run, store, what):
+    complete = run("export", *what)
+    store.truncate_stream("person", 3)
+
+    truncated = run("export", *what)
+
+    assert complete[2] == ""
+    assert [line["type"] for line in lines(truncated)] == ["Said", "$truncated"]
+    assert "would skip work" in truncated[2]
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"), [("delete person", "1 was deleted"), ("erase person 2", "2 was erased")]
+)
+def test_an_import_does_not_bring_events_back(run, store, tmp_path, command, reason):
+    file = tmp_path / "person.jsonl"
+    file.write_text(run("export")[1] + '{"stream":"person","type":"Said","data":4}\n' * 3, "utf-8")
+    run(*command.split(), "--yes")
+
+    code, _, errors = run("import", str(file))
+
+    assert (code, reason in errors, store.version("person")) == (1, True, 4)

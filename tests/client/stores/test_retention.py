@@ -1,0 +1,180 @@
+"""Retention as applications see it, against the real node with short steps."""
+
+import itertools
+import logging
+import time
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from unittest.mock import patch
+from uuid import uuid4
+
+import pytest
+from both_shells import PAUSE_S
+
+import rewind
+from rewind import NO_STREAM, EventsDeleted, NewEvent
+from rewind_node.core import retention
+from rewind_node.testing import MemoryCluster
+
+CLICK = NewEvent("Clicked", b"{}")
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def memory() -> Iterator[MemoryCluster]:
+    with patch.object(retention, "STEP_US", 300_000), MemoryCluster(partitions=2) as cluster:
+        yield cluster
+
+
+class Clicks:
+    """A context in which `expire` leaves the newest two events of each partition."""
+
+    def __init__(self, store: rewind.Store, name: str) -> None:
+        self.store, self.name = store, name
+        names = [f"page-{number}" for number in range(20)]
+        self.streams = [next(each for each in names if store.partition_of(each) == number) for number in (1, 2)]
+
+    def append(self, count: int) -> None:
+        for stream in self.streams * count:
+            self.store.append(stream, CLICK)
+
+    def expire(self) -> None:
+        self.store.set_retention(self.name, max_events=2)
+        until(lambda: all(len(list(self.store.read(each, after=None))) <= 2 for each in self.streams))
+
+
+@pytest.fixture
+def clicks(memory: MemoryCluster) -> Iterator[Clicks]:
+    with rewind.connect(memory.url) as store:
+        name = store.create_context(f"clicks-{next(NUMBERS)}").name
+        yield Clicks(store.with_context(name), name)
+
+
+def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        time.sleep(PAUSE_S)
+
+
+def positions(events: Any) -> list[int]:
+    return sorted(event.position for event in events)
+
+
+def test_the_oldest_events_expire_and_a_new_reader_starts_after_them(clicks: Clicks) -> None:
+    clicks.append(5)
+
+    clicks.expire()
+
+    for options in ({}, {"ordered": True}, {"ordered": True, "reverse": True}):
+        assert positions(clicks.store.read_all(**options)) == [4, 4, 5, 5]
+    for ordered in (False, True):
+        with clicks.store.subscribe(ordered=ordered) as subscription:
+            assert subscription.checkpoint.endswith("/1:3,2:3")
+            assert positions(itertools.islice(subscription, 4)) == [4, 4, 5, 5]
+    with pytest.raises(EventsDeleted) as raised:
+        list(clicks.store.read(clicks.streams[0]))
+    assert raised.value.first_version == 4
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_an_overtaken_reader_is_told_where_to_continue(clicks: Clicks, ordered: bool, caplog: Any) -> None:
+    store, began = clicks.store, datetime.now(UTC) - timedelta(minutes=1)
+    stopped = store.read_all().checkpoint
+    clicks.append(5)
+    clicks.expire()
+
+    with pytest.raises(EventsDeleted) as reading:
+        list(store.read_all(after=stopped, ordered=ordered))
+    with pytest.raises(EventsDeleted) as subscribing:
+        store.subscribe(after=stopped, ordered=ordered)
+    with pytest.raises(EventsDeleted):
+        list(store.read_all(after=began, ordered=ordered))
+    with store.subscribe(after=began, ordered=ordered) as subscription, pytest.raises(EventsDeleted) as running:
+        list(subscription)
+
+    assert reading.value.checkpoint == subscribing.value.checkpoint
+    assert rewind.has_reached(running.value.checkpoint, subscription.checkpoint)
+    assert positions(store.read_all(after=reading.value.checkpoint)) == [4, 4, 5, 5]
+    with caplog.at_level(logging.WARNING, "rewind.client"):
+        assert positions(store.read_all(after=stopped, ordered=ordered, skip_expired=True)) == [4, 4, 5, 5]
+        with store.subscribe(after=stopped, ordered=ordered, skip_expired=True) as subscription:
+            assert positions(itertools.islice(subscription, 4)) == [4, 4, 5, 5]
+    assert caplog.text.count("expired before they were read; skipping them") == 4
+
+
+def test_each_subscription_of_a_shared_feed_decides_for_itself(clicks: Clicks) -> None:
+    store = clicks.store
+    store._engine.core.subscriptions.dedicated_max = 0
+    began = datetime.now(UTC) - timedelta(minutes=1)
+    clicks.append(5)
+    clicks.expire()
+
+    with store.subscribe(after=rewind.NOW), store.subscribe(after=began) as strict:
+        with store.subscribe(after=began, skip_expired=True) as skipping:
+            assert positions(itertools.islice(skipping, 4)) == [4, 4, 5, 5]
+        with pytest.raises(EventsDeleted):
+            list(strict)
+
+
+def test_an_overtaken_group_is_reported_and_stays_stopped_unless_it_skips(clicks: Clicks) -> None:
+    store = clicks.store
+    store.reset_group("stats", after=None)
+    clicks.append(5)
+    clicks.expire()
+
+    until(lambda: any(f"stats of context {clicks.name} lags" in line for line in store.status()["attention"]))
+    for _ in range(2):
+        with pytest.raises(EventsDeleted, match="rewind group reset stats"), store.group("stats") as group:
+            list(group)
+    with store.group("stats", skip_expired=True) as group:
+        assert positions(each.event for each in itertools.islice(group, 4) if each.ack()) == [4, 4, 5, 5]
+    assert store.group_status("stats").lag == 0
+
+
+def test_a_stream_whose_events_have_all_expired_starts_again(clicks: Clicks) -> None:
+    store, event = clicks.store, NewEvent("Clicked", b"first", id=uuid4())
+    store.append("session", [CLICK, event])
+    store.set_retention(clicks.name, max_age=timedelta(milliseconds=1))
+    with store.subscribe_stream("session", after=None) as subscription:
+        until(lambda: store.version("session") == 0)
+        store.set_retention(clicks.name)
+        assert (list(store.streams()), list(store.read("session"))) == ([], [])
+
+        assert store.append("session", CLICK, NO_STREAM).version == 1
+        assert store.append("session", event, idempotent=True).version == 2
+
+        successors = (each.version for each in subscription if each.position > 2)
+        assert list(itertools.islice(successors, 2)) == [1, 2]
+
+
+def test_a_subscription_to_one_stream_does_not_skip_expired_events_unasked(clicks: Clicks) -> None:
+    clicks.append(5)
+    clicks.expire()
+
+    with clicks.store.subscribe_stream(clicks.streams[0], 1) as subscription, pytest.raises(EventsDeleted):
+        next(subscription)
+    for options in ({"after": None}, {"after": 1, "skip_expired": True}):
+        with clicks.store.subscribe_stream(clicks.streams[0], **options) as subscription:
+            assert next(subscription).version == 4
+
+
+def test_a_hundred_readers_that_start_under_load_get_no_error(clicks: Clicks) -> None:
+    clicks.append(3)
+    clicks.expire()
+
+    with patch.object(retention, "STEP_US", 10_000_000):  # A reader has a step's head start, on a slow machine too.
+        clicks.store.set_retention(clicks.name, max_events=3)
+        for _ in range(100):
+            clicks.append(1)
+            assert len(list(clicks.store.read_all())) == 6
+
+
+@pytest.mark.parametrize("limits", [{"max_age": 5}, {"max_age": timedelta(0)}, {"max_events": 0}, {"max_events": 1.0}])
+def test_invalid_limits_are_refused(clicks: Clicks, limits: dict[str, Any]) -> None:
+    with pytest.raises(rewind.InvalidArgument):
+        clicks.store.set_retention(clicks.name, **limits)
+
+
+def test_the_retention_of_a_missing_context_cannot_be_set(clicks: Clicks) -> None:
+    with pytest.raises(rewind.ContextNotFound):
+        clicks.store.set_retention("nowhere", max_events=1)

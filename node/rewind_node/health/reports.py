@@ -14,6 +14,7 @@ from rewind_cluster.util.formatting import format_age
 from rewind_node.connections.peers import REASONS_REPORTED_MAX, PeerReport
 from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
+from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.peer_discovery import moved_nodes
 from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard_nodes
 from rewind_node.state import State
@@ -97,6 +98,7 @@ class Reporter:
 
     def send_periodic(self) -> None:
         """Send the report of this second."""
+        check_compactions(self._state)
         state = self._state
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
         state.activity.advance(state.now_us)
@@ -143,6 +145,18 @@ def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = 
     for line in lines:
         if log and line not in before:
             state.log.warning(line, topic=topic)
+
+
+def check_compactions(state: State) -> None:
+    """Warn of each replica that does not compact its log because a self-check has failed."""
+    lines = [
+        f"partition {partition} is not compacted, because {replica.index.snapshots.problem}: nothing is lost, but "
+        "deleted data stays on this node; report this bug, and move the replica"
+        for partition, replica in state.replicas.items()
+        if isinstance(replica, DataPartition) and replica.index.snapshots.problem
+    ]
+    if lines or "compaction" in state.warnings:
+        set_warnings(state, "compaction", lines)
 
 
 def check_timestamps(state: State) -> None:

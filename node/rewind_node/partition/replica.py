@@ -316,6 +316,11 @@ class Replica(ABC):
             envelopes += self._collect_output()
         return envelopes
 
+    def set_compacted(self, index: int) -> None:
+        """Record that the log holds nothing that was deleted before `index`. The turn's `persist` stores it."""
+        assert index > self.compacted
+        self.compacted, self._state_changed = index, True
+
     def put_state(self) -> None:
         """Write term, vote, membership and the index of the last checkpoint to the store."""
         raft = self.raft

@@ -95,6 +95,7 @@ class SnapshotState:
         self._partition = partition
         self.row = self.checkpointed = store.snapshot_row(partition)
         self.is_complete = self.row.last >= self.row.horizon
+        self.failure: tuple[int, str] | None = None  # A compaction under this snapshot has failed, for this reason.
         self._owners: dict[int, str] | None = None  # These are read from the newest snapshot when first needed.
 
     @property
@@ -111,6 +112,13 @@ class SnapshotState:
     def is_due(self) -> bool:
         """Whether a deletion or a watermark follows the newest snapshot, so that compaction needs another."""
         return self.row.last_deletion > self.row.last
+
+    @property
+    def problem(self) -> str:
+        """The reason why a self-check keeps the replica from compacting its log, or ""."""
+        if self.row.verified < self.row.last:
+            return f"its state differs from the snapshot at entry {self.row.last}"
+        return "" if self.failure is None else self.failure[1]
 
     def compacted_entry_applied(self, entry: Entry) -> None:
         """Raise the horizon to that of a compacted entry, which always lies beyond the entry."""

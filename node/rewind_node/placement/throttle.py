@@ -1,4 +1,4 @@
-"""The rebalancing throttle, which limits the time spent on sending, receiving and deleting replicas, and on backups.
+"""The throttle of background work: sending, receiving and deleting replicas, backups, and log compaction.
 
 All of these run in slices, within one `copy-share` of the node's time. While none is in progress, a turn pays nothing.
 """
@@ -8,6 +8,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import FOREVER_US
 from rewind_node.connections.clients import Client
 from rewind_node.partition.replica import Replica
+from rewind_node.placement.compactor import Compactor
 from rewind_node.placement.log_reads import LogReads
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State
@@ -55,6 +56,7 @@ class RebalanceThrottle:
     def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
         self.active = False
         self.deadline_us = FOREVER_US  # when the next slice is due
+        self.compactor = Compactor(state)
         self._state = state
         self._replica_deletion = replica_deletion
         self._log_reads = LogReads(state)
@@ -77,7 +79,9 @@ class RebalanceThrottle:
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
-        self.active = bool(self._senders or state.backlogs or self._log_reads) or self._replica_deletion.due is not None
+        self.compactor.poll()
+        has_work = bool(self._senders or state.backlogs or self._log_reads or self.compactor)
+        self.active = has_work or self._replica_deletion.due is not None
 
     def queue_log_read(self, client: Client, message: ReadLog) -> None:
         """Queue a backup's request, which is served in this turn if a slice is allowed."""
@@ -107,8 +111,9 @@ class RebalanceThrottle:
         if deleting is not None:
             self._replica_deletion.delete_slice(deleting)
         has_read = not wait and self._log_reads.serve_one()
-        self._sliced = any([deleting is not None, has_read, self._send(wait=wait), self._receive(wait=wait)])
-        return deleting is not None
+        has_written = self.compactor.work(wait=wait) or deleting is not None
+        self._sliced = any([has_written, has_read, self._send(wait=wait), self._receive(wait=wait)])
+        return has_written
 
     def _send(self, *, wait: bool) -> bool:
         for replica in self._senders:
@@ -148,6 +153,7 @@ class RebalanceThrottle:
             self.deadline_us = 0
         elif (
             waiting
+            or self.compactor
             or self._log_reads.is_due
             or self._replica_deletion.due is not None
             or any(each.raft.has_catch_up_due for each in self._senders)

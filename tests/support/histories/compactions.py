@@ -23,7 +23,9 @@ class CompactionChecker:
     def check(self, replicas: Iterable[Replica], where: str, *, may_be_corrupt: bool, always: bool = False) -> None:
         """Check those of a node's replicas that have changed, or with `always` all of them."""
         for replica in replicas:
-            if not isinstance(replica, DataPartition) or not replica.index.snapshots.row.last_deletion:
+            if not isinstance(replica, DataPartition):
+                continue
+            if not replica.index.snapshots.row.last_deletion and not replica.raft.log.horizon:
                 continue
             try:
                 problems = list(self._check(replica, always=always))
@@ -37,8 +39,8 @@ class CompactionChecker:
         before = self._seen.get(key)
         now = self._seen[key] = replica, replica.compacted, row.horizon, replica.is_complete
         self.compactions += before is not None and before[0] is replica and before[1] < replica.compacted
-        if row.verified < row.last:
-            yield WRONG_STATE, f"it differs from the snapshot at entry {row.last}"
+        if problem := replica.index.snapshots.problem:
+            yield WRONG_STATE, f"it fails a self-check, because {problem}"
         if replica.leading and replica.applied < max(row.horizon, replica.raft.log.horizon):
             yield WRONG_STATE, f"it leads at entry {replica.applied}, before its horizon"
         if (always or now != before) and (replica.compacted or row.horizon):

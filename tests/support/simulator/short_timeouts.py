@@ -12,6 +12,7 @@ from unittest.mock import patch
 from rewind_cluster.raft import deferred_followers
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
+from rewind_node.partition import compaction, data_partition, snapshots
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
 from rewind_node.trackers import failure_detector
 
@@ -22,6 +23,16 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (controller, "LEVEL_INCREASE_DELAY_US", 2_000_000),
     (replica_lifecycle, "GRACE_US", 2_000_000),
     (leader_transfer, "STEADY_US", 3_000_000),
+)
+# Frequent snapshots in several parts, and compactions in many slices, so that faults strike in the middle of both.
+SMALL_COMPACTIONS: tuple[tuple[ModuleType, str, int], ...] = (
+    (data_partition, "SNAPSHOT_INTERVAL_US", 700_000),
+    (snapshots, "PART_BYTES", 256),
+    (compaction, "SLICE_BYTES", 3 * compaction.ENTRY_COST_BYTES),
+    (compaction, "ROWS_AT_ONCE", 3),
+    (compaction, "DELETIONS_MAX", 3),
+    (compaction, "TARGETS_MAX", 4),
+    (compaction, "NEARBY_ENTRIES", 2),
 )
 # Waits that only cost time in short runs.
 SHORT_RUN_US = ((replica_lifecycle, "GRACE_US", 1_000_000), (leader_transfer, "STEADY_US", 1_000_000))
@@ -38,6 +49,7 @@ SMALL_RUN_SIZES: tuple[tuple[object, str, object], ...] = (
 def hurried(*, miniature: bool = False, short: bool = False) -> Iterator[None]:
     """Apply the shorter timeouts within the block."""
     with ExitStack() as stack:
-        for owner, name, value in SHORT_US + (SMALL_RUN_SIZES if miniature else ()) + (SHORT_RUN_US if short else ()):
+        changes = SHORT_US + SMALL_COMPACTIONS + (SMALL_RUN_SIZES if miniature else ())
+        for owner, name, value in changes + (SHORT_RUN_US if short else ()):
             stack.enter_context(patch.object(owner, name, value))
         yield

@@ -62,6 +62,7 @@ SETTLES_US = 90_000_000
 SETTLES_LOOK_US = 1_000_000
 WELL_US = 10_000_000  # a few reports, and the time for which a problem that is over may still be shown
 WELL_LOOK_US = 250_000
+COMPACTS_US = 25_000_000  # This covers the interval between snapshots, and a repair that the compaction may set off.
 
 
 class Verdict:
@@ -74,6 +75,7 @@ class Verdict:
         self._workload = workload
         self._terms_watched_us = SHORT_TERMS_WATCHED_US if plan.shape.short else TERMS_WATCHED_US
         self._cut_pair: set[int] = set()  # the hosts at the ends of the cut that is kept
+        self._last_deletions: dict[int, int] = {}  # This is the newest deletion or watermark of each partition.
 
     def reach(self) -> None:
         """Heal all faults and check that the cluster recovers."""
@@ -101,6 +103,34 @@ class Verdict:
             self._see_deleted_contexts()
         for surprise in self._workload.records.surprises:
             self._found(SURPRISE, surprise)
+        self._see_compactions()
+
+    def _see_compactions(self) -> None:
+        """Check that every replica compacts all that was deleted, and report what the checks of the whole run found."""
+        world, checker = self._world, self._world.compaction_checker
+        if not world.run_while(lambda: next(self._uncompacted(), None), world.now_us + COMPACTS_US, WELL_LOOK_US):
+            for text in self._uncompacted():
+                self._found(NO_CATCH_UP, f"{text}, {COMPACTS_US // 1_000_000} s after the cluster had settled")
+        for host in world.hosts:
+            world.check_compactions(host, always=True)
+        if checker.compactions:
+            world.tally["compactions"] = checker.compactions
+        for kind, text in checker.problems.items():
+            self._found(kind, text)
+
+    def _uncompacted(self) -> Iterator[str]:
+        """Yield the voters that have not compacted the deletions that were applied when this was first called."""
+        for partition in range(1, self._plan.shape.partitions + 1):
+            leader = self._world.leader(partition)
+            leading = self._world.replica(leader, partition) if leader is not None else None
+            if leader is None or not isinstance(leading, DataPartition):
+                continue
+            deleted = self._last_deletions.setdefault(partition, leading.index.snapshots.row.last_deletion)
+            for host in self._world.hosts:
+                replica = self._world.replica(host, partition)
+                is_member = replica is not None and replica.raft.replica in leading.raft.membership.voters
+                if replica and is_member and replica.compacted < deleted and not self._is_cut_off(host, leader):
+                    yield f"partition {partition} on {host.name} has not compacted the deletion at {deleted}"
 
     def _keep_cut(self, sender: Host, receiver: Host) -> None:
         """Keep a one-way cut, if the cluster must tolerate it.
@@ -310,7 +340,8 @@ class Verdict:
             hidden = {partition_of(flip) for flip in host.engine.damaged_rows() if flip.table.startswith(LOG_PREFIX)}
             for partition, replica in sorted(host.node.state.replicas.items() if host.node is not None else ()):
                 if partition not in hidden:
-                    log = log_of_store(replica.store, partition, host.name, replica.applied)
+                    originals = self._world.uncompacted.originals
+                    log = log_of_store(replica.store, partition, host.name, replica.applied, originals)
                     if isinstance(replica, DataPartition):
                         log.groups = views_of(replica.index.groups)
                         log.marks = {

@@ -1,0 +1,321 @@
+"""Log compaction: one pass of a replica over its own log, which removes all that was deleted before a snapshot.
+
+The pass walks from the previous snapshot to the entry before the new one. The new snapshot stays, because it has the
+only copy of the state that the compacted entries held. Entries without events become gaps. The deletions and
+watermarks on the way are collected and carried out: the indexes lead to the older entries that they concern.
+
+Each step leaves a valid log, and a pass can start over at any time. That is because a deletion's record stays as long
+as its tombstone, whatever deletes the tombstone also deletes all that the record did, and gaps keep their watermarks.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice, takewhile
+
+from rewind_cluster.deletion.records import Deletion, Watermark, unpack_deletion
+from rewind_cluster.entry import MEMBERSHIP, Entry
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.records import RecordKind, iterate_body
+from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.entry_compaction import (
+    CompactionError,
+    check_compacted,
+    merge_gaps,
+    remove_events,
+    watermarks_of,
+)
+from rewind_node.partition.position_index import ROW_POSITIONS_MAX
+from rewind_node.partition.snapshots import unpack_part
+from rewind_node.storage.store import PositionRow, Store
+
+SLICE_BYTES = 256 * 1024  # A slice costs about this much. It takes a few milliseconds, and is one commit.
+ENTRY_COST_BYTES = 2048  # Handling an entry or an index row of any size takes as long as copying this many bytes.
+ROWS_AT_ONCE = 128  # Index rows are read in batches, because no iterator may outlive a write.
+DELETIONS_MAX = 16_384  # This many are collected before they are carried out: a few MB.
+TARGETS_MAX = 65_536  # The indexes of this many entries are collected, so that most entries are rewritten only once.
+NEARBY_ENTRIES = 16  # Entries this close are rewritten together with those between them, which keeps pages full.
+
+Steps = Iterator[int]  # Work in steps, each of which yields its cost in bytes. Other code runs between two of them.
+
+
+def is_due(index: EventIndex, compacted: int) -> bool:
+    """Return whether a replica is complete, and its checkpoint has a verified snapshot beyond `compacted`.
+
+    A pass that has failed its self-check is not repeated under the same snapshot.
+    """
+    snapshot, failure = index.snapshots.checkpointed, index.snapshots.failure
+    if failure is not None and failure[0] == snapshot.last:
+        return False
+    return index.snapshots.is_complete and snapshot.verified == snapshot.last >= max(snapshot.horizon, compacted + 1)
+
+
+class Compaction:
+    """One pass, which must be due.
+
+    The caller must have evicted the entries up to `horizon` from the log's cache. `work` raises `DamagedError` on
+    corruption and `CompactionError` if the self-check fails; either ends the pass.
+    """
+
+    def __init__(self, store: Store, index: EventIndex, compacted: int) -> None:
+        snapshot = index.snapshots.checkpointed
+        self.horizon = snapshot.last
+        self.read_bytes = 0
+        self.freed_bytes = 0
+        self._store = store
+        self._index = index
+        self._partition = index.partition
+        self._last = snapshot.first - 1  # No entry after this one is touched.
+        self._watermarks: dict[int, Watermark] = {}  # These are collected and not yet carried out, as are the next.
+        self._deletions: defaultdict[int, dict[str, list[tuple[int, Deletion]]]] = defaultdict(dict)
+        self._deletion_count = 0
+        self._steps = self._walk(compacted)
+
+    def work(self) -> bool:
+        """Do one slice, and return whether the pass is finished."""
+        total = 0
+        for cost in self._steps:
+            total += cost
+            if total >= SLICE_BYTES:
+                return False
+        return True
+
+    # The walk.
+
+    def _walk(self, compacted: int) -> Steps:
+        first = self._first_of_snapshot(compacted) if compacted else 1
+        while first <= self._last:
+            entries = self._read(first, self._last)
+            for entry in entries:
+                self._collect(entry)
+            yield self._rewrite(entries)
+            first = entries[-1].index + 1
+            if self._deletion_count >= DELETIONS_MAX or first > self._last:
+                yield from self._carry_out()
+
+    def _first_of_snapshot(self, last: int) -> int:
+        """Return where an earlier snapshot begins, or the gap that has replaced it."""
+        entry = self._entry(last)
+        return entry.first_index if entry.is_gap else unpack_part(next(iterate_body(entry.body)).payload)[0]
+
+    def _collect(self, entry: Entry) -> None:
+        self._watermarks.update((watermark.context, watermark) for watermark in watermarks_of(entry))
+        for record in iterate_body(entry.body) if entry.event_count else ():
+            if record.kind == RecordKind.DELETION:
+                deletion = unpack_deletion(record.payload)
+                self._deletions[entry.context].setdefault(deletion.stream, []).append((entry.index, deletion))
+                self._deletion_count += 1 + len(deletion.erased)
+
+    def _carry_out(self) -> Steps:
+        for watermark in self._watermarks.values():
+            yield from self._expire(watermark)
+        for context in list(self._deletions):
+            targets: set[int] = set()
+            for indexes in self._entries_with_deleted_events(context):
+                targets.update(indexes)
+                yield ENTRY_COST_BYTES * (1 + len(indexes) // 16)
+                if len(targets) >= TARGETS_MAX:
+                    yield from self._rewrite_all(targets)
+                    targets.clear()
+            yield from self._rewrite_all(targets)
+        self._watermarks.clear()
+        self._deletions.clear()
+        self._deletion_count = 0
+
+    # Finding the entries that a deletion or a watermark concerns.
+
+    def _expire(self, watermark: Watermark) -> Steps:
+        """Remove a context's entries up to a watermark, and their rows of positions.
+
+        The last row stays, because it may be the one that has the context's newest position.
+        """
+        context = watermark.context
+        oldest = next(self._store.position_rows(self._partition, context, 1), None)
+        reached = 0 if oldest is None else oldest.first_position - 1
+        # A row that corruption hides would leave its entry in the log for ever. The row that a pass keeps is dead.
+        if (
+            oldest is not None
+            and reached
+            and self._store.entry_position_and_timestamp(self._partition, oldest.index)[0]
+        ):
+            raise self._hole(context, reached)
+        for rows in self._position_rows(context, watermark.position):
+            yield from self._rewrite_all(row.index for row in rows)
+            reached = rows[-1].last_position
+            self._store.delete_positions(self._partition, context, 0, self._row_at(context, reached).first_position)
+        if reached < watermark.position:
+            raise self._hole(context, reached + 1)
+
+    def _row_at(self, context: int, position: int) -> PositionRow:
+        """Return the last stored row that begins at or before a position."""
+        row = next(self._store.position_rows(self._partition, context, position, reverse=True), None)
+        if row is None:
+            raise self._hole(context, position)
+        return row
+
+    def _hole(self, context: int, position: int) -> DamagedError:
+        return DamagedError(f"context {context} has a hole at position {position} of partition {self._partition}")
+
+    def _position_rows(self, context: int, through: int) -> Iterator[list[PositionRow]]:
+        """Yield batches of a context's stored rows up to position `through`, as far as they lead to walked entries."""
+        position = 0  # The oldest rows may be deleted, so the first row begins anywhere.
+        while position < through:
+            stored = self._store.position_rows(self._partition, context, position + 1)
+            rows = list(islice(stored, ROWS_AT_ONCE))
+            del stored
+            for number, row in enumerate(rows):
+                if position and not row.first_position <= position + 1 <= row.last_position:
+                    raise self._hole(context, position + 1)
+                if row.first_position > through or row.index > self._last:
+                    rows, position = rows[:number], through
+                    break
+                position = row.last_position
+            if not rows:
+                return
+            yield rows
+
+    def _entries_with_deleted_events(self, context: int) -> Iterator[list[int]]:
+        """Yield batches of the indexes of entries that a context's collected deletions may concern."""
+        for stream, deletions in self._deletions[context].items():
+            for index, deletion in deletions:
+                for first, last in ((1, deletion.first_version - 1), *deletion.erased):
+                    yield from self._entries_of_versions(context, stream, first, last, index)
+        # The stream index omits the rows up to the applied watermark, which may be later than the snapshot.
+        for rows in self._position_rows(context, self._index.deletions.watermark(context).position):
+            yield [row.index for row in rows]
+
+    def _entries_of_versions(self, context: int, stream: str, first: int, last: int, until: int) -> Iterator[list[int]]:
+        """Yield batches of the indexes, up to `until`, of the entries with a stream's versions `first` to `last`."""
+        while first <= last:
+            found = self._index.streams.rows(context, stream, first - 1, reverse=False)
+            wanted = takewhile(lambda row: row.first_version <= last and row.entry_index <= until, found)
+            rows = list(islice(wanted, ROWS_AT_ONCE))
+            del found, wanted
+            yield [row.entry_index for row in rows]
+            first = rows[-1].last_version + 1 if len(rows) == ROWS_AT_ONCE else last + 1
+
+    # Rewriting.
+
+    def _rewrite_all(self, indexes: Iterable[int]) -> Steps:
+        """Rewrite the entries that cover some indexes."""
+        for first, last in _stretches(sorted(indexes)):
+            index = first
+            while index <= last:
+                entries = self._read(index, last)
+                yield self._rewrite(entries)
+                index = entries[-1].index + 1
+
+    def _rewrite(self, entries: list[Entry]) -> int:
+        """Compact consecutive entries, merge them with the gaps around them, and return the cost."""
+        cost = sum(len(entry.data) + ENTRY_COST_BYTES for entry in entries)
+        before = [*self._gap_at(entries[0].first_index - 1), *entries, *self._gap_at(entries[-1].index + 1)]
+        thinned = list(map(self._without_deleted_events, before))
+        is_dead = [
+            self._is_expired(entry) or (not entry.event_count and entry.kind is not MEMBERSHIP) for entry in thinned
+        ]
+        after = merge_gaps(thinned, is_dead, self.horizon)
+        self._check(before, after)
+        unchanged = set(map(id, before))
+        if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
+            self._store.rewrite_entries(self._partition, after[changed[0] : changed[-1] + 1])
+            self.freed_bytes += sum(len(entry.data) for entry in before) - sum(len(entry.data) for entry in after)
+        for old, new in zip(before, thinned, strict=True):
+            if old.event_count and new.is_gap:
+                self._merge_positions(old)
+        return cost
+
+    def _is_expired(self, entry: Entry) -> bool:
+        watermark = self._watermarks.get(entry.context)
+        return watermark is not None and entry.index <= watermark.index
+
+    def _without_deleted_events(self, entry: Entry) -> Entry:
+        if not entry.event_count or entry.context not in self._deletions or self._is_expired(entry):
+            return entry
+        return remove_events(entry, self._deletions[entry.context], self.horizon)
+
+    def _merge_positions(self, entry: Entry) -> None:
+        """Merge the row of an entry that has become a gap with adjacent rows that lead to gaps too."""
+        store, partition, context = self._store, self._partition, entry.context
+        own = self._row_at(context, entry.first_position)
+        rows = [own]
+        for position in (own.first_position - 1, own.last_position + 1):
+            row = next(store.position_rows(partition, context, position, reverse=True), None)
+            is_adjacent = row is not None and row.first_position <= position <= row.last_position
+            if row is not None and is_adjacent and not store.entry_position_and_timestamp(partition, row.index)[0]:
+                rows.append(row)
+        first, count = min(row.first_position for row in rows), sum(row.count for row in rows)
+        if len(rows) > 1 and count <= ROW_POSITIONS_MAX:
+            store.delete_positions(partition, context, first, first + count)
+            store.put_positions(partition, context, [PositionRow(first, count, max(row.index for row in rows))])
+
+    # Reading the log.
+
+    def _entry(self, index: int) -> Entry:
+        return self._read(index, index)[0]
+
+    def _read(self, first: int, last: int) -> list[Entry]:
+        """Return the stored entries from the one that covers `first` on, a slice of them at most."""
+        last = min(last, first + SLICE_BYTES // ENTRY_COST_BYTES)
+        entries = [*map(Entry.decode, self._store.entries(self._partition, first, last, SLICE_BYTES))]
+        index = min(first, entries[0].first_index)
+        for entry in entries:
+            if entry.first_index != index or entry.index < first:
+                raise DamagedError(f"entry {entry.index} of partition {self._partition} is stored in another's place")
+            index = entry.index + 1
+            self.read_bytes += len(entry.data)
+        return entries
+
+    def _gap_at(self, index: int) -> list[Entry]:
+        """Return the gap that covers an index, if there is one and it may be touched."""
+        if not 1 <= index <= self._last or self._store.entry_position_and_timestamp(self._partition, index)[0]:
+            return []
+        entry = self._entry(index)
+        return [entry] if entry.is_gap else []
+
+    # The self-check.
+
+    def _check(self, before: Sequence[Entry], after: Sequence[Entry]) -> None:
+        """Raise `CompactionError` unless new entries continue the chain and lack only what readers no longer get."""
+        originals = iter(before)
+        for entry in after:
+            replaced = [next(originals)]
+            while replaced[-1].index < entry.index:
+                replaced.append(next(originals))
+            if entry is replaced[0]:
+                continue
+            first, last = replaced[0], replaced[-1]
+            expected = (first.first_index, first.previous_digest, first.term, last.index, last.digest, last.term)
+            if (
+                entry.first_index,
+                entry.previous_digest,
+                entry.term,
+                entry.index,
+                entry.digest,
+                entry.term,
+            ) != expected:
+                raise CompactionError(f"it would break the chain of the log at entry {entry.index}")
+            for original in replaced:
+                if original.event_count and not (entry.is_gap and self._is_below_watermark(original)):
+                    check_compacted(original, entry, self)
+
+    def _is_below_watermark(self, entry: Entry) -> bool:
+        return entry.index <= self._index.deletions.watermark(entry.context).index
+
+    def is_deleted(self, entry: Entry, stream: str, version: int) -> bool:
+        """Return whether the applied state hides an event of an entry."""
+        deletions = self._index.deletions.of(entry.context, stream)
+        is_truncated = deletions is not None and entry.index <= deletions.index and version < deletions.first_version
+        return is_truncated or self._is_below_watermark(entry)
+
+    def is_erased(self, entry: Entry, stream: str, version: int) -> bool:
+        """Return whether the applied state erases an event of an entry."""
+        deletions = self._index.deletions.of(entry.context, stream)
+        return deletions is not None and entry.index <= deletions.index and deletions.is_erased(version)
+
+
+def _stretches(indexes: Sequence[int]) -> list[tuple[int, int]]:
+    """Return the first and last index of each stretch of nearby indexes, which ascend."""
+    stretches: list[tuple[int, int]] = []
+    for index in indexes:
+        is_near = stretches and index - stretches[-1][1] <= NEARBY_ENTRIES
+        stretches.append((stretches.pop()[0] if is_near else index, index))
+    return stretches

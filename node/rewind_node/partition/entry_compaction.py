@@ -1,0 +1,184 @@
+"""Compaction of single entries: removing deleted events, erasing others, and merging entries without events into gaps.
+
+These functions are pure. `check_compacted` guards against their own bugs, which would destroy the same data on all
+replicas within seconds: it decodes a result, and compares it with the original and with the replica's applied state.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
+from typing import NamedTuple, Protocol
+
+from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA, erase
+from rewind_cluster.deletion.records import Deletion, Watermark, pack_watermark, unpack_deletion, unpack_watermark
+from rewind_cluster.entry import MEMBERSHIP, Entry
+from rewind_cluster.records import NO_SESSION, RUN, RecordBatch, RecordKind, iterate_body, pack_run, unpack_run
+
+GAP_WATERMARKS_MAX = 16_384  # A gap keeps one watermark per context. This many are less than 1 MiB.
+
+# The deletions of one context by stream, each with the index of its entry.
+Deletions = Mapping[str, Sequence[tuple[int, Deletion]]]
+
+
+class CompactionError(Exception):
+    """A compacted entry would have lost or changed an event that is not deleted. It was not stored."""
+
+
+class AppliedDeletions(Protocol):
+    """The deletions that a replica has applied, as far as they concern the events of one entry."""
+
+    def is_deleted(self, entry: Entry, stream: str, version: int) -> bool:
+        """Return whether readers no longer get an event."""
+
+    def is_erased(self, entry: Entry, stream: str, version: int) -> bool:
+        """Return whether readers get an event without its content."""
+
+
+def remove_events(entry: Entry, deletions: Deletions, horizon: int) -> Entry:
+    """Return an entry without its deleted events and with its erased ones erased: itself, a partial entry or a gap."""
+    records = list(iterate_body(entry.body))
+    runs = {record.offset: unpack_run(record.payload) for record in records if record.kind == RUN}
+    if all(deletions.keys().isdisjoint(run.streams) for run in runs.values()):
+        return entry
+    body: list[bytes] = []
+    kept: set[tuple[str, int]] = set()
+    is_changed = False
+    for record in records:
+        if record.kind == RUN:
+            run, events = runs[record.offset], unpack_events(record.events)
+            names = _stream_versions(run)
+            offsets = [offset for offset, name in enumerate(names) if not _deletes(deletions, entry, *name)]
+            erased = erase(events, [offset for offset in offsets if _erases(deletions, entry, *names[offset])])
+            is_changed |= (
+                len(offsets) < len(names) or erased[:3] != events[:3] or _metadatas(erased) != _metadatas(events)
+            )
+            kept.update(names[offset] for offset in offsets)
+            body += _pack_runs(run, erased, offsets)
+        # A deletion stays as long as its tombstone, so that no replica can miss it.
+        elif record.kind == RecordKind.DELETION and unpack_deletion(record.payload)[:2] in kept:
+            body.append(bytes(entry.body[record.offset : record.offset + record.length]))
+    if not is_changed:
+        return entry
+    return entry.as_partial(b"".join(body), horizon) if kept else as_gap([entry], horizon)
+
+
+def _stream_versions(run: RecordBatch) -> list[tuple[str, int]]:
+    """Return the stream and the version of each event of a run."""
+    parts = zip(run.streams, run.first_versions, run.last_versions, strict=True)
+    return [(stream, version) for stream, first, last in parts for version in range(first, last + 1)]
+
+
+def _metadatas(events: Events) -> Sequence[bytes | None]:
+    return events.metadatas or [None] * events.event_count
+
+
+def _deletes(deletions: Deletions, entry: Entry, stream: str, version: int) -> bool:
+    later = (each for index, each in deletions.get(stream, ()) if entry.index <= index)
+    return any(version < each.first_version for each in later)
+
+
+def _erases(deletions: Deletions, entry: Entry, stream: str, version: int) -> bool:
+    ranges = (pair for index, each in deletions.get(stream, ()) if entry.index <= index for pair in each.erased)
+    return any(first <= version <= last for first, last in ranges)
+
+
+def _pack_runs(run: RecordBatch, events: Events, offsets: Sequence[int]) -> Iterator[bytes]:
+    """Yield a record for each stretch of consecutive `offsets` of a run. The parts keep their ends."""
+    names = _stream_versions(run)
+    parts = [part for part, count in enumerate(run.counts or [1] * len(run.streams)) for _ in range(count)]
+    for _, pairs in groupby(enumerate(offsets), key=lambda pair: pair[1] - pair[0]):
+        stretch = [offset for _, offset in pairs]
+        by_part = [list(group) for _, group in groupby(stretch, key=parts.__getitem__)]
+        streams, versions = map(list, zip(*(names[group[0]] for group in by_part), strict=True))
+        counts = None if len(by_part) == len(stretch) else list(map(len, by_part))
+        batch = RecordBatch(NO_SESSION, 0, 0, run.offset + stretch[0], streams, versions, counts, None)
+        yield pack_run(batch, pack_events(events.slice(stretch[0], stretch[-1] + 1)))
+
+
+# Gaps.
+
+
+def watermarks_of(entry: Entry) -> Iterator[Watermark]:
+    """Yield the watermarks in an entry. They never share one with events."""
+    if not entry.event_count and entry.kind is not MEMBERSHIP:
+        records = iterate_body(entry.body)
+        yield from (unpack_watermark(record.payload) for record in records if record.kind == RecordKind.WATERMARK)
+
+
+def as_gap(entries: Sequence[Entry], horizon: int) -> Entry:
+    """Return the gap that replaces adjacent entries of one term. It keeps the last watermark of each context."""
+    watermarks = {watermark.context: watermark for entry in entries for watermark in watermarks_of(entry)}
+    horizon = max(horizon, *(entry.horizon for entry in entries))
+    body = b"".join(map(pack_watermark, watermarks.values()))
+    return entries[-1].as_gap(entries[0].first_index, entries[0].previous_digest, horizon, body)
+
+
+def merge_gaps(entries: Sequence[Entry], is_dead: Sequence[bool], horizon: int) -> list[Entry]:
+    """Return consecutive entries with the dead ones replaced by as few gaps as possible."""
+    merged: list[Entry] = []
+    keys = [(dead, entry.term) for dead, entry in zip(is_dead, entries, strict=True)]
+    for (dead, _), pairs in groupby(zip(keys, entries, strict=True), key=itemgetter(0)):
+        adjacent = [entry for _, entry in pairs]
+        if not dead:
+            merged += adjacent
+            continue
+        for group in _within_limit(adjacent):
+            merged.append(group[0] if len(group) == 1 and group[0].is_gap else as_gap(group, horizon))
+    return merged
+
+
+def _within_limit(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+    """Split adjacent entries into groups whose watermarks fit one gap."""
+    group: list[Entry] = []
+    contexts: set[int] = set()
+    for entry in entries:
+        own = {watermark.context for watermark in watermarks_of(entry)}
+        if own and group and len(contexts | own) > GAP_WATERMARKS_MAX:
+            yield group
+            group, contexts = [], set()
+        group.append(entry)
+        contexts |= own
+    yield group
+
+
+# The self-check.
+
+
+class _Event(NamedTuple):
+    stream: str
+    version: int
+    type: str
+    id: bytes
+    data: bytes
+    metadata: bytes | None
+
+
+def check_compacted(original: Entry, compacted: Entry, applied: AppliedDeletions) -> None:
+    """Raise `CompactionError` unless a partial entry or a gap differs from an entry only by applied deletions."""
+    kept = _events_by_position(Entry.decode(compacted.data))
+    for position, event in _events_by_position(original).items():
+        left = kept.pop(position, None)
+        if left == event or applied.is_deleted(original, event.stream, event.version):
+            continue
+        erased = event._replace(id=ERASED_ID, data=b"", metadata=ERASED_METADATA)
+        if left != erased or not applied.is_erased(original, event.stream, event.version):
+            raise CompactionError(
+                f"it would {'change' if left else 'lose'} position {position} in entry {original.index}"
+            )
+    if kept:
+        raise CompactionError(f"it would add position {min(kept)} to entry {original.index}")
+
+
+def _events_by_position(entry: Entry) -> dict[int, _Event]:
+    found = {}
+    for record in iterate_body(entry.body):
+        if record.kind == RUN:
+            run, events = unpack_run(record.payload), unpack_events(record.events)
+            columns = zip(_stream_versions(run), events.types, events.datas, _metadatas(events), strict=True)
+            for offset, ((stream, version), kind, data, metadata) in enumerate(columns):
+                event_id = events.ids[offset * ID_BYTES : (offset + 1) * ID_BYTES]
+                found[entry.first_position + run.offset + offset] = _Event(
+                    stream, version, kind, event_id, data, metadata
+                )
+    return found

@@ -1,0 +1,86 @@
+"""The compactor: it has leaders log snapshots, and runs the compactions of a node's replicas in slices.
+
+The throttle decides when a slice may run. A compaction also runs whenever it falls behind the growth of its log, or a
+context with retention would fill the disk under steady load.
+"""
+
+from dataclasses import dataclass
+
+from rewind_node.partition.compaction import Compaction, is_due
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.entry_compaction import CompactionError
+from rewind_node.state import State
+from rewind_node.storage.layout import LEVEL_5_RECORDS
+
+# A compaction reads at least this many bytes for each byte that its log grows. It reads an expired entry twice.
+COMPACTION_GAIN = 4
+
+
+@dataclass(slots=True)
+class _Running:
+    """A compaction, its replica, and the replica's `logged_bytes` when it began."""
+
+    replica: DataPartition
+    compaction: Compaction
+    logged_bytes: int
+
+    @property
+    def is_behind(self) -> bool:
+        return self.compaction.read_bytes < COMPACTION_GAIN * (self.replica.logged_bytes - self.logged_bytes)
+
+
+class Compactor:
+    """The compactions of one node. One is abandoned when its replica leaves service, for example for a repair."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._running: dict[int, _Running] = {}  # The key is the partition. They take turns, in this order.
+
+    def __bool__(self) -> bool:
+        return bool(self._running)
+
+    def poll(self) -> None:
+        """Request the snapshots and start the compactions that are due."""
+        for replica in self._state.replicas.values():
+            if isinstance(replica, DataPartition) and replica.index.snapshots.row.last_deletion:
+                replica.index.streams.segments.compacted = replica.compacted
+                if replica.request_snapshot() | replica.request_checkpoint():
+                    self._state.touch(replica)
+                if (
+                    replica.partition not in self._running
+                    and replica.damage is None
+                    and is_due(replica.index, replica.compacted)
+                ):
+                    self._start(replica)
+
+    def _start(self, replica: DataPartition) -> None:
+        self._state.store.begin_pieces(LEVEL_5_RECORDS)
+        compaction = Compaction(replica.store, replica.index, replica.compacted)
+        replica.raft.log.evict_through(compaction.horizon)
+        self._running[replica.partition] = _Running(replica, compaction, replica.logged_bytes)
+
+    def work(self, *, wait: bool) -> bool:
+        """Do one slice, and return whether there was one. With `wait`, only a compaction that is behind gets it."""
+        running = next((each for each in self._running.values() if not wait or each.is_behind), None)
+        if running is None:
+            return False
+        replica = running.replica
+        del self._running[replica.partition]
+        if self._state.replicas.get(replica.partition) is replica and replica.damage is None:
+            self._state.touch(replica).guard(self._slice, running)
+        return True
+
+    def _slice(self, running: _Running) -> None:
+        replica, compaction = running.replica, running.compaction
+        freed_bytes = compaction.freed_bytes
+        try:
+            is_finished = compaction.work()
+        except CompactionError as error:
+            replica.index.snapshots.failure = compaction.horizon, str(error)
+            return
+        replica.freed_bytes += compaction.freed_bytes - freed_bytes
+        if is_finished:
+            replica.index.snapshots.failure = None
+            replica.set_compacted(compaction.horizon)
+        else:
+            self._running[replica.partition] = running

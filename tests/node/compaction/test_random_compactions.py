@@ -1,0 +1,56 @@
+"""Random mixtures of compaction, catch-up, repair and crashes, and the planted bugs that they or a script must show."""
+
+from random import Random
+
+import pytest
+from compaction_model import Author, Model, ModelReplica
+from compaction_scripts import lab
+from histories.uncompacted import UncompactedLogs
+from planted.compaction import IN_MODEL, IN_SCRIPTS
+from planted.plant import planted
+
+from rewind_cluster.errors import DamagedError
+from rewind_node.partition.entry_compaction import CompactionError
+from rewind_node.partition.snapshots import pack_snapshot
+
+SEEDS_MAX = 15
+# The search begins at these seeds, where the first few do not show a bug.
+BEGIN_AT = {"deletion acts on later entries": 10, "repair from a less compacted log": 13}
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_complete_replica_serves_what_the_uncompacted_log_gives(seed):
+    Model(seed).run()
+
+
+def test_a_snapshot_below_the_horizon_does_not_make_a_replica_complete():
+    author = Author(Random(1))
+    first = author.log(b"")
+    for _ in range(2):
+        author.events()
+        author.log(*pack_snapshot(author.index.snapshot(), len(author.entries) + 1))
+    replica = ModelReplica(author, UncompactedLogs())
+    entries = [first.as_gap(1, first.previous_digest, horizon=5), *author.entries[1:]]
+    replica.store.append_entries(1, entries)
+
+    complete = [replica.index.apply(entry) and replica.index.snapshots.is_complete for entry in entries]
+
+    assert complete == [False, False, False, False, True]
+
+
+@pytest.mark.parametrize("plant", IN_MODEL, ids=lambda plant: plant.name)
+def test_a_planted_bug_is_found_by_the_model(plant):
+    first = BEGIN_AT.get(plant.name, 0)
+
+    def run_seeds():
+        for seed in range(first, first + SEEDS_MAX):
+            Model(seed).run()
+
+    with planted(plant), pytest.raises((AssertionError, DamagedError, CompactionError)):
+        run_seeds()
+
+
+@pytest.mark.parametrize(("plant", "script"), IN_SCRIPTS, ids=[plant.name for plant, _ in IN_SCRIPTS])
+def test_a_planted_bug_is_found_by_its_script(make_cluster, plant, script):
+    with planted(plant), lab(make_cluster) as made, pytest.raises(AssertionError):
+        script(made)

@@ -1,0 +1,250 @@
+"""Scripted runs of a small cluster that compacts a partition. Each asserts its outcome, and some plants break it.
+
+They take a `Cluster` of `tests/node/conftest.py`. After every millisecond the replicas are checked against the
+uncompacted log.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from histories.compactions import CompactionChecker
+from histories.uncompacted import UncompactedLogs
+from msgspec.structs import replace
+
+from rewind_cluster import feature_levels
+from rewind_cluster.batches import AppendRun, pack_runs
+from rewind_cluster.client_messages import (
+    ANY_VERSION,
+    AppendBatch,
+    Code,
+    Failed,
+    GetVersion,
+    ReadStream,
+    unpack_chunk,
+)
+from rewind_cluster.columns import Events, pack_events, unpack_events
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_cluster.raft.messages import Append, Envelope, Heartbeat, Message
+from rewind_node.partition import data_partition, snapshots
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.storage import layout
+from rewind_node.storage.store import Store
+
+PARTITION = CONTEXT = 1
+SECRET = b"a secret to be deleted"
+
+
+class Lab:
+    """A cluster of three hosts with one data partition, and a client. `leader` leads at first."""
+
+    def __init__(self, cluster_type: Any, logs: UncompactedLogs) -> None:
+        self.cluster = cluster_type(3, partitions=1, level=feature_levels.V0_3).start()
+        self.checker = CompactionChecker(logs)
+        self.hosts = self.cluster.hosts
+        self.until(lambda: all(host.state.map.level == feature_levels.V0_3 for host in self.hosts))
+        self.leader = self.cluster.await_leader(PARTITION)
+        self.follower, self.other = (host for host in self.hosts if host is not self.leader)
+        self.client = self.cluster.client()
+        self.client.session(PARTITION)
+        self.sequence = 0
+
+    def replica(self, host: Any) -> DataPartition:
+        """Return a host's replica."""
+        return host.state.replicas[PARTITION]
+
+    def until(self, condition: Callable[[], Any]) -> Any:
+        """Let time pass until a condition holds, and assert that the checker finds nothing meanwhile."""
+
+        def checked() -> Any:
+            for host in self.hosts:
+                if host.node is not None:
+                    self.checker.check(host.state.replicas.values(), host.name, may_be_corrupt=True)
+            assert not self.checker.problems
+            return condition()
+
+        return self.cluster.until(checked)
+
+    def send(self, stream: str, data: bytes, *, host: Any = None, sequence: int = 0, **fields: Any) -> int:
+        """Send an append of one event, with a new sequence number unless one is given, and return the number."""
+        self.sequence += not sequence
+        sequence = sequence or self.sequence
+        kind = fields["deletion"].tombstone.value if "deletion" in fields else "T"
+        events = pack_events(Events(sequence.to_bytes(16), [kind], [data], None))
+        run = AppendRun(sequence, b"", [stream], [ANY_VERSION], None, None, events, **fields)
+        batch = AppendBatch(PARTITION, CONTEXT, self.client.session(PARTITION), 1, 1, self.client.deadline_us, 0)
+        self.client.send(host or self.leader, batch, *pack_runs([run]))
+        return sequence
+
+    def append(self, stream: str, data: bytes, **options: Any) -> list[Any]:
+        """Append one event, and return the answer."""
+        answer = self.client.answer(PARTITION, self.send(stream, data, **options))
+        assert answer[0] == Code.OK, answer
+        return answer
+
+    def delete(self, stream: str) -> None:
+        """Delete a stream."""
+        self.append(stream, b"{}", deletion=DeletionRequest(Tombstone.DELETED))
+
+    def await_compaction(self, *hosts: Any) -> None:
+        """Wait until some hosts have compacted all that the leader has applied."""
+        deletion = self.replica(self.leader).index.snapshots.row.last_deletion
+        replicas = [host.state.replicas for host in hosts]
+        self.until(lambda: all(PARTITION in each and each[PARTITION].compacted > deletion for each in replicas))
+
+    def has_secret(self, host: Any) -> bool:
+        """Return whether any row of a host has the secret."""
+        tables = (host.engine.scan(table, b"", b"\xff" * 20) for table in host.engine.tables())
+        return any(SECRET in value for rows in tables for _, value in rows)
+
+    def read(self, host: Any, stream: str) -> list[bytes] | Code:
+        """Return the data of a stream's remaining events as a host has them, or the code of its refusal."""
+        self.client.hello(host)
+        fields = (PARTITION, CONTEXT, stream, None, 1000, 1 << 20, True, False, 0, self.client.deadline_us)
+        answer, frames = self.client.ask(host, ReadStream, *fields)
+        if isinstance(answer, Failed):
+            return Code(answer.code)
+        return [data for row in reversed(unpack_chunk(frames[0])) for data in unpack_events(row.events).datas]
+
+    def version(self, host: Any, stream: str) -> int | Code:
+        """Return a stream's version as a host has it, or the code of its refusal."""
+        self.client.hello(host)
+        answer, _ = self.client.ask(host, GetVersion, PARTITION, CONTEXT, stream, False, 0, self.client.deadline_us)
+        return Code(answer.code) if isinstance(answer, Failed) else answer.version
+
+    def restart(self, host: Any, change: Callable[[Message], Message] = lambda message: message) -> None:
+        """Start a host whose replica gets its leader's messages only after a change."""
+        host.start()
+        raft = self.replica(host).raft
+        step = raft.step
+
+        def changed_step(envelope: Envelope, now_us: int) -> None:
+            is_leaders = host is not self.leader and envelope.sender == self._leader_id
+            step(replace(envelope, message=change(envelope.message)) if is_leaders else envelope, now_us)
+
+        raft.step = changed_step
+
+    def compact_without_follower(self) -> list[Any]:
+        """Stop the follower; write, delete and compact. Return the answer to the secret's append, which is number 2."""
+        self.append("kept", b"one")
+        self.until(lambda: self.replica(self.follower).applied == self.replica(self.leader).applied)
+        self.follower.crash()
+        self._leader_id = self.replica(self.leader).raft.replica
+        answer = self.append("person", SECRET, marks={"mailer": 7})
+        self.append("kept", b"two")
+        self.delete("person")
+        self.await_compaction(self.leader, self.other)
+        return answer
+
+
+@contextmanager
+def lab(cluster_type: Any) -> Iterator[Lab]:
+    """Yield a lab whose snapshots are frequent and take several entries."""
+    logs, append_entries = UncompactedLogs(), Store.append_entries
+
+    def record(store: Store, partition: int, entries: Any) -> None:
+        logs.record(entries)
+        append_entries(store, partition, entries)
+
+    with (
+        patch.object(Store, "append_entries", record),
+        patch.object(snapshots, "PART_BYTES", 100),
+        patch.object(data_partition, "SNAPSHOT_INTERVAL_US", 200_000),
+    ):
+        yield Lab(cluster_type, logs)
+
+
+def up_to(index: int) -> Callable[[Message], Message]:
+    """Return a change of messages that withholds the entries after an index."""
+
+    def change(message: Message) -> Message:
+        if isinstance(message, Append):
+            return replace(message, entries=tuple(entry for entry in message.entries if entry.index <= index))
+        return message
+
+    return change
+
+
+def without_commit(message: Message) -> Message:
+    """Return a message as a leader sends it that has restarted and knows of no commit."""
+    return replace(message, commit=0) if isinstance(message, Append | Heartbeat) else message
+
+
+def incomplete_replica_serves_nothing(lab: Lab) -> None:
+    """Give a follower gaps without their snapshot, and restart it from a checkpoint between the snapshot's parts."""
+    lab.compact_without_follower()
+    follower, first_part = lab.follower, lab.replica(lab.leader).index.snapshots.row.first
+    lab.restart(follower, up_to(first_part))
+    lab.until(lambda: lab.replica(follower).applied == first_part)
+    assert lab.version(follower, "kept") == Code.NOT_READY
+
+    follower.core.finish()
+    follower.crash()
+    lab.restart(follower, up_to(first_part))
+    assert lab.replica(follower).applied == first_part
+    assert lab.version(follower, "kept") == Code.NOT_READY
+
+    follower.crash()
+    lab.restart(follower)
+    lab.await_compaction(follower)
+    assert lab.read(follower, "kept") == [b"one", b"two"]
+    assert lab.replica(follower).index.marks.of(CONTEXT) == {"mailer": 7}
+
+
+def receiver_of_unapplied_gaps_is_elected(lab: Lab) -> None:
+    """Let a leader send gaps with a low commit index and die. Their receiver must still recognize a retry."""
+    first_answer = lab.compact_without_follower()
+    follower, last_index = lab.follower, lab.replica(lab.leader).raft.log.last_index
+    lab.restart(follower, without_commit)
+    lab.until(lambda: lab.replica(follower).raft.log.persisted == last_index)
+    # Its old entries are applied, so that only the gaps stand between it and leading.
+    lab.replica(follower).raft._commit_to(lab.replica(follower).raft.log.first_cached - 1)
+    lab.leader.crash()
+    lab.replica(lab.other).raft.tick = lambda _: None
+    lab.until(lambda: lab.replica(follower).leading)
+
+    lab.client.hello(follower)
+    assert lab.append("person", SECRET, host=follower, sequence=2) == first_answer
+    assert not lab.has_secret(follower)
+
+
+def snapshot_under_load(lab: Lab) -> None:
+    """Append in every turn while the leader logs a snapshot."""
+    lab.append("person", SECRET)
+    lab.delete("person")
+    first = lab.sequence + 1
+
+    def append_until_compacted() -> bool:
+        lab.send("busy", b"x")
+        return all(lab.replica(host).compacted for host in lab.hosts)
+
+    lab.until(append_until_compacted)
+    lab.client.answer(PARTITION, lab.sequence)
+    assert lab.version(lab.leader, "busy") == lab.sequence + 1 - first
+    assert not any(map(lab.has_secret, lab.hosts))
+
+
+def repair_after_compaction(lab: Lab) -> None:
+    """Corrupt a follower's gap, and have it repaired by a leader that had the originals in its cache."""
+    lab.append("person", SECRET)
+    lab.delete("person")
+    lab.await_compaction(*lab.hosts)
+    follower, table = lab.follower, layout.log_table(PARTITION)
+    follower.engine.put(table, [(next(follower.engine.scan(table, b"", layout.NUMBERS_END))[0], b"corrupt")])
+    follower.engine.commit()
+    follower.crash()
+    follower.start()
+    assert PARTITION in follower.state.repairs
+
+    lab.until(lambda: PARTITION in follower.state.replicas and lab.replica(follower).index.snapshots.last)
+    assert not lab.has_secret(follower)
+    assert lab.version(follower, "person") == 2
+
+
+SCRIPTS = (
+    incomplete_replica_serves_nothing,
+    receiver_of_unapplied_gaps_is_elected,
+    snapshot_under_load,
+    repair_after_compaction,
+)

@@ -7,6 +7,7 @@ Each table is copied in key order, so the new file holds a prefix of it, and eve
 there. A second pass compares the two files. Nothing here writes to the old file, so any failure only abandons the copy.
 """
 
+import os
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -95,15 +96,24 @@ class _Draft(LmdbWriter):
 class FileDefragmentation:
     """A `Defragmentation` of the LMDB environment in `shard`, whose engine must pass every change to `repeat`.
 
-    `replace_file` gets the path of the finished file. `size_bytes` is the size of the new file.
+    `opened` is the status of the file that the engine has open. `replace_file` gets the path of the finished file.
+    `size_bytes` is the size of the new file.
     """
 
     def __init__(
-        self, source: TablesReader, shard: Path, live_bytes: int, map_bytes: int, replace_file: Callable[[Path], None]
+        self,
+        source: TablesReader,
+        shard: Path,
+        opened: os.stat_result,
+        *,
+        live_bytes: int,
+        map_bytes: int,
+        replace_file: Callable[[Path], None],
     ) -> None:
         self.size_bytes = 0
         self._source = source
         self._shard = shard
+        self._opened = opened
         self._path = draft_path(shard)
         self._replace_file = replace_file
         self._draft: _Draft | None = None
@@ -113,6 +123,7 @@ class FileDefragmentation:
         self._uncommitted_bytes = self._unsynced_bytes = 0
         self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.
         with self._abandoning_on_error():
+            self._check_not_moved()
             shutil.rmtree(self._path, ignore_errors=True)
             check_room(shard, live_bytes + live_bytes * SPARE_PERCENT // 100)
             self._path.mkdir(mode=0o700)
@@ -154,7 +165,8 @@ class FileDefragmentation:
             check_room(self._shard, 0)
             draft.apply(("put", table, items))
             draft.finish()
-            (self._path / DATA_FILE).stat()  # The data directory may have been moved while in use.
+            self._check_not_moved()
+            (self._path / DATA_FILE).stat()  # Somebody may have deleted the new file.
         self._draft, self.size_bytes = None, 0
         try:
             self._replace_file(self._path / DATA_FILE)
@@ -167,6 +179,11 @@ class FileDefragmentation:
         if draft is not None:
             shutil.rmtree(self._path, ignore_errors=True)
             draft.discard()
+
+    def _check_not_moved(self) -> None:
+        """Refuse to go on if the data directory was moved while in use, because its path may now be another node's."""
+        if not os.path.samestat((self._shard / DATA_FILE).stat(), self._opened):
+            raise DefragmentationError(f"{self._shard / DATA_FILE} was replaced while in use")
 
     def _running_draft(self) -> _Draft:
         if self._draft is None:

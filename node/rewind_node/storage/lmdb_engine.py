@@ -78,6 +78,7 @@ class LmdbEngine(LmdbWriter):
         self._failed = False
         self._freed_pages = 0  # Pages freed since LMDB's last commit.
         super().__init__(environment)
+        self._opened = (self._path / DATA_FILE).stat()
         self._journal = Journal(self._path, self.journal_state() or NO_JOURNAL)
         if self._journal.in_use:  # The last process did not shut down cleanly.
             self._flush_journal()
@@ -173,7 +174,9 @@ class LmdbEngine(LmdbWriter):
         assert self._defragmentation is None or not self._defragmentation.is_running
         live_bytes = max(0, (self._environment.info()["last_pgno"] + 1) * self._page_bytes - self._free_page_bytes())
         map_bytes = DRAFT_MAP_GROWTH * max(self._map_bytes, MAP_BYTES)
-        self._defragmentation = FileDefragmentation(self, self._path, live_bytes, map_bytes, self._replace_file)
+        self._defragmentation = FileDefragmentation(
+            self, self._path, self._opened, live_bytes=live_bytes, map_bytes=map_bytes, replace_file=self._replace_file
+        )
         return self._defragmentation
 
     def _replace_file(self, new_file: Path) -> None:

@@ -305,16 +305,21 @@ def test_the_new_file_counts_as_free_space_and_is_deleted_when_the_disk_fills(
         run.work()
 
 
-def test_a_data_directory_that_is_moved_meanwhile_stays_in_use(directory: DataDirectory, tmp_path: Path):
+def test_a_data_directory_that_is_moved_meanwhile_stays_in_use_and_its_successor_is_left_alone(
+    directory: DataDirectory, tmp_path: Path
+):
     engine = directory.store.engine
     run = engine.defragment()
     while not run.work():
         pass
 
     directory.path.rename(tmp_path / "moved")
+    shutil.copytree(tmp_path / "moved", directory.path)
 
-    with pytest.raises(DefragmentationError):
+    with pytest.raises(DefragmentationError, match="replaced while in use"):
         run.switch("a", NOTE)
+    with pytest.raises(DefragmentationError, match="replaced while in use"):
+        engine.defragment()
     engine.put("a", NOTE)
     engine.commit()
 

@@ -84,6 +84,7 @@ class ClusterMap:
         self.deleted_at: dict[int, int] = {}  # The timestamp of each deleted context's deletion, by number.
         # The retention policies, by context number. A lifted one stays without limits, because events may have expired.
         self.retentions: dict[int, Retention] = {}
+        self._retentions_to_end: set[int] = set()  # These contexts have an inherited policy that does not apply.
         self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # The names of permanently removed nodes, by ID.
         replicas = odd(bootstrap_record.replication_factor)
@@ -173,9 +174,18 @@ class ClusterMap:
                 self.retentions.pop(change.number, None)
                 self.deleted_at[change.number] = self.timestamp
             case Retention():
-                self.retentions[change.context] = change
+                self._apply_retention(index, change)
             case _:
                 self.access.apply(index, self.timestamp, change, self.client_addresses())
+
+    def _apply_retention(self, index: int, change: Retention) -> None:
+        """Apply a policy. An inherited one that the cluster ends is never in force, so that nothing expires."""
+        lineage = self.bootstrap_record.lineage
+        self._retentions_to_end.discard(change.context)
+        if lineage is not None and lineage.ends_retention and index <= self.bootstrap_record.fork_index(CONTROL):
+            self._retentions_to_end.add(change.context)
+            change = Retention(change.context, 0, 0)
+        self.retentions[change.context] = change
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:
@@ -247,11 +257,14 @@ class ClusterMap:
         """Return the first changes of partition 0's first leader: the feature level that all bootstrap nodes support.
 
         The list is always empty for a cluster that was bootstrapped by nodes of level 1. After the level come the
-        placements that promote the learners of inherited partitions.
+        placements that promote the learners of inherited partitions. The end of inherited retention policies is logged
+        too, because a later restore of this cluster would apply them again.
         """
         level = min(self.possible_level(), *(node.level for node in self.bootstrap_record.nodes))
         if level > self.level:
             return [FeatureLevelChange(level)]
+        if ended := sorted(self._retentions_to_end & self.contexts.keys()):
+            return [self.retentions[context] for context in ended]
         lineage = self.bootstrap_record.lineage
         return [
             PlacementChange(partition, self.placement(partition).nodes)

@@ -62,6 +62,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     `time`: the timestamp above which the new cluster's clocks start. `last_context`: the highest context number in any
     log. `lost`: the names of the source cluster's nodes that a recovery went on without. `reported`: the `logs_digest`
     of each of the bootstrap record's nodes. `created_us`: the first seed's wall clock at the bootstrap.
+    `ends_retention`: the inherited retention policies do not apply.
     """
 
     ancestors: Ancestors
@@ -71,6 +72,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     lost: tuple[Text, ...]
     reported: tuple[bytes, ...]
     created_us: Number = 0
+    ends_retention: bool = False
 
     @property
     def source(self) -> Ancestor:
@@ -139,6 +141,7 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
     accept_loss: tuple[Number, ...]
     reasons: Annotated[tuple[Text, ...], Meta(max_length=REASONS_MAX)] = ()
     report_id: bytes = b""
+    no_retention: bool = False  # It was restored with that option.
 
     @property
     def has_logs(self) -> bool:

@@ -77,7 +77,7 @@ def test_json_describes_the_survivors_and_the_logs(directory, old_id):
 
     logs = found.pop("logs")
     expected = {"source_cluster": old_id, "node": "n1", "prepared": True, "lost": ["n2"], "survivors": ["n1"]}
-    assert found == expected | {"missing": []}
+    assert found == expected | {"missing": [], "retentions": []}
     assert [(log["partition"], log["voter"], log["term"]) for log in logs] == [(0, True, 1), (1, True, 1)]
     assert logs[1]["index"] == 7
     assert logs[1]["time"].endswith("Z")

@@ -136,6 +136,8 @@ class Seeds:
             lost=tuple(sorted({node.name for node in self._absent_nodes()})),
             reported=tuple(logs_digest(self._reports.get(node.id)) for node in empty.nodes),
             created_us=wall_us,
+            # A recovery may have lost the record that lengthened a retention.
+            ends_retention=any(report.recovers or report.no_retention for report in reports),
         )
         return replace(empty, lineage=lineage)
 

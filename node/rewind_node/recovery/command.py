@@ -12,6 +12,7 @@ import click
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS
 from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CONTEXT_NAME, CONTROL, PARTITIONS_MAX, shown
+from rewind_cluster.settings import UNITS_US
 from rewind_cluster.util.formatting import listed, partition_list, shown_time
 from rewind_cluster.util.terminal import escape_lines
 from rewind_node.config.offline import check_owner, parse_time_us
@@ -25,6 +26,7 @@ from rewind_node.storage.prepared import NODE_ID_KEY, Prepared, Recovery, read_p
 from rewind_node.storage.store import Store
 
 CLUSTER_ID_DIGITS = 32
+AGE_COUNT_MAX = 999_999
 NO_CLUSTER = "the data directory {} belongs to no cluster: run this on a node that has survived, to learn the ID"
 
 
@@ -150,7 +152,24 @@ def _document(store: Store, options: NodeOptions, report: LogReport | None) -> d
             for log in logs
         ],
         "missing": missing,
+        "retentions": _retentions(store, report) if report else [],
     }
+
+
+def _retentions(store: Store, report: LogReport) -> list[dict[str, Any]]:
+    """Return the retention policies that a directory knows of, which a recovery ends."""
+    cluster_map = old_cluster_map(store, report.logs) if report.nodes else None
+    if cluster_map is None:
+        return []
+    return [
+        {
+            "context": cluster_map.contexts[context].name,
+            "max_age_seconds": -(-retention.max_age_us // 1_000_000) or None,
+            "max_events": retention.max_events or None,
+        }
+        for context, retention in sorted(cluster_map.retentions.items())
+        if retention.max_age_us or retention.max_events
+    ]
 
 
 def _description(document: dict[str, Any], report: LogReport) -> Iterator[str]:
@@ -188,6 +207,9 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
             f"warning: no survivor should have an intact log of {partition_list(missing)}. Add a seed that is restored "
             "from a backup, or give --accept-loss"
         )
+    if document["retentions"]:
+        yield "a recovery ends all retention, because it may lose a change of it. Check these, and run them afterwards:"
+        yield from map(_retention_command, document["retentions"])
     if document["prepared"]:
         yield "prepared. Run the same command on every other node, list all of them in --seeds, and start them"
         return
@@ -196,3 +218,14 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
     yield "nothing was changed. Name only the nodes whose data is gone for good, and run on every node:"
     directory = shlex.quote(str(options.data_dir))
     yield f"  rewind-node recover --data-dir {directory} --cluster {report.source_cluster} {reason}"
+
+
+def _retention_command(policy: dict[str, Any]) -> str:
+    """Return the command that sets a policy. Its age is rounded up if the command's six digits require that."""
+    age = "never"
+    if age_us := (policy["max_age_seconds"] or 0) * 1_000_000:
+        ages = [(-(-age_us // unit_us), unit, unit_us) for unit, unit_us in UNITS_US.items()]
+        count, unit, _ = min(ages, key=lambda each: (each[0] > AGE_COUNT_MAX, each[0] * each[2], each[0]))
+        age = f"{count}{unit}"
+    limits = f"--max-age {age} --max-events {policy['max_events'] or 'never'}"
+    return f"  rewind context retention {policy['context']} {limits}"

@@ -76,6 +76,7 @@ def read_log_report(store: Store, prepared: Prepared) -> LogReport:
         lost=recovery.lost,
         snapshot_time=recovery.snapshot_time,
         accept_loss=recovery.accept_loss,
+        no_retention=prepared.no_retention,
     )
 
 

@@ -11,6 +11,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+import msgspec
+
 from rewind_cluster.backups.errors import BackupError, MissingExtraError, NewerFormatError, WrongKeyError
 from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.urls import open_repository
@@ -25,7 +27,7 @@ from rewind_node.restore.output import Output
 from rewind_node.restore.state import Restored, Undone, descends_from, finished_restore
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.errors import UnknownFormatError
-from rewind_node.storage.prepared import stored_bootstrap_record
+from rewind_node.storage.prepared import put_prepared, read_prepared, stored_bootstrap_record
 from rewind_node.storage.store import Store
 
 if TYPE_CHECKING:
@@ -50,6 +52,7 @@ class Arguments:
     only: str | None
     force: bool
     follow: bool
+    no_retention: bool = False
     as_json: bool
 
 
@@ -69,6 +72,7 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
         closing(DataDirectory.open(node.data_dir)) as directory,
     ):
         if done := _already_done(directory.store, options, until_us):
+            _store_retention_choice(directory.store, arguments)
             output.print_result(done)
         else:
             _restore(directory, arguments, options, until_us, output)
@@ -87,11 +91,19 @@ def _restore(
     executor = ThreadPoolExecutor(READER_THREADS)
     try:
         restorer = Restorer(directory.store, repository, options, output, room_bytes, executor)
-        output.print_result(restorer.restore(until_us))
+        restored = restorer.restore(until_us)
+        _store_retention_choice(directory.store, arguments)
+        output.print_result(restored)
         if arguments.follow:
             _follow(restorer, arguments.backup_key, output)
     finally:
         executor.shutdown(wait=False, cancel_futures=True)
+
+
+def _store_retention_choice(store: Store, arguments: Arguments) -> None:
+    if arguments.no_retention and (prepared := read_prepared(store)) is not None:
+        put_prepared(store, msgspec.structs.replace(prepared, no_retention=True))
+        store.commit()
 
 
 def _follow(restorer: "Restorer", key_file: Path | None, output: Output) -> NoReturn:

@@ -329,7 +329,7 @@ class Core:
         connection.refused(f"refused: {text}", now_us)
         connection.refusal_code = code
         self._requeue_lost(connection)
-        if code == "access" and self.keychain.credentials_info:
+        if code == "access" and self.keychain.has_credentials:
             self._connections.handshake_failed(connection, HandshakeFailure.UNKNOWN_KEY)
         else:
             error = {"access": AccessDenied, "version": ProtocolError}.get(code)

@@ -37,6 +37,7 @@ class Keychain:
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         self._credentials = credentials
+        self.has_credentials = credentials is not None
         self._unlisted = list(credentials.file.cluster_keys if credentials else ())  # keys that no node has listed yet
         self._listed: dict[str, Sequence[str]] = {}  # the cluster keys that the node at each address has listed
         self.security_by_address: dict[str, Mechanism] = {}

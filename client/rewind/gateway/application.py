@@ -46,6 +46,7 @@ class Application:
         self._stopping = stopping
         self._checks_host = checks_host
         self._subscribers = subscribing.Subscribers(limits, stopping)
+        self._requests = Quota(limits.requests, "the gateway works on too many requests; try again")
         self._bodies = Quota(limits.all_bodies_bytes, "the gateway holds too many large requests; try again")
         self._pages = Quota(limits.all_pages_bytes, "the gateway holds too many pages for slow callers; try again")
         description = files("rewind.gateway").joinpath("openapi.json").read_bytes()
@@ -96,19 +97,21 @@ class Application:
         await self._send_json(send, OK)
 
     async def _call(self, route: Route, request: Request, send: Send) -> None:
-        key, query = self._key(request), Query(request.scope["query_string"], ("context", *route.parameters))
-        # The nodes accept the key before the body is read, so that a stranger cannot use up the quota.
-        caller = await self._stores.caller(key)
-        with caller.in_use(), self._bodies.share() as take:
+        # The nodes accept the key before anything is parsed, so that a stranger cannot use up the quotas.
+        caller = await self._stores.caller(self._key(request))
+        with caller.in_use(), self._requests.share() as count, self._bodies.share() as take:
+            count(1)
+            query = Query(request.scope["query_string"], ("context", *route.parameters))
             body = await self._body(request, take) if route.method == "POST" else bytearray()
             answer = await self._in_context(caller, query, lambda store: route.answer(store, query, body))
             body = bytearray()  # The quota is given back now, so the memory must not wait for a slow caller.
         await self._send_json(send, answer)
 
     async def _subscribe(self, request: Request, send: Send) -> None:
-        key, query = self._key(request), Query(request.scope["query_string"], ("context", *subscribing.PARAMETERS))
-        caller = await self._stores.caller(key)
-        with caller.in_use():
+        caller = await self._stores.caller(self._key(request))
+        with caller.in_use(), self._requests.share() as count:
+            count(1)
+            query = Query(request.scope["query_string"], ("context", *subscribing.PARAMETERS))
             await self._in_context(caller, query, lambda store: self._subscribers.serve(store, query, request, send))
 
     async def _in_context(self, caller: Caller, query: Query, call: Callable[[AsyncStore], Awaitable[T]]) -> T:

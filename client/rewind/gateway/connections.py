@@ -27,11 +27,26 @@ class _Phase(Enum):
     REFUSED = auto()
 
 
+class _Parser(h11.Connection):
+    """The HTTP parser, with a limit on the number of headers."""
+
+    def __init__(self, limits: Limits) -> None:
+        super().__init__(h11.SERVER, limits.head_bytes)
+        self._headers_max = limits.headers
+
+    def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
+        event = super().next_event()
+        if type(event) is h11.Request and len(event.headers) > self._headers_max:
+            raise h11.RemoteProtocolError("too many headers")
+        return event
+
+
 class Connection(H11Protocol):
     """A connection of a caller."""
 
     def __init__(self, config: uvicorn.Config, state: ServerState, limits: Limits) -> None:
         super().__init__(config, state, {})
+        self.conn = _Parser(limits)
         self._limits = limits
         self._phase: _Phase | None = None
         self._phase_timer: asyncio.TimerHandle | None = None
@@ -47,6 +62,10 @@ class Connection(H11Protocol):
     def _is_subscription(self) -> bool:
         return self.is_busy and self.scope["path"] == subscribing.PATH
 
+    @property
+    def _pipelined_bytes(self) -> int:
+        return len(self.conn.trailing_data[0])
+
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
         """Start the time for the first request."""
         super().connection_made(transport)
@@ -54,9 +73,14 @@ class Connection(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse the bytes, unless the request was refused as malformed."""
-        if self._phase is not _Phase.REFUSED:
-            super().data_received(data)
-            self._update_phase()
+        if self._phase is _Phase.REFUSED:
+            return
+        if self.is_busy and self.conn.their_state is h11.DONE and self._pipelined_bytes > self._limits.head_bytes:
+            # Uvicorn reads on with each POST, however many requests wait behind it. HTTP lets a server close instead.
+            self.cycle.keep_alive = False
+            return
+        super().data_received(data)
+        self._update_phase()
 
     def on_response_complete(self) -> None:
         """Start the time for the next request."""
@@ -65,7 +89,7 @@ class Connection(H11Protocol):
 
     def _update_phase(self) -> None:
         theirs = self.conn.their_state
-        if theirs is h11.SEND_BODY or (theirs is h11.IDLE and self.conn.trailing_data[0]):
+        if theirs is h11.SEND_BODY or (theirs is h11.IDLE and self._pipelined_bytes):
             self._enter(_Phase.RECEIVING, self._limits.request_s)
         elif self.is_busy:
             self._enter(_Phase.ANSWERING, None)  # The client's timeout bounds this phase.
@@ -107,7 +131,8 @@ class Connection(H11Protocol):
         if self.is_busy:
             self.cycle.disconnected = True
         detail = (
-            f"the request is not valid HTTP/1.1, or its URL and headers are over {self._limits.head_bytes // KIB} KiB; "
+            f"the request is not valid HTTP/1.1, or its URL and headers are over {self._limits.head_bytes // KIB} KiB, "
+            f"or it has over {self._limits.headers} headers; "
             "percent-encode the query, and use https:// only if the gateway has a certificate"
         )
         body = ProblemError(HTTPStatus.BAD_REQUEST, "InvalidArgument", detail).document

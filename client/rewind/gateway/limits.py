@@ -18,6 +18,9 @@ class Limits:
     stores_opening: int = 4  # Each unknown key costs the nodes a handshake, so few are tried at once.
     store_idle_s: float = 60
     connections: int = 1024
+    requests: int = 1024  # A request goes on when its caller hangs up, so the connections do not limit these.
+    requests_unchecked: int = 512  # These wait for the nodes to accept their key, so anybody can send them.
+    headers: int = 100  # A header of a few bytes takes hundreds in memory, until the connection's next request.
     head_bytes: int = 64 * KIB  # A checkpoint of 1,024 partitions fits twice: in the query and in `Last-Event-ID`.
     body_bytes: int = 12 * MIB  # The largest append, of 8 MiB, fits in base64.
     all_bodies_bytes: int = 128 * MIB

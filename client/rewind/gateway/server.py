@@ -50,7 +50,6 @@ class Gateway:
             access_log=False,
             proxy_headers=False,
             timeout_keep_alive=int(limits.keep_alive_s) + 1,  # `Connection` closes an idle connection before this.
-            h11_max_incomplete_event_size=limits.head_bytes,
         )
         self._state = ServerState()
         self._connections = cast("set[Connection]", self._state.connections)

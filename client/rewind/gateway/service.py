@@ -110,14 +110,19 @@ class ServiceConnection:
             response = self._http.getresponse()
         except (OSError, http.client.HTTPException) as error:
             self.close()
-            return Answer(Failure.BROKE_OFF, str(error) or type(error).__name__)
+            return Answer(Failure.BROKE_OFF, self._redacted(str(error)) or type(error).__name__)
         text, is_complete = b"", False
         with response, suppress(OSError, http.client.HTTPException):  # The status counts even if the body breaks off.
             text = response.read(ANSWER_BYTES_MAX)
             is_complete = response.isclosed()
         if not is_complete:
             self.close()
-        return Answer(response.status, text.decode(errors="replace").strip())
+        return Answer(response.status, self._redacted(text.decode(errors="replace").strip()))
+
+    def _redacted(self, text: str) -> str:
+        """Remove the authorization from a service's text. Error pages may quote it, and reasons are stored."""
+        scheme, _, secret = self._service.headers.get("Authorization", "").partition(" ")
+        return text.replace(secret.strip() or scheme, "…") if scheme else text
 
     def close(self) -> None:
         """Close the connection. The next request opens a new one."""

@@ -21,7 +21,7 @@ from rewind.engine.loop import LoopEngine
 from rewind.engine.ownership import Ownership
 from rewind.engine.thread import PROGRAM
 from rewind.errors import AccessDenied, Overloaded, RewindError
-from rewind.gateway.limits import Limits, Slots
+from rewind.gateway.limits import Limits, Quota, Slots
 from rewind.urls import Target
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.access.keys import KeyPair
@@ -64,8 +64,13 @@ class Caller:
         self.request_count = 0  # The requests and subscriptions in progress.
         self.used_s = time.monotonic()
 
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the connections are open, and no node has refused the key since it was last checked."""
+        return self.engine.is_open and not self._keychain.is_refused
+
     async def connect(self) -> None:
-        """Wait until a node accepts the key. Raises `AccessDenied` and `Unavailable`."""
+        """Wait until a node accepts the key, or else close. Raises `AccessDenied` and `Unavailable`."""
         answer = self.engine.start(request_types.get_map(self._target.timeout_us))
         try:
             was_refused = False
@@ -74,6 +79,7 @@ class Caller:
                     raise AccessDenied(UNKNOWN_KEY)
                 was_refused = self._keychain.is_refused
             answer.result()
+            self._keychain.is_refused = False
         except BaseException:
             answer.cancel()
             await self.engine.close(0)
@@ -117,6 +123,7 @@ class Stores:
         self._callers: dict[str, Caller] = {}
         self._opening: dict[str, asyncio.Task[Caller]] = {}
         self._opening_slots = Slots(limits.stores_opening, target.timeout_us / 1e6, "new keys")
+        self._unchecked = Quota(limits.requests_unchecked, "too many requests wait for a check of their key; try again")
 
     @property
     def is_ready(self) -> bool:
@@ -126,19 +133,27 @@ class Stores:
     async def caller(self, key: str) -> Caller:
         """Return the connections of a key, and open them if necessary. Raises `Overloaded`, and as `connect` does."""
         caller = self._callers.get(key)
-        if caller is not None and caller.engine.is_open:
+        if caller is not None and caller.is_accepted:
             return caller
-        if key not in self._opening:
-            self._callers.pop(key, None)
-            self._opening[key] = asyncio.create_task(self._open(key))
-        return await asyncio.shield(self._opening[key])
+        with self._unchecked.share() as take:
+            take(1)
+            if key not in self._opening:
+                self._opening[key] = asyncio.create_task(self._open(key))
+            return await asyncio.shield(self._opening[key])
 
     async def _open(self, key: str) -> Caller:
+        """Check a new key, or one that a node has refused, so that a removed user keeps no share of any limit."""
         try:
             async with self._opening_slots.slot():
-                caller = Caller(self._target_of(key))
-                await caller.connect()
-            if len(self._callers) >= self._limits.stores:
+                caller = self._callers.get(key)
+                if caller is None or not caller.engine.is_open:
+                    caller = Caller(self._target_of(key))
+                try:
+                    await caller.connect()
+                except RewindError:
+                    self._callers.pop(key, None)
+                    raise
+            if key not in self._callers and len(self._callers) >= self._limits.stores:
                 await caller.engine.close(0)
                 raise Overloaded(
                     f"the gateway serves {self._limits.stores} other keys; try again, or raise its --stores"

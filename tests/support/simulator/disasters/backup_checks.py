@@ -2,6 +2,7 @@
 
 * A reported recovery point restores to exactly the committed entries of records that are stamped up to it. That holds
   with the repository as it was at the report, and as it is in the end, so restores to one time are equal.
+  Once its chain is pruned, a compaction may leave only later times.
 * It holds all that was acknowledged before its run began.
 * After each deletion the newest reported recovery point is still covered, by a complete chain that is `--keep` old.
 * Only a cluster that was rolled back is refused as such, and it never makes the backup lose an entry.
@@ -19,8 +20,9 @@ from rewind_cluster.backups.names import split_path
 from rewind_cluster.clock import microseconds
 from rewind_node.exits import UsageError
 from simulator.disasters.backups import Backups, Deletion, Report
-from simulator.disasters.logs import Logs, common_length, log_until, repository_of, restored_logs
+from simulator.disasters.logs import Logs, common_length, is_compacted_away, log_until, repository_of, restored_logs
 from simulator.findings import BACKUP_FAILS, NOT_RESTORABLE, PRUNED_TOO_SOON, WRONG_RESTORE, Finding
+from simulator.world import World
 
 RUN_US = 20_000_000  # A run without faults takes a fraction of a second.
 
@@ -56,17 +58,22 @@ def check_backups(backups: Backups, history: History, committed: Logs) -> Iterat
     for report in backups.reports:
         yield from _check_acknowledged(report, history)
         for files in (report.files, backups.repository.files):
-            yield from check_restore(files, report.cluster_id, report.until_us, committed)
+            yield from check_restore(backups.world, files, report.cluster_id, report.until_us, committed)
     for deletion in backups.deletions:
         yield from _check_deletion(deletion)
 
 
-def check_restore(files: Mapping[str, bytes], cluster_id: str, until_us: int, committed: Logs) -> Iterator[Finding]:
+def check_restore(
+    world: World, files: Mapping[str, bytes], cluster_id: str, until_us: int, committed: Logs
+) -> Iterator[Finding]:
     """Restore a backup to a time, and compare it with the committed logs."""
     try:
-        restored = restored_logs(files, cluster_id, until_us)
+        restored = restored_logs(world, files, cluster_id, until_us)
     except (BackupError, UsageError) as error:
-        yield Finding(NOT_RESTORABLE, f"the recovery point {until_us} cannot be restored: {error}")
+        if is_compacted_away(error) and until_us < (newest_us := newest_point_us(files, cluster_id)):
+            yield from check_restore(world, files, cluster_id, newest_us, committed)
+        else:
+            yield Finding(NOT_RESTORABLE, f"the recovery point {until_us} cannot be restored: {error}")
         return
     for partition, log in committed.items():
         wanted, found = log_until(log, until_us), restored[partition]

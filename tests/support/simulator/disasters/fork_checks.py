@@ -23,7 +23,7 @@ from rewind_cluster.names import CONTROL
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.recovery.preparation import prepare_recovery
 from rewind_node.storage.prepared import Recovery, stored_bootstrap_record
-from simulator.disasters.logs import Logs, common_length, last_position, log_until, open_store, read_logs
+from simulator.disasters.logs import Logs, common_length, last_position, log_until, open_store, read_log, read_logs
 from simulator.disasters.procedures import OldCluster, Preparation
 from simulator.disasters.remains import Disk
 from simulator.faults.elastic import newest_map
@@ -162,7 +162,7 @@ class ForkChecks:
     def check_return(self, disk: Disk, *, is_prepared: bool) -> Iterator[Finding]:
         """Start a node that the recovery has named lost, perhaps after the same `recover` as on the others."""
         world, store = self._world, open_store(disk.engine)
-        record, logs = stored_bootstrap_record(store), read_logs(store)
+        record, logs = stored_bootstrap_record(store), read_logs(world, store)
         if record is None or not any(logs.values()) or disk.engine.damaged_rows():
             return
         if is_prepared:
@@ -177,7 +177,7 @@ class ForkChecks:
         store = open_store(disk.engine)
         if not has_exited or stored_bootstrap_record(store) != record:
             yield Finding(TWO_HISTORIES, f"the lost node {disk.name} has returned, and has not exited as it was")
-        elif any(common_length(log, read_logs(store).get(number, [])) < len(log) for number, log in logs.items()):
+        elif any(common_length(log, read_log(world, store, number)) < len(log) for number, log in logs.items()):
             yield Finding(LOST_AT_FORK, f"the lost node {disk.name} has returned, and has lost entries")
 
 

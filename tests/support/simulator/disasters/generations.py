@@ -7,6 +7,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
+from histories.compactions import CompactionChecker
 from histories.history import History
 from histories.history import Outcome as AppendOutcome
 
@@ -98,6 +99,8 @@ class Generation:
         self.snapshot_time = 0
         if previous is not None:
             self.world.now_us = previous.world.now_us
+            self.world.uncompacted = previous.world.uncompacted
+            self.world.compaction_checker = CompactionChecker(self.world.uncompacted)
             self.world.note("generation", after=self._cause, previous=previous.world.trace_hash())
             self.snapshot_time = previous.snapshot_time if self._cause == LATE_RECOVERY else self._snapshot_time()
             self._operator = Operator(self.world, self.past[-1], self._origin, self.snapshot_time)
@@ -123,7 +126,7 @@ class Generation:
         fault, truth = self._origin.fault, self.past[-1].committed
         times = [(EPOCH_US + fault.at_us - fault.for_us - SNAPSHOT_MARGIN_US) << COUNTER_BITS]
         for disk in self._origin.disks.values():
-            for partition, log in read_logs(open_store(disk.engine)).items():
+            for partition, log in read_logs(self.world, open_store(disk.engine)).items():
                 times += [entry.timestamp - 1 for entry in log[common_length(log, truth[partition]) :]]
         return max(1, min(times))
 
@@ -188,7 +191,9 @@ class Generation:
         yield from backup_checks.check_backups(backups, history, committed)
         if origin and (until_us := backup_checks.newest_point_us(origin.files, self.past[-1].cluster_id)):
             old = self.past[-1]
-            yield from backup_checks.check_restore(backups.repository.files, old.cluster_id, until_us, old.committed)
+            yield from backup_checks.check_restore(
+                world, backups.repository.files, old.cluster_id, until_us, old.committed
+            )
         if origin and not is_rolled_back:
             checks = ForkChecks(world, committed, self.past, self._operator.preparation)
             yield from checks.check()

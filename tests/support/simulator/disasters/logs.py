@@ -8,6 +8,7 @@ from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_node.exits import UsageError
 from rewind_node.recovery.log_report import held_partitions
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
@@ -27,18 +28,26 @@ def open_store(engine: MemoryEngine) -> Store:
     return Store(engine)
 
 
-def read_log(store: Store, partition: int) -> list[Entry]:
-    """Return a stored log, up to its first corrupt entry."""
-    entries = []
+def read_log(world: World, store: Store, partition: int) -> list[Entry]:
+    """Return a stored log up to its first corrupt entry, with the originals in place of compacted entries.
+
+    A log that ends before its horizon is of no use, so it is returned as empty.
+    """
+    entries: list[Entry] = []
+    horizon = 0
     with suppress(DamagedError):
-        for index in range(1, store.farthest_index(partition) + 1):
-            entries.append(Entry.decode(store.entry(partition, index)))  # noqa: PERF401 - an error keeps the others
-    return entries
+        horizon = store.snapshot_row(partition).horizon
+    with suppress(DamagedError):
+        while len(entries) < store.farthest_index(partition):
+            entry = Entry.decode(store.entry(partition, len(entries) + 1))
+            entries += world.uncompacted.originals(entry)
+            horizon = max(horizon, entry.horizon)
+    return entries if horizon <= len(entries) else []
 
 
-def read_logs(store: Store) -> Logs:
+def read_logs(world: World, store: Store) -> Logs:
     """Return all logs of a store."""
-    return {partition: read_log(store, partition) for partition in held_partitions(store)}
+    return {partition: read_log(world, store, partition) for partition in held_partitions(store)}
 
 
 def committed_logs(world: World) -> Logs:
@@ -46,7 +55,7 @@ def committed_logs(world: World) -> Logs:
     logs = {}
     for partition in range(world.shape.partitions + 1):
         replicas = [replica for host in world.hosts if (replica := world.replica(host, partition))]
-        logs[partition] = max((read_log(each.store, partition)[: each.applied] for each in replicas), key=len)
+        logs[partition] = max((read_log(world, each.store, partition)[: each.applied] for each in replicas), key=len)
     return logs
 
 
@@ -57,12 +66,17 @@ def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:
     return repository
 
 
-def restored_logs(files: Mapping[str, bytes], cluster_id: str, until_us: int) -> Logs:
+def restored_logs(world: World, files: Mapping[str, bytes], cluster_id: str, until_us: int) -> Logs:
     """Restore a backup into an empty store, and return its logs. Raises as `Restorer.restore` does."""
     store = open_store(MemoryEngine())
     options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True)
     Restorer(store, repository_of(files), options).restore(until_us)
-    return read_logs(store)
+    return read_logs(world, store)
+
+
+def is_compacted_away(error: Exception) -> bool:
+    """Return whether a restore was refused because its time lies before a compaction."""
+    return isinstance(error, UsageError) and "compacted before they were backed up" in error.message
 
 
 def log_until(log: Sequence[Entry], until_us: int) -> list[Entry]:

@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import RECORDS
 from rewind_cluster.names import CONTROL
+from rewind_node.exits import UsageError
 from rewind_node.recovery.preparation import find_damage, prepare_recovery
 from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.prepared import Recovery
 from simulator.disasters.backup_checks import newest_point_us
-from simulator.disasters.logs import KEYS, Logs, open_store, read_logs, repository_of
+from simulator.disasters.logs import KEYS, Logs, is_compacted_away, open_store, read_logs, repository_of, restored_logs
 from simulator.disasters.plans import (
     BACKUP_ADDED,
     CLOCKS_BEHIND,
@@ -100,7 +101,7 @@ class Operator:
         """Whether the disaster has left anything from which a cluster can be bootstrapped."""
         if self._remains.fault.kind == TOTAL_LOSS:
             return self._newest_us > 0
-        return any(log for host in self._hosts for log in read_logs(open_store(host.engine)).values())
+        return any(log for host in self._hosts for log in read_logs(self._world, open_store(host.engine)).values())
 
     def bring_back(self) -> Iterator[Finding]:
         """Follow the procedure for the disaster, until all hosts are in the cluster."""
@@ -138,21 +139,36 @@ class Operator:
         times_us = [microseconds(entry.timestamp) for log in self._old.committed.values() for entry in log]
         earlier_us = [time_us for time_us in times_us if first_us <= time_us <= self._newest_us]
         until_us = random.choice(earlier_us) if earlier_us and random.random() < 0.5 else self._newest_us
+        until_us = until_us if self._repositories(until_us) else self._newest_us
         way = random.choice(("all", "shares", "some"))
         for host in random.sample(hosts, random.randint(1, len(hosts) - 1)) if way == "some" else hosts:
             share = Share(host.number, len(hosts), factor) if way == "shares" else None
-            if (standby_us := random.choice(earlier_us or [until_us])) < until_us and random.random() < 0.3:
+            standby_us = random.choice(earlier_us or [until_us])
+            if standby_us < until_us and random.random() < 0.3 and self._repositories(standby_us):
                 self._restore(host, standby_us, share)
             self._restore(host, until_us, share)
 
     def _restore(self, host: Host, until_us: int, share: Share | None = None) -> None:
         """Restore one seed. The backup may have grown since the other seeds were restored, and changed its chain."""
-        files = self._random.choice((self._remains.files, self._old.files))
+        files = self._random.choice(self._repositories(until_us))
         options = RestoreOptions(cluster_id=self._old.cluster_id, keys=KEYS, share=share)
         Restorer(open_store(host.engine), repository_of(files), options).restore(until_us)
         self._sync(host)
         self._world.note("restored", host=host.name, until_us=until_us, share=share)
         self.preparation.until_us = until_us
+
+    def _repositories(self, until_us: int) -> list[dict[str, bytes]]:
+        """Return the repository at the disaster and the later one, except where a compaction has removed that time."""
+        found = []
+        for files in (self._remains.files, self._old.files):
+            try:
+                restored_logs(self._world, files, self._old.cluster_id, until_us)
+            except UsageError as error:
+                if not is_compacted_away(error):
+                    raise
+            else:
+                found.append(files)
+        return found
 
     @staticmethod
     def _sync(host: Host) -> None:
@@ -164,7 +180,7 @@ class Operator:
         done.logs, done.applied = [], {}
         for host in self._hosts:
             store = open_store(host.engine)
-            done.logs.append(read_logs(store))
+            done.logs.append(read_logs(self._world, store))
             for partition in () if host.engine.damaged_rows() else store.partitions():
                 done.applied[partition] = max(store.known_state(partition).applied, done.applied.get(partition, 0))
 

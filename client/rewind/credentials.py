@@ -42,8 +42,8 @@ logger = logging.getLogger("rewind.client")
 class Credentials:
     """A client's credentials.
 
-    `name`: how errors refer to them. `file`: the public part. `pair`: the key pair that the client authenticates with.
-    `cluster`: the cluster's keys, if they were given instead of a user's file.
+    `name`: how errors refer to them. `file`: the file's fields that are not secret. `pair`: the key pair that the
+    client authenticates with. `cluster`: the cluster's keys, if they were given instead of a user's file.
     """
 
     name: str
@@ -88,6 +88,7 @@ def load_credentials(source: object) -> Credentials | None:
 
 @lru_cache(maxsize=WARNED_FILES_MAX)
 def _warn_once(name: str, _path: Path) -> None:
+    """Warn that a file is world-readable. `_path` only serves as part of the cache key."""
     logger.warning("everybody on this machine may read %s: chmod o-r", name)
 
 
@@ -110,6 +111,7 @@ def _credentials(name: str, table: dict[str, Any]) -> Credentials:
 _FIELDS: dict[str, Any] = {
     "user": lambda value: isinstance(value, str) and CONTEXT_NAME.match(value),
     "secret-key": is_key,
+    # Beside the secrets in its key file, a node may still listen with one that the file has lost.
     "cluster-keys": lambda keys: isinstance(keys, list) and 0 < len(keys) <= SECRETS_MAX + 1 and all(map(is_key, keys)),
     "servers": lambda value: isinstance(value, list),
     "insecure": lambda value: isinstance(value, bool),

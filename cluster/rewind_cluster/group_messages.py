@@ -1,15 +1,17 @@
 """Consumer groups: the messages of members and operators, and all limits and timeouts.
 
-Members of a group share the partitions of a context. Three kinds of requests, each to the leader of the partition it
-names:
+Members of a group share the partitions of a context. They send three kinds of requests, each to the leader of the
+partition that it names:
 
 * `AttendGroup` goes to the group's coordinator, the partition that owns the slot of the group's name, and asks which
   partitions a member should have. It is only advice: nothing is lost if two members are assigned the same one.
-* `ClaimGroup` takes a partition. Whoever is granted the claim gets an epoch, the index of the log's entry that granted
-  it, and every later word about the partition carries it. A word with an older epoch is refused as FENCED and changes
-  nothing, so one member's work cannot undo another's, whatever clocks say.
-* `SettleGroup` says how deliveries ended, and by the same that the member lives. It is logged, and answered when it is
-  applied. Saying the same twice is saying it once, so all of these may be sent again after a lost answer.
+* `ClaimGroup` takes a partition. The new owner gets an epoch (a fencing token): the index of the log entry that granted
+  the claim. Each of its reports carries the epoch. A report with an older epoch is refused as FENCED and changes
+  nothing, so one member's work cannot undo another's, whatever the clocks say.
+* `SettleGroup` reports the outcomes of deliveries, and renews the owner's lease. It is logged, and answered when it is
+  applied.
+
+All three are idempotent, so they may be sent again after a lost answer.
 
 A position is *settled* when it needs no more delivery: it was acknowledged, parked or filtered out. The *checkpoint* is
 the position up to which all are settled. A *parked* event is a dead letter: it waits for an operator, and blocks
@@ -32,24 +34,25 @@ from rewind_cluster.wire import UINT_MAX, check_shape, message
 
 MEMBER_BYTES = 16  # a member's ID is random, so IDs do not collide
 NO_MEMBER = b""
-WANTED_BYTES_MAX = 32 * 1024  # of a member's filter: with its partitions, it fits a request's 64 KiB
-WANTED_CHARACTERS_MAX = 500  # of a filter as people read it: a thousand members fit into one answer
-LABEL_CHARACTERS_MAX = 100  # of what a member calls itself, for operators: a host's name and a process ID
-REASON_CHARACTERS_MAX = 200  # why an event was parked: a line; the whole story belongs in the application's log
+WANTED_BYTES_MAX = 32 * 1024  # a member's filter, which together with its partitions fits a request's 64 KiB
+WANTED_CHARACTERS_MAX = 500  # a filter's description, so that a list of a thousand members fits into one answer
+LABEL_CHARACTERS_MAX = 100  # a member's name for operators, such as a host name and a process ID
+REASON_CHARACTERS_MAX = 200  # the reason why an event was parked; details belong in the application's log
 ATTEMPTS_MAX = 1000  # failures counted for one event, and so the upper limit of `max_attempts`
 
-GROUPS_MAX = 100  # with a state in one partition, all contexts together; each may take 1 MB where all is parked
+GROUPS_MAX = 100  # groups per partition, over all contexts; each may take 1 MB with `PARKED_MAX` parked events
 GROUP_WINDOW = 1024  # unsettled positions that a member can hold, and so the most gaps between settled ranges
-PARKED_MAX = 1000  # of one group in one partition: a consumer that parks more needs fixing
+PARKED_MAX = 1000  # parked events per group and partition: a consumer that parks more needs fixing
 SETTLE_RANGES_MAX = GROUP_WINDOW  # in one message; with the limits below it stays within a request's 64 KiB
 SETTLE_ATTEMPTS_MAX = 256
 SETTLE_PARKS_MAX = 20
 SETTLE_REPLAYS_MAX = 256
 SETTLE_DELAYS_MAX = 256
-BACKLOGS_BYTES_MAX = 16 * 1024  # of a claim's backlogs, which go in one message: 57 with the longest names, 227 with 40
-BACKLOG_BYTES = 32  # of one on the wire, beside its stream's name
+# All backlogs of a claim go in one message. This allows 57 with the longest stream names, or 227 with 40-byte names.
+BACKLOGS_BYTES_MAX = 16 * 1024
+BACKLOG_BYTES = 32  # the encoded size of one backlog, without its stream's name
 DELAY_MAX_US = 86_400 * 1_000_000  # a delayed event blocks its stream, and takes up room in the window
-MEMBERS_MAX = 1024  # of one group: there are no more partitions
+MEMBERS_MAX = 1024  # members per group: no cluster has more partitions than this
 COORDINATED_MAX = 1000  # groups with members at one coordinator
 LISTED_MAX = 500  # parked events in one answer
 
@@ -96,9 +99,11 @@ class AssignmentIs:
 class ClaimGroup:
     """Claims a partition for a member. A group that is new to it begins after position `start`.
 
-    An event whose consumers vanish `max_attempts` times is parked when the last of them is replaced. `level`: the
-    member's feature level. A member below `V0_3` does not support backlogs, so for it the group rewinds to the first
-    event of the earliest one.
+    If the previous owner did not release its claim, it may have crashed on an event. The takeover counts a failed
+    attempt for that event, and parks it at `max_attempts`.
+
+    `level`: the member's feature level. A member below `V0_3` does not support backlogs, so for it the group rewinds to
+    the first event of the earliest one.
     """
 
     request: int
@@ -117,8 +122,9 @@ class ClaimIs:
     """The claim was granted: deliver what is beyond the checkpoint and not settled.
 
     `settled`: `[[first, last], …]` beyond the checkpoint; `attempts`: `[[position, attempts], …]` of unsettled ones;
-    `replays`: parked positions to be delivered again. All failed positions are now waiting: before redelivering one,
-    the member MUST report that it is no longer waiting, and receive the reply.
+    `replays`: parked positions to be delivered again. The claim marks all failed positions as waiting, and a waiting
+    event is never blamed for a crash. So before redelivering one, the member MUST report that it is no longer waiting,
+    and receive the reply.
 
     `level`: the cluster's feature level. `delays`: rows as `Delay`, with the remaining time, which may be 0. A failed
     position without a row was not handed back for a retry: it may have crashed its consumer. `backlogs`: rows as
@@ -190,7 +196,7 @@ class ListGroups:
 
 @message(CLIENT_CODEC, 67)
 class GroupsAre:
-    """Rows as `GroupRow`; and as `MemberRow`, where one group was asked for and this is its coordinator."""
+    """The `groups` as `GroupRow`. If one group was asked for at its coordinator, also its `members` as `MemberRow`."""
 
     request: int
     groups: list[Any]
@@ -294,7 +300,9 @@ class Delay(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """The events of a stream from `version` to `last_version`: they are unsettled, even within settled ranges.
+    """The events of a stream from `version` to `last_version`, which the owner has skipped and will read again.
+
+    They are unsettled, although their positions are reported as settled so that the group can advance past them.
 
     `position` is that of the first of them if `exact`, else a lower bound.
     """

@@ -24,7 +24,7 @@ DATA_BYTES_MAX = 1024 * 1024  # Per event. Larger payloads belong in a blob stor
 # The nesting depth of metadata, and of data that is read as JSON; `{"a": [1]}` has depth 2. msgpack 1.0 packs up to 511
 # levels, and Python's stack has room for this many beside the caller's frames. Events stored by 0.2.0 may be deeper.
 NESTING_MAX = 500
-APPEND_EVENTS_MAX = 4096  # Each event gets its own timestamp, whose counter has 12 bits.
+APPEND_EVENTS_MAX = 4096  # Each event needs its own timestamp, and the clock's logical counter has 12 bits.
 APPEND_BYTES_MAX = 8 * 1024 * 1024
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024  # One frame must hold the largest append and its headers.
 PARTITIONS_MAX = 1024

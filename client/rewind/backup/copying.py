@@ -1,6 +1,7 @@
 """Copying: reading the logs up to a cut, and writing them as the next files of one chain.
 
 Memory is bounded by the reads in flight, the file that is being filled, and the file that is being written.
+Methods that return `Steps` are coroutines: they yield each future that they wait for, see `rewind.backup.runtime`.
 """
 
 from collections import deque
@@ -52,7 +53,8 @@ class Copier:
     def copy(self, cut: LogCut, on_progress: OnProgress) -> Steps[LogCut]:
         """Copy the logs up to a cut, and return it. The last entries stay in memory until `write_recovery_point`.
 
-        A log that was compacted meanwhile needs a snapshot after the cut. A later cut is then copied and returned.
+        Compacted entries can be restored only together with a later snapshot. If a log was compacted during the copy,
+        that snapshot may lie beyond the cut. A later cut is then copied and returned.
         """
         while True:
             yield from self._copy_up_to(cut, on_progress)

@@ -1,16 +1,17 @@
 """Fan-out: one feed from a node serves many subscriptions of a store, so that they cost the nodes no more than one.
 
 A feed is a cursor in one partition (`rewind.core.feed`), and a *window* is the bytes that a consumer may have buffered.
-A `Follower` (unrelated to Raft's) is one partition of such a subscription. While it keeps up it is attached to the
+A `Follower` (unrelated to Raft's) is one subscription in one partition. While it keeps up it is *attached* to the
 partition's `SharedFeed`, whose index finds the followers that want an event; the others cost nothing. The shared feed
 never waits for a consumer.
 
-A follower whose window is full is detached. Once it has room it catches up from the feed's recent history or, from
-further back, by read requests with its own filter. A subscription to one stream reads by the stream's index then.
+A follower whose window is full is *detached*. Once it has room it catches up from the feed's recent history or, from
+further back, by read requests with its own filter. A subscription to one stream then reads that stream by version.
 
-A follower gets no batch for events that it does not want. To advance its checkpoint past them, its receive buffer reads
-`SharedFeed.published`. That position rises only after all batches up to it, including those that detach a follower,
-are in their receive buffers.
+A follower gets no batch for events that it does not want, yet its checkpoint must advance past them. So its receive
+buffer (the queue that the application reads from) takes the position from `SharedFeed.published`, until an empty batch
+tells it that the follower is detached. `published` rises only after all batches up to it, including those empty ones,
+are in their receive buffers. So a checkpoint never passes an undelivered event.
 """
 
 import logging
@@ -95,12 +96,14 @@ class ReadBudget:
 class Follower:
     """One partition of a subscription that a shared feed serves.
 
-    `through`: everything up to here was delivered; while it is attached, up to the shared feed's `through` as well.
+    `through`: the position up to which everything was delivered. While attached, the shared feed's counts if higher.
     `version`: in a subscription to one stream, the version of the last delivered event.
     `head`: the partition's newest position when the subscription began, None until that is known.
 
-    Retention can make a stream start again at version 1. So once the stream `has_reached_version`, the follower selects
-    its events by position. In a context with expired events it then also `reads_by_position`.
+    A subscription to one stream selects its events by version at first. But a stream whose events have all expired
+    starts again at version 1, so that versions can repeat. Therefore it selects by position once the stream is known to
+    have reached `version` (`has_reached_version`). If the context has expired events, it then catches up by position
+    too (`reads_by_position`), as other subscriptions always do.
     """
 
     __slots__ = (
@@ -288,7 +291,7 @@ class SharedFeed:
             self.schedule(follower)
 
     def _skip_expired(self, through: int) -> None:
-        """Detach all followers before an expired range, so that each finds out by reading whether it is overtaken."""
+        """Detach all followers before an expired range, so that each finds out by reading whether it missed events."""
         for follower in [each for each in self.followers if each in self._index]:
             self._detach(follower)
             self.schedule(follower)
@@ -296,7 +299,7 @@ class SharedFeed:
         self._history_bytes, self._oldest = 0, through
 
     def put(self, batch: Batch) -> None:
-        """Publish the end of a range; the shell calls this after it has put the followers' batches."""
+        """Publish the end of a range; the store calls this after it has queued the followers' batches."""
         self.published = batch.through
 
     def end(self, error: RewindError | None) -> None:
@@ -310,6 +313,7 @@ class SharedFeed:
             self._history_bytes -= dropped
 
     def _detach(self, follower: Follower) -> None:
+        """Stop live delivery to a follower. An empty batch tells its receive buffer to stop following `published`."""
         self._index.remove(follower)
         follower.is_busy = False
         self._deliver_events(follower, [], self._through, 0)
@@ -347,6 +351,7 @@ class SharedFeed:
                 self._read(follower, now_us)
 
     def _step(self, follower: Follower, now_us: int) -> None:
+        """Move a detached follower on: get its head, queue a read, wait for the feed, or deliver from the history."""
         if follower.head is None:
             self._awaiting_head.append(follower)
             return
@@ -360,6 +365,7 @@ class SharedFeed:
             self._replay(follower)
 
     def _start(self, first: Follower, head: int, now_us: int) -> None:
+        """Start the feed at the partition's head, or at its first follower's position if that is just behind."""
         is_near = not first.subscription.stream and head - NEAR_EVENTS <= first.through < head
         self._through = self._oldest = self.published = first.through if is_near else head
         self._history_bytes_max = min(HISTORY_BYTES, first.subscription.window)
@@ -405,6 +411,7 @@ class SharedFeed:
             self._resume(follower, request.error)
 
     def _read(self, follower: Follower, now_us: int) -> None:
+        """Send a catch-up read for a follower that is behind the history, or wait until its budget has room."""
         subscription, partition = follower.subscription, follower.partition
         consistency = ReadConsistency(fresh=False, at_least=self._oldest)
         where = subscription.origin, partition
@@ -444,6 +451,7 @@ class SharedFeed:
         self._resume(follower, error)
 
     def _accept_range(self, follower: Follower, found: ContextRange) -> None:
+        """Deliver the result of a catch-up read by position."""
         if not follower.through == found.after < found.through:
             raise ProtocolError(f"a node sent positions {found.after} to {found.through} after {follower.through}")
         subscription, partition = follower.subscription, follower.partition
@@ -461,6 +469,7 @@ class SharedFeed:
             self._deliver(follower, found.rows, found.through, size, attached=False)
 
     def _accept_chunk(self, follower: Follower, chunk: StreamChunk) -> None:
+        """Deliver the result of a catch-up read by version, or switch to positions if versions may have repeated."""
         subscription = follower.subscription
         if chunk.expired and follower.has_reached_version:
             follower.reads_by_position = True
@@ -480,6 +489,7 @@ class SharedFeed:
         self._deliver_events(follower, events, events[-1].position if chunk.more else chunk.position, _size(events))
 
     def _resume(self, follower: Follower, error: RewindError | None) -> None:
+        """Continue after a follower's request: take the next step, retry, or end its subscription with the error."""
         if follower not in self.followers:
             return
         if error is None:

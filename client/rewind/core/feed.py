@@ -3,16 +3,19 @@
 A subscription is registered with `rewind.core.subscriptions`, which assigns each feed to a replica. The replica pushes
 *ranges*: the events between two positions of the partition. The feed validates each and passes it on as a `Batch`.
 
+The *shell* is the blocking or asyncio store, which does the I/O for this core.
+
 A subscription starts at the beginning, at a checkpoint, or now. "Now" is when the partitions' leaders were asked, which
 is before `subscribe` returns, so every later append is delivered. A checkpoint is validated against the leaders'
 positions, because one beyond them would otherwise look like an idle context. A subscription can also start at a time or
 a position, see `rewind.core.seek`. It waits for a position that does not exist yet.
 
 A feed guarantees that the ranges it delivers are contiguous. It rejects a range that leaves a gap, overlaps, does not
-match the filter or cannot be decoded, and then resubscribes after `through`.
+match the filter or cannot be decoded, and then resubscribes after `through`, the last position that it delivered.
 
-Credit-based flow control bounds memory: a node sends at most one window beyond what was reported as consumed. A feed
-resubscribes only when half a window is free, so it holds at most one and a half windows and a row.
+Credit-based flow control bounds memory: a node sends at most one *window* of bytes beyond what was reported as
+consumed. Resubscribing opens a new window, so a feed does that only when half of the old one is free. It therefore
+holds at most one and a half windows, plus the one row of events by which a node may exceed a window.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,7 +41,7 @@ from rewind_cluster.wire import Frame
 WINDOWS_BYTES = 4 * 1024 * 1024
 WINDOW_BYTES_MIN = 64 * 1024  # each feed gets at least this much, however many partitions there are
 MESSAGE_BYTES = 512  # the overhead charged per message; nodes charge the same
-HEALTHY_AFTER_US = 5_000_000  # a failing node does not appear to serve a feed for this long
+HEALTHY_AFTER_US = 5_000_000  # a feed that was served for this long counts as healthy; a failing node would not last
 
 
 class Producer(Protocol):
@@ -63,9 +66,10 @@ class Batch:
 
     `through`: the position at which the range ends. `size`: the bytes charged to the feed's window.
     `head`: the context's newest position at the replica if this is the replica's first range, otherwise None.
-    `progress`: the shared feed that it came from, if any. Until the next batch arrives, the range is taken to extend to
-    that feed's `published` position. `watermark`: if set, the batch is no range, but the new watermark and the start
-    cut of an ordered subscription.
+    `progress`: the shared feed that it came from, if any. That feed sends no batches for unwanted events, so until the
+    next batch arrives, the range is taken to extend to its `published` position.
+    `watermark`: if set, the batch carries no events. It gives an ordered subscription two timestamps: its new watermark
+    and the cut at its start.
     """
 
     feed: Producer
@@ -115,14 +119,14 @@ class SubscriptionState:
         self.error: RewindError | None = None
         self.consumer: BatchConsumer | None = None
         self.positions = dict(positions)
-        # For each partition that has not reached the start position yet, this is its newest position.
+        # A subscription may start at a position that does not exist yet. This has such partitions' newest positions.
         self.ahead: dict[int, int] = {}
         self.newest: dict[int, int] = {}  # each partition's newest position at the start, if it was requested
         self.may_share = False  # whether shared feeds may serve it, which needs a `ReceiveBuffer` as consumer
         self.is_shared_feed = False
         self.ordered = False  # its partitions are merged, see `rewind.core.order`
         self.start_cut: int | None = None  # the timestamp of a cut, if one was taken to find its start
-        self.skip_expired = False  # whether it goes on when retention has overtaken it
+        self.skip_expired = False  # whether it skips events that expired unread, instead of failing
         self.stream = ""  # the stream's name, in a subscription to a single stream
         self.version = 0  # the version of that stream after which the subscription starts
         self.starts_at_oldest = False  # whether that stream's first events may have expired
@@ -181,7 +185,7 @@ class PartitionFeed:
 
     @property
     def has_room(self) -> bool:
-        """Whether a new window may be opened."""
+        """Whether the feed may resubscribe, which lets the replica send a whole new window."""
         return self._buffered_bytes <= self._window // 2
 
     @property

@@ -1,13 +1,16 @@
 """In-doubt appends: finding out their outcome, so that an application's retry is deduplicated.
 
-Nodes deduplicate a conditional append by its event IDs, and one with `expected=ANY` only by its sequence number. An
-unresolved sequence number blocks the session's window, so it must be resolved soon. The writer therefore sends an
-outcome probe: a small append with the same sequence number that expects a version which no stream has. If the append
-has taken effect, the node returns its original result. Otherwise the node rejects that sequence number permanently, and
-the same events can be sent under a new one.
+An append is in doubt if it timed out and may have been written. The application may then retry it, in a new call with a
+new sequence number. That is safe for a conditional append (one with an expected version), which nodes deduplicate by
+its event IDs. But they deduplicate one with `expected=ANY` only by its sequence number. The writer cannot keep that
+number for a retry, because it may send only `SESSION_WINDOW` numbers from its lowest unresolved one on.
 
-An append that has taken effect is remembered for a minute. A retry of it is sent expecting the stream's version before
-the original, so that nodes deduplicate it by its IDs. A retry of an append whose probe is pending waits for the answer.
+So the writer sends an *outcome probe* at once: a small append with the same sequence number. It expects a version that
+no stream has, and so never writes anything. A retry of the append waits for the probe's answer:
+
+- If the append has taken effect, the node returns its original result, which is remembered for a minute. A retry is
+  made conditional on the stream's version before the original, so that nodes deduplicate it by its IDs.
+- Otherwise the node rejects that sequence number permanently, and a retry can be sent under a new one.
 """
 
 from collections import deque
@@ -56,7 +59,10 @@ def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> 
 
 
 class OutcomeProbe(Append):
-    """A probe for the outcome of an append with `expected=ANY`. No caller waits for it, so it is never completed."""
+    """A probe for the outcome of an append with `expected=ANY`. No caller waits for it.
+
+    `subject`: the deduplication key of that append. `counts`: its number of events in each part (one for each stream).
+    """
 
     __slots__ = ("counts", "subject")
 
@@ -139,6 +145,7 @@ class InDoubtAppends:
         return ready
 
     def _expect_original_versions(self, append: Append) -> None:
+        """Make a retry conditional on the versions before the original, and remember it under its old and new key."""
         found, _ = self.written.pop(append.key)
         known = found, append.deadline_us + REMEMBER_US
         self.written[append.key] = known

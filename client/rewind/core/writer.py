@@ -5,8 +5,15 @@ producer ID, the session lets nodes deduplicate retries. Within a *send epoch*, 
 refusal for routing or load, a lost connection or a new leader ends the epoch. All unsettled appends are then resent, in
 order, in the next one.
 
-Invariant: an append fails definitely only if every attempt of it is known to have been refused. `Append.open` holds the
-epochs of the attempts in doubt. A final answer is valid whatever its epoch. A refusal resolves only its own attempt.
+An append is `waiting` until it gets its sequence number, and then `unsettled` until it succeeds or fails. Each sending
+of it is an *attempt*. An attempt is *in doubt* unless it is known to have been refused; `Append.open` holds the epochs
+of such attempts.
+
+Invariant: an append fails as "nothing was written" only if none of its attempts is in doubt. A result from the log is
+valid whatever its epoch, whereas any other refusal resolves only its own attempt. An append that expires in doubt
+raises `OutcomeUnknown`, and an *outcome probe* may take over its sequence number, see `rewind.core.in_doubt`.
+
+A node may forget a session. Its appends that are not in doubt become *orphans*, and are resent in a new session.
 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
 """
@@ -35,7 +42,7 @@ if TYPE_CHECKING:
 
 # The node works on one batch while the other waits. Appends that arrive meanwhile make the next batch larger.
 BATCHES_IN_FLIGHT_MAX = 2
-LINGER_US = 2000  # linger time: about one iteration of a node's loop under load
+LINGER_US = 2000  # the wait for a fuller batch, like Kafka's `linger.ms`: about one iteration of a busy node's loop
 # This is the linger time while a batch is in flight. It is longer than a batch takes within a rack; on slower links two
 # batches should be in flight.
 BEHIND_US = 10_000
@@ -49,7 +56,7 @@ _DEADLINE_US, _SEQUENCE = map(attrgetter, ("deadline_us", "sequence"))
 
 
 class Writer:
-    """The appends of one context to one partition."""
+    """The appends of one context to one partition. Methods add the appends that they finish to `completed`."""
 
     def __init__(self, partition: int, origin: Origin, epochs: Iterator[int]) -> None:
         self.partition = partition
@@ -110,7 +117,10 @@ class Writer:
         self._in_flight.clear()
 
     def end_epoch(self) -> None:
-        """End the send epoch. Unanswered appends are resent in the next one."""
+        """End the send epoch. Unanswered appends are resent in the next one.
+
+        A lost session keeps its target, because its last answers must still arrive there.
+        """
         self._unsent.clear()
         if not self.session_lost:
             self.target = None
@@ -187,7 +197,7 @@ class Writer:
         return batches
 
     def _reject_unsupported(self, taken: list[Append], completed: list[Call]) -> list[Append]:
-        """Fail the deletions and the appends with marks that an older leader would store as plain events.
+        """Fail deletions, and appends with marks, if the leader is too old and would store them as plain events.
 
         Returns the other appends.
         """
@@ -232,7 +242,10 @@ class Writer:
     # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def answered(self, epoch: int, answers: list[Any], completed: list[Call]) -> Rejection | None:
-        """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`."""
+        """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`.
+
+        Each answer is `[sequence, code, ...]`. Finished outcome probes have no caller, and are kept out of `completed`.
+        """
         unsettled = self.unsettled
         rejection = None
         ended = [] if self.in_doubt_appends.probes else completed
@@ -259,7 +272,7 @@ class Writer:
         return rejection
 
     def _done(self, answer: list[Any], completed: list[Call]) -> None:
-        """Complete a run of appends that has taken effect."""
+        """Complete a run of appends that has taken effect, and give each append its share of the results."""
         sequence, _, versions, position, timestamp, counts, parts = answer[:7]
         self.backoff = self.refusal = None
         results = results_of(versions, position, timestamp, counts, self.partition, self.origin)
@@ -346,7 +359,8 @@ class Writer:
     def settle_lost_session(self, completed: list[Call]) -> bool:
         """Return False while a lost session still has answers to come; otherwise prepare for a new session.
 
-        Waiting keeps the order: none of its appends may be overtaken by one under a new number.
+        The wait keeps the order: an append in the new session must not overtake one that the old session may still
+        write. A retry that waits for an outcome probe fails, because the probe needs the old session.
         """
         unresolvable = [append for append in self.waiting if append.key in self.in_doubt_appends.probes]
         for append in unresolvable:
@@ -413,7 +427,7 @@ class Writer:
         completed.extend(unsent)
 
     def _remove_expired(self, expired: list[Append], now_us: int) -> None:
-        """Remove expired appends, and probe the outcome of those that nodes could not deduplicate."""
+        """Remove expired appends. One in doubt with `expected=ANY` leaves an outcome probe in its place."""
         expired_ids = set(map(id, expired))
         self.waiting = deque(append for append in self.waiting if id(append) not in expired_ids)
         self._orphans = [append for append in self._orphans if id(append) not in expired_ids]

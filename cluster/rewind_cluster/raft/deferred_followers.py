@@ -25,12 +25,13 @@ if TYPE_CHECKING:
     from rewind_cluster.raft.messages import ReplicaId
 
 REPLY_TIMEOUT_US = 20_000  # Ten times the latency of an append, and far below a client's timeout of seconds.
-# A new leader may have to send this much first. That takes milliseconds, and is far less than the log's cache.
+# A deferred follower lags by at most this much, which a new leader may have to send before it can commit. That takes
+# milliseconds, and is far less than the log's cache.
 HELD_BYTES_MAX = 256 * 1024
 
 
 class DeferredFollowers:
-    """One leader's deferred followers, `replicas`. A follower that listens for commits is never deferred.
+    """One leader's deferred followers, `replicas`. A follower that serves readers (it "listens") is never deferred.
 
     Deferral only delays entries, by one heartbeat interval at most.
     """

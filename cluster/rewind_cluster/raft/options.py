@@ -1,4 +1,8 @@
-"""Raft's timeouts and limits, each with the reason for its size."""
+"""Raft's timeouts and limits, each with the reason for its size.
+
+An *append* here is Raft's AppendEntries message, not a client's append. A follower's *window* is the limit on its
+unacknowledged appends and bytes.
+"""
 
 from dataclasses import dataclass
 
@@ -16,15 +20,15 @@ class RaftOptions:
     election_timeout_ms: int = 1000
     # Five heartbeats must be lost before a follower suspects its leader.
     heartbeat_ms: int = 200
-    # The longest random wait after losing the connection to the leader, which avoids split votes.
+    # A follower whose connection to the leader drops campaigns after a random wait up to this, to avoid split votes.
     drop_delay_ms: int = 30
     # The interval of pre-votes after that wait. Two attempts fit into a failover of 100 ms.
     drop_repeat_ms: int = 50
-    # The entries of one append, which take about a millisecond to verify and write.
+    # The size of the entries in one append. They take about a millisecond to verify and write.
     append_bytes_max: int = 1024 * 1024
     # An append to a follower whose log is unknown. It is small, because heartbeats queue behind all partitions' probes.
     probe_bytes_max: int = 4 * 1024
-    # One slice of a learner's catch-up: as much as its node can store without delaying other partitions.
+    # A learner catches up in slices, one append each: as much as its node can store without delaying other partitions.
     catch_up_bytes_max: int = 192 * 1024
     # Entries in such a slice are limited too, because even a small one costs some 20 us.
     catch_up_entries_max: int = 128
@@ -34,9 +38,10 @@ class RaftOptions:
     inflight_bytes_max: int = 4 * 1024 * 1024
 
     def fills_catch_up_window(self, appends: int, size: int) -> bool:
-        """Return whether this many appends and bytes in flight fill the window of a learner's regular catch-up.
+        """Return whether this many appends and bytes in flight leave no room for a learner's next slice.
 
-        That is half the full window. The other half is reserved for outrunning a growing log.
+        Slices may fill half of the window. The other half is reserved for the extra appends that are sent while the log
+        grows, so that the learner gains on it even if its catch-up is throttled.
         """
         return 2 * appends >= self.inflight_appends_max or 2 * size >= self.inflight_bytes_max
 

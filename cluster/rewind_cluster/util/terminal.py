@@ -1,7 +1,7 @@
 """Escaping for terminals: the characters that a terminal would obey instead of showing them.
 
 Names, reasons and labels come from users and from other nodes. `rewind` and `rewind-node` print them through these
-functions. All other text stays as it is, in any script, with its joiners, direction marks and emoji.
+functions. All other text stays as it is, in any writing system, with its joiners, direction marks and emoji.
 """
 
 import re

@@ -62,7 +62,7 @@ class Administration:
                 until_us = now_us + min(APPLY_TIMEOUT_US, (message.deadline_us - now_us) // 2)
                 self._waiting.append(_Waiting(client, message, self._access.index, until_us))
 
-        if control.map.first_changes():
+        if control.map.first_changes():  # The records that a new cluster logs first are still to come.
             fail(Code.NOT_READY, "the cluster is bootstrapping")
         elif message.verb == "unsecure" and (missing := control.map.nodes.keys() - current_reports(self._state).keys()):
             names = ", ".join(sorted(map(self._state.name_of, missing)))  # a node that has just started reports soon
@@ -71,6 +71,7 @@ class Administration:
             control.change(lambda: self._validate(client, message), done)
 
     def _validate(self, client: Client, message: Operate) -> Sequence[Change]:
+        """Return the changes that a request asks for, none for a list or a dry run. Raises `InvalidArgumentError`."""
         state = self._state
         assert state.map is not None
         if message.verb in LISTS:
@@ -107,7 +108,7 @@ class Administration:
         """Whether a new client's file must allow plain connections."""
         if not all(report.locked for report in current_reports(self._state).values()):
             return True
-        return None in self._state.keyring.mechanisms()
+        return None in self._state.keyring.mechanisms()  # None stands for dialling without encryption.
 
     def _unsecure(self, request: RequestContext) -> list[Change]:
         state = self._state
@@ -132,6 +133,7 @@ class Administration:
             return  # not applied yet
         self._self_change = None
         assert client.user is not None
+        # The connection is closed if its key was removed or its user has lost a grant.
         if self._access.by_key.get(client.caller.key) != user or not set(user.grants) >= set(client.user.grants):
             state = self._state
             assert state.map is not None

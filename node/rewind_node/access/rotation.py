@@ -3,6 +3,9 @@
 A step is shown only when it is safe. A restarted node listens with the first secret of its file, so every node and
 every user's file must know the new secret before that. The old one is dropped only after no node listens with it.
 `key_file` implements the steps.
+
+A node's report names its secrets by their public keys: `listening` is the one that it was started with, and `in_file`
+are those now in its key file. `locked` means that its client port is encrypted.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,7 +35,10 @@ def new_key(reports: Reports) -> str:
 
 
 def next_step(state: State, reports: Reports) -> Step | None:
-    """Return the next step of a key rotation, None if there is no rotation in progress."""
+    """Return the next step of a key rotation, or None if none is in progress.
+
+    None is in progress if all nodes that have a key (`keyed`) have the same single secret, and listen with it.
+    """
     assert state.map is not None
     keyed = {node: report for node, report in reports.items() if report.in_file}
     if all(report.in_file == (report.listening,) for report in keyed.values()) and len(_nodes_by_file(keyed)) <= 1:
@@ -51,9 +57,11 @@ def next_step(state: State, reports: Reports) -> Step | None:
 
 
 def _step_with_one_file(state: State, keyed: Reports) -> Step:
+    """Return the next step once all nodes have the same key file: renew users' files, swap, restart, then drop."""
     (in_file,) = _nodes_by_file(keyed)
     new = new_key(keyed)
     behind = [node for node, report in keyed.items() if report.listening != in_file[0]]
+    # If a swap was undone, the nodes return to the old secret, so users do not need the new one.
     is_rolled_back = bool(behind) and new in in_file[1:]
     if not is_rolled_back and (lines := UserFiles(state).missing_key_lines([new] if new else in_file)):
         return Step("renew", lines)
@@ -83,9 +91,11 @@ def _nodes_by_file(keyed: Reports) -> dict[tuple[str, ...], list[str]]:
 
 
 def _copy_line(state: State, keyed: Reports) -> str:
+    """Return the advice for nodes whose key files differ. It names the newest file if the revisions identify it."""
     files = list(_nodes_by_file(keyed).values())
     revisions = [max(keyed[node].revision for node in nodes) for nodes in files]
-    # Version 0.2.0 neither writes nor reports revisions, so revision 0 is known to be older only than revision 1.
+    # Version 0.2.0 neither writes nor reports revisions, so a file with revision 0 may be the newest. It is taken to be
+    # the older one only if the highest revision is 1.
     if revisions.count(max(revisions)) > 1 or (0 in revisions and max(revisions) > 1):
         groups = " and ".join(sorted(f"({_names(state, nodes)})" for nodes in files))
         return f"the key file differs between {groups}: copy the one that you changed last to each node"
@@ -99,7 +109,11 @@ def _names(state: State, nodes: Sequence[str]) -> str:
 
 
 def restart_blocker(state: State, reports: Reports, keys: Sequence[ClusterKey], *, insecure: bool) -> str:
-    """Return why this node could not rejoin its cluster after a restart with these keys, "" if it could."""
+    """Return why this node could not rejoin its cluster after a restart with these keys, "" if it could.
+
+    A secure cluster requires a key. To dial the nodes that encrypt, this node needs the secrets that they listen with.
+    To dial this node, the others need the first of `keys`, which it would listen with.
+    """
     is_secure = state.keyring.stage is Stage.SECURE
     if is_secure and not keys and not insecure:
         return "the cluster is secure, and the configuration names no `key`"

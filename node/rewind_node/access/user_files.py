@@ -1,8 +1,9 @@
 """Outdated credentials files of users: they lack a cluster key, trust a dropped one, or list former nodes.
 
-A running application learns keys and addresses from the nodes, so an outdated file shows only at its next start. Each
-file is replaced in the same three steps, and a user is listed under the one step that is due: renew the key, restart
-the application with the new file, drop the old key.
+A running application learns keys and addresses from the nodes, so an outdated file causes no failure until the
+application restarts. The status therefore warns of such files. Each is replaced in three steps: renew the user's key,
+give the new file to the application (and restart it if it runs), drop the old key. A user is listed under the step that
+is due.
 """
 
 from collections import defaultdict
@@ -51,6 +52,7 @@ def renewal_lines(state: State, problem: str, keys: Collection[str]) -> list[str
 
 
 def _after_renewal(state: State, user: User) -> str:
+    """Return the step for a user whose key was renewed, depending on which of its keys are in use."""
     *older, newest = user.keys
     if any(connections(state, key) for key in older):
         return _RESTART
@@ -95,8 +97,9 @@ class UserFiles:
         return [line] if plain else []
 
     def stale_server_lines(self, changes: Sequence[Change] = ()) -> list[str]:
-        """Return the steps due for users whose files list nodes that have left or are leaving, also by `changes`.
+        """Return the steps due for users whose files list nodes that have left or are leaving.
 
+        Nodes that the proposed `changes` would remove count as leaving.
         An address that no node ever advertised may be a proxy or an alias, and is assumed to work.
         """
         leaving = {each.node for each in changes if isinstance(each, StateChange) and each.state is NodeState.LEAVING}

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 from rewind_cluster.util.files import file_stamp, irregularity
 from rewind_node.exits import UsageError
 
-RETRY_POLLS = 10  # a failed read is retried after this many polls, because `stat` may not show that its cause is gone
+RETRY_POLLS = 10  # a failed read is retried after this many polls, because its cause may pass without a change of file
 
 T = TypeVar("T")
 

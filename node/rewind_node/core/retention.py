@@ -1,8 +1,9 @@
 """Retention enforcement: when the leaders of data partitions log watermarks.
 
-Time and policy act only through these records, so all replicas expire the same events. Once per *step*, a leader logs
-what was due a step ago. A reader that starts at the oldest event that is not due therefore has a step's head start, and
-an event expires at most two steps late.
+A (low) watermark is a log record that expires a context's events up to a position. No replica expires events by its own
+clock, so all expire the same ones. An event is *due* once it exceeds the retention policy. Once per *step*, an interval
+of ten seconds or more, a leader logs what was due a step ago. A reader that starts at the oldest event that is not due
+therefore has a step's head start, and an event expires at most two steps late.
 
 Expiry cannot be undone, so every doubt pauses it: a map that partition 0's leader has not confirmed lately, a clock
 that is ahead of the others, or a clock that has jumped forward. A deleted context gets its final watermark at once.
@@ -64,6 +65,7 @@ class RetentionEnforcer:
             replica.retention_time_us = time_us
         leaders = [replica for replica in replicas if replica.leading]
         previous, self._steps = self._steps, {}
+        # The empty node ID stands for this node. `guard` returns False if it has quarantined the replica.
         if self._is_map_confirmed() and not state.clocks.ahead_us(""):
             for replica in leaders:
                 if not replica.guard(self._expire, replica, cluster_map, previous):
@@ -76,7 +78,7 @@ class RetentionEnforcer:
     # Reasons to pause.
 
     def _read_clock(self) -> int:
-        """Return the time by which events expire, or 0 while the clock is in doubt."""
+        """Return the current time for computing the age of events, or 0 while the clock is in doubt."""
         state = self._state
         now_us = state.now_us
         if now_us - self._worked_us > CONFIRMATION_US:

@@ -5,7 +5,7 @@
 
 Nodes listen with the first secret and accept both. `new` holds the fingerprint of the added secret, so that `drop`
 never deletes it, and `revision` counts the steps, so that the status can tell which copy is the newest. Version 0.2.0
-ignores both fields and writes neither: with its files the steps go by position alone.
+ignores both fields and writes neither: with its files the steps rely on the order of the secrets alone.
 """
 
 import os

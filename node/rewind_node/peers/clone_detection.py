@@ -2,24 +2,29 @@
 
 A cloned machine, or a directory copied to new hardware, runs beside the original as the same node. If both were
 accepted, a vote or an acknowledgement of one would count for the other, and acknowledged events could be lost. So each
-node accepts one process of every other node, its current incarnation (`Incarnation`):
+node accepts one process of every other node, its current incarnation (`Incarnation`).
+
+A process is identified by its *nonce*, random bytes from its start. A node dials each other node over a *link*, sends a
+*hello*, and gets a *welcome* or a refusal. A *probe* is a further hello, whose welcome proves a process alive. A
+*route* is an incoming connection. A process is a *member* once a node of its cluster has welcomed it or, if there is no
+other node, shortly after its start. The rules:
 
 - A node that was killed and restarted is admitted at once, because its old process has dropped its connections. If the
   incarnation is still connected, it is probed while the new process waits. If it answers, both are alive and the new
   one is refused. If the connection drops, the new one is admitted and the old one's routes are ignored.
 - Of two live processes the older stays: the one that has been a member for longer by its own monotonic clock, because
-  the wall clocks of cloned machines are often wrong. A process is a member once a node of its cluster has welcomed it
-  or, if there is no other node, shortly after its start. So all nodes decide alike. A clone that restarts every second
-  and reaches a freshly started node first does not stay: that node meets the older process on its own link, and
-  switches to it. If both became members within a second, their random nonces decide.
+  the wall clocks of cloned machines are often wrong. If both became members within a second, their nonces decide. So
+  all nodes decide alike. A freshly started node may accept the younger first, such as a clone that restarts every
+  second. It switches when it meets the older on its own link.
 - A hello does not prove liveness, because it may have been in flight since before its node restarted. So an older
-  process that sends a hello gets the incarnation's nonce, and is accepted when it echoes it.
+  process that sends a hello is challenged: it gets the incarnation's nonce, and is accepted when a new hello echoes
+  that as `rival`.
 - A refused process exits if the other is older, or if it is not a member itself. A member that is refused in favour of
   a younger process stays.
 - Two processes of one node that meet decide by the same rule, or by their nonces if neither is a member yet.
 
-A process that exits for a clearly older one marks its data directory as permanently stale. It then exits at every
-start, because it could be admitted while the older one is down, and lose what that one has acknowledged. The oldest
+A process that yields to one older by a second or more marks its data directory as a clone. It then exits at every
+start. Otherwise it could be admitted while the older one is down, and lose what that one has acknowledged. The oldest
 process is never marked, so one can always continue. If a clone was tried out while the original was down, only the
 operator knows which is right, and `clear_clone_mark` clears the mark. A sole node is never marked, because what it has
 acknowledged exists nowhere else.
@@ -75,7 +80,7 @@ def is_older(one: ProcessAge, other: ProcessAge) -> bool:
 
 
 def is_clearly_older(one: ProcessAge, other: ProcessAge) -> bool:
-    """Return whether a process is clearly older than another."""
+    """Return whether a process is older than another by at least `CLEAR_AGE_GAP_US`, not just by a tie-break."""
     return is_older(one, other) and (one.member_us or 0) - (other.member_us or 0) >= CLEAR_AGE_GAP_US
 
 
@@ -161,7 +166,7 @@ class CloneDetector:
         return PeerRefused("copy", _clone_message(original, clone), self._state.cluster_id, age.member_us, age.nonce)
 
     def welcomed_by_clone(self, other: NodeInfo, cluster_id: str) -> None:
-        """Handle a welcome from a 0.1.0 process with this node's ID, which never exits: exit unless a member."""
+        """Handle a welcome from a 0.1.0 process with this node's ID, which never yields. Exit if not yet a member."""
         if self.member_us == 0:
             self._exit(_clone_message(other, self._state.me), permanent=cluster_id != "")
 
@@ -229,6 +234,7 @@ class CloneDetector:
             probe.callback(None)
 
     def _is_older_than_incarnation(self, other: NodeInfo, message: PeerWelcome) -> bool:
+        """Return whether a welcome is from a process older than the accepted one, whose age is brought up to date."""
         incarnation = self._state.peers.incarnations.get(other.id)
         if incarnation is None or incarnation.nonce == message.nonce:
             return False

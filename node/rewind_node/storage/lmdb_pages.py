@@ -1,9 +1,10 @@
-"""A truncation check: whether an LMDB file that ends before its last page holds every page in use.
+"""A truncation check for an LMDB file that is shorter than its header says: whether every page in use is there.
 
 LMDB memory-maps its file, so reading a missing page kills the process with SIGBUS. A short file is not necessarily
 corrupt: trailing pages that a transaction allocated and freed were never written. So this module reads the file and
 walks the page tree from both roots, the free list's and the tables'. LMDB's `mdb.c` documents the page format under
-"Page structure". These are the fields needed to follow references, each as offset, name and size:
+"Page structure"; a *node* there is one item of a page. Each line below lists the fields of one structure that are
+needed to follow references, each as "offset name size", in bytes:
 
     page   0 number 8, 10 flags 2, 12 end of the offsets 2, 16 offsets of the nodes, 2 each
     node   0 low 2, 2 high 2, 4 flags 2, 6 length of the key 2, 8 key, data

@@ -1,18 +1,21 @@
 """A member's claim on one partition: which events can be delivered now, and the outcome of those that were.
 
-A claim is a lease on a partition, granted by its leader. An event is *begun* when it moves from the received ranges
-into the claim's window, and *settled* once it is acknowledged or parked. Outcomes reach the cluster in reports, see
-`rewind.core.groups.report`.
+A claim is a lease on a partition, granted by its leader. Events arrive from a feed in *ranges* (`Batch`). An event is
+*begun* when it moves from its range into the claim's *window*, the bounded set of events in progress. It is then *open*
+until it is *settled*: acknowledged or parked. Outcomes reach the cluster in reports, see `rewind.core.groups.report`.
 
 The events of a stream are delivered one at a time, each after the previous one is settled. Streams are independent. A
 nacked event waits for its retry, and blocks only its own stream, see `rewind.core.groups.window`. After `max_attempts`
 it is parked (dead-lettered) and its stream continues.
 
-A poison event can crash its consumer. The cluster blames the lowest position that is neither settled nor waiting, so
-that must be the right one. Therefore a redelivery is first *announced* in a report and waits for the cluster's
-confirmation, and after the event's outcome nothing else is delivered until that is confirmed too. A *suspect*, which
-may have crashed an earlier owner, is isolated: the member briefly delivers nothing else. Just after a claim with
-suspects, all its events are delivered one at a time, because any of them may have crashed the last owner.
+A poison event can crash its consumer, which then reports nothing. So when an owner is lost, the cluster *blames* the
+lowest position that is neither settled nor waiting: it counts a failed attempt for it. Three rules make that the right
+event:
+
+- A redelivery is first *announced* in a report, and waits for the cluster's confirmation. After the event's outcome,
+  nothing else is delivered until that is confirmed too.
+- A *suspect*, an event that may have crashed an earlier owner, is *isolated*: the member briefly delivers nothing else.
+- A new claim that has suspects briefly delivers all events one at a time, because any of them may have been the cause.
 
 Settlements under an old claim are fenced off, whatever the clocks say.
 """
@@ -90,8 +93,8 @@ class PartitionClaim:
         self.reading: set[str] = set()  # streams whose evicted events are being read
         self.wants_reads = False  # more evicted events may have to be read
         self.stop_by_us: int | None = None  # set when delivery stops: the deadline for releasing the claim
-        self.releasing = False
-        self.lost = False
+        self.releasing = False  # the report that releases the claim was sent
+        self.lost = False  # the claim has ended, or is being released
         self.in_doubt = False  # a report got no answer, and may have been applied
         self.delivered = 0  # the number of events that the application holds
         self.scheduled_us = 0  # when the core will next process this claim
@@ -123,7 +126,7 @@ class PartitionClaim:
     # ── incoming events ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def put(self, batch: Batch) -> None:
-        """Queue the next range."""
+        """Queue the next range. One without events only extends the previous range, or is settled at once."""
         if batch.rows.count:
             self._batches.append(batch)
         elif self._batches:
@@ -174,7 +177,7 @@ class PartitionClaim:
     # ── delivery ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def take(self, now_us: int, *, in_batch: bool) -> HeldEvent | None:
-        """Return the next event to deliver, or None. `in_batch`: it would be added to a batch."""
+        """Return the next event to deliver, or None. `in_batch`: the application's batch already has an event."""
         while not self._is_held_back(now_us) and not (in_batch and self.next_goes_alone):
             if self.is_isolating(now_us):
                 assert self._isolated is not None
@@ -217,6 +220,7 @@ class PartitionClaim:
         )
 
     def _is_held_back(self, now_us: int) -> bool:
+        """Return whether delivery must pause: the claim is ending or in doubt, or a rule on poison events applies."""
         if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
             return True
         if now_us < self._serial_until_us and (self.delivered or self._announcing):
@@ -263,6 +267,7 @@ class PartitionClaim:
             self._scanned = through
 
     def _enter_new(self, event: Event, now_us: int) -> None:
+        """Add an event to the window with its earlier attempts. One that failed without a retry delay is a suspect."""
         held = HeldEvent(event, 0, claim=self, replayed=False)
         if event.position in self._attempts:
             held.attempts = self._attempts.pop(event.position)
@@ -316,6 +321,10 @@ class PartitionClaim:
         return self.window.has_room
 
     def _evict(self, streams: Iterable[str]) -> None:
+        """Turn all but the first event of these streams into backlogs, if the cluster's feature level can store those.
+
+        Their positions are reported as settled, because the backlogs now record that they are still to be delivered.
+        """
         if not self.reporting.keeps_waits:
             return
         queues = self.window.queues
@@ -407,7 +416,10 @@ class PartitionClaim:
     # ── reports to the cluster ──────────────────────────────────────────────────────────────────────────────────────
 
     def begin_report(self, now_us: int) -> Report:
-        """Return the next report, which is then in flight."""
+        """Return the next report, which is then in flight.
+
+        Its `blocked_below` tells the cluster not to blame lower positions: they wait, or are behind a waiting event.
+        """
         blocked_below = 0
         if self._has_blocked:
             firsts = (queue[0] for queue in self.window.queues.values())
@@ -453,6 +465,7 @@ class PartitionClaim:
             self._ready.append(held)
 
     def _parked(self, park: Park, unparked: bool, now_us: int) -> HeldEvent | None:
+        """Settle an event that the cluster has parked. If it had no room (`unparked`), retry later and return it."""
         held = self.window.open[park.position]
         assert held.state is EventState.PARKING
         if unparked:

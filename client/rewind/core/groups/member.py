@@ -5,6 +5,10 @@ group's name hashes to, and gets its assignment. It claims (leases) each assigne
 retrying until the previous owner releases it or expires. For a revoked partition it stops delivering, waits briefly for
 the events that the application holds, reports their outcomes, and releases the claim.
 
+A claim keeps its unsettled events in a *window* of bounded size. Events of a blocked stream may be *evicted* from that
+window, and the member reads them from the log again when their turn comes, see `rewind.core.groups.window`.
+`Deliveries` is the application's side of the member, and shares the claims with it under a lock.
+
 A member fails only on an error that every node would return. It logs other failures if they persist.
 """
 
@@ -126,6 +130,7 @@ class LocalMember:
         if accept is None or self.has_ended:
             return accept is not None
         final = None if request.error is None or request.last_refusal is None else request.last_refusal.code
+        # `AllIs` is the reply to a read by position.
         can_end_member = request.answer is not AllIs  # failing to read a parked event is not fatal
         if can_end_member and final in FINAL_ERRORS and final not in TRANSIENT_CODES:
             self.end(request.error)
@@ -139,7 +144,7 @@ class LocalMember:
         return True
 
     def _is_overtaken(self, request: Request) -> bool:
-        """Return whether a read of evicted events has found them expired, and the member must not skip them."""
+        """Return whether retention has overtaken the member: evicted events have expired, and it may not skip them."""
         cause = request.result.cause if isinstance(request.result, BacklogGap) else request.result
         if request not in self._evicted_reads:
             return False
@@ -170,6 +175,7 @@ class LocalMember:
 
     @property
     def _may_send_heartbeat(self) -> bool:
+        """Whether no heartbeat is in flight. A leaving member sends its last one only after releasing all claims."""
         return not self._is_heartbeat_pending and not (self.leaving and (self.deliveries.claims or self._claiming))
 
     def _send_heartbeat(self, now_us: int) -> None:
@@ -246,6 +252,7 @@ class LocalMember:
     # ── tending to claims ───────────────────────────────────────────────────────────────────────────────────────────
 
     def _process_claim(self, claim: PartitionClaim, now_us: int) -> None:
+        """Stop a claim whose partition was revoked, or keep it supplied with events; then report if that is due."""
         if claim.stop_by_us is None and claim.partition not in self._assigned:
             claim.stop(now_us if self.leaving else now_us + REVOKE_TIMEOUT_US, now_us)
         if claim.stop_by_us is not None:
@@ -282,6 +289,7 @@ class LocalMember:
         self._failure_log.forget(claim.partition)
 
     def _check_full(self, claim: PartitionClaim, now_us: int) -> None:
+        """Record a failure, for the log, while the window has been full without progress for `FULL_US`."""
         what = "handing out events of"
         if claim.full_since_us and now_us - claim.full_since_us >= FULL_US:
             self._failure_log.record_failure(what, claim.partition, claim.describe_queues(), claim.full_since_us)
@@ -289,6 +297,7 @@ class LocalMember:
             self._failure_log.record_success(what, claim.partition, now_us)
 
     def _settle(self, claim: PartitionClaim, now_us: int) -> None:
+        """Send a claim's next report. A stopped claim's last report releases it, and from then on it counts as lost."""
         report = claim.begin_report(now_us)
         if claim.release_due_us <= now_us and not claim.reporting.has_unreported:
             claim.releasing = claim.lost = True
@@ -296,6 +305,7 @@ class LocalMember:
         self._begin(request, partial(self._settled, claim), now_us)
 
     def _settled(self, claim: PartitionClaim, request: Request) -> None:
+        """Handle the result of a report: confirm it, drop a claim that was fenced off, or queue the report again."""
         if self.deliveries.claims.get(claim.partition) is not claim:
             return
         claim.in_doubt = request.error is not None and (claim.in_doubt or request.unanswered > 0)
@@ -330,6 +340,7 @@ class LocalMember:
     # ── evicted events ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def _read_evicted(self, claim: PartitionClaim, now_us: int) -> None:
+        """Start reading the evicted events whose turn has come: one event's data, or a stream's backlog."""
         claim.wants_reads = False
         if claim.stop_by_us is not None or now_us < self._read_after_us:
             return
@@ -366,6 +377,7 @@ class LocalMember:
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _replay(self, claim: PartitionClaim, now_us: int) -> None:
+        """Start reading the parked events that an operator has asked to redeliver."""
         for position in sorted(claim.replays)[: REPLAYS_MAX - len(claim.replaying)]:
             claim.replays.discard(position)
             claim.replaying.add(position)
@@ -394,7 +406,7 @@ class _ClaimConsumer:
         self._claim = claim
 
     def put(self, batch: Batch) -> None:
-        """Queue a range."""
+        """Queue a batch of the partition's events in the claim."""
         self._member.deliveries.put(self._claim, batch)
 
     def end(self, error: RewindError | None) -> None:
@@ -437,7 +449,7 @@ class Groups:
             member.leave(now_us)
 
     def forget(self, deliveries: Deliveries, _: int) -> None:
-        """Leave at once, dropping unreported outcomes. The cluster detects that by itself."""
+        """Leave at once, dropping unreported outcomes. The cluster notices when the heartbeats stop."""
         member = self.members.get(deliveries)
         if member is not None:
             member.end(None)

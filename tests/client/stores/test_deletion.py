@@ -291,6 +291,21 @@ def test_a_group_skips_events_whose_deletion_was_forced(store: rewind.Store) -> 
     assert (delivery.event.type, store.group_status("mailer").lag) == ("$deleted", 0)
 
 
+def test_a_group_skips_the_deleted_part_of_a_backlog(store: rewind.Store) -> None:
+    store.append("{t}stuck", numbered(1500))
+    store.append("{t}other", numbered(1))
+    with store.group("mailer") as group:
+        first = next(group)
+        other = next(group)  # To get here, the member has dropped the queue behind the first event.
+        store.truncate_stream("{t}stuck", 1500, force=True)
+        first.ack()
+        other.ack()
+
+        delivered = [each.event.version for each in itertools.islice(group, 2) if each.ack()]
+
+    assert (other.event.stream, delivered) == ("{t}other", [1500, 1501])
+
+
 def test_a_deleted_parked_event_stays_listed_until_a_replay_drops_it(store: rewind.Store) -> None:
     appended = store.append("cart", numbered(1))
     with store.group("mailer") as group:
@@ -321,6 +336,15 @@ def test_an_older_client_reads_up_to_a_missing_event(store: rewind.Store, old_st
         list(subscription)
     assert not rewind.has_reached(subscription.checkpoint, gone.token)
     assert list(old_store.streams()) == ["{t}kept", "{t}later"]
+
+
+def test_a_loop_that_counts_events_for_its_version_neither_spins_nor_writes(store: rewind.Store) -> None:
+    store.append("account", numbered(3))
+    store.truncate_stream("account", 3)
+
+    with pytest.raises(EventsDeleted):
+        store.append("account", numbered(1), expected=len(list(store.read("account"))))
+    assert store.version("account") == 4
 
 
 def test_an_older_client_never_gets_a_stream_without_its_beginning(

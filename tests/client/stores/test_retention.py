@@ -4,6 +4,7 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import patch
@@ -129,6 +130,26 @@ def test_an_overtaken_group_is_reported_and_stays_stopped_unless_it_skips(clicks
     with store.group("stats", skip_expired=True) as group:
         assert positions(each.event for each in itertools.islice(group, 4) if each.ack()) == [4, 4, 5, 5]
     assert store.group_status("stats").lag == 0
+
+
+@pytest.mark.parametrize("skip_expired", [False, True])
+def test_a_group_whose_backlog_expires_stops_or_skips_it(clicks: Clicks, skip_expired: bool) -> None:
+    store = clicks.store
+    store.append("{t}stuck", [CLICK] * 1500)
+    store.append("{t}other", CLICK)
+    with (
+        nullcontext() if skip_expired else pytest.raises(EventsDeleted),
+        store.group("stats", skip_expired=skip_expired) as group,
+    ):
+        held = [next(group), next(group)]  # To get the second, the member drops the queue behind the first.
+        store.set_retention(clicks.name, max_events=1)
+        until(lambda: store.version("{t}stuck") == 0)
+        store.set_retention(clicks.name)
+        successor = store.append("{t}stuck", CLICK, NO_STREAM)
+        for delivery in held:
+            delivery.ack()
+
+        assert next(group).event.position == successor.position
 
 
 def test_a_stream_whose_events_have_all_expired_starts_again(clicks: Clicks) -> None:

@@ -29,6 +29,8 @@ class View:
     events: tuple[Visible, ...] = ()
     expired: int = 0
     deleted_streams: frozenset[int] = frozenset()  # These are the positions of the tombstones of whole streams.
+    # A leader also refuses appends between those of one entry. These are the streams and versions at such moments.
+    within_entry: frozenset[tuple[str, int]] = frozenset()
 
     def stream(self, name: str) -> list[Visible]:
         """Return the events that are left of a stream."""
@@ -45,17 +47,18 @@ class View:
 
     def after(self, entry: Entry, context: int) -> "View":
         """Return the view after an entry. Raises `AssertionError` if its versions do not continue their streams."""
-        view = self
+        view, versions = self, set()
         for (_, position), event in sorted(events_of(entry).items()) if entry.context == context else ():
             assert event.version == view.version(event.stream) + 1, f"entry {entry.index} has {event}"
             view = replace(view, events=(*view.events, Visible(position, event.stream, event.version, event.data)))
+            versions.add((event.stream, event.version))
         for record in iterate_body(entry.body) if entry.kind is RECORDS else ():
             if record.kind == RecordKind.DELETION and entry.context == context:
                 view = view._after_deletion(unpack_deletion(record.payload))
             elif record.kind == RecordKind.WATERMARK and (mark := unpack_watermark(record.payload)).context == context:
                 kept = tuple(event for event in view.events if event.position > mark.position)
                 view = replace(view, events=kept, expired=mark.position)
-        return view
+        return replace(view, within_entry=frozenset(versions))
 
     def _after_deletion(self, deletion: Deletion) -> "View":
         events, deleted_streams = [], self.deleted_streams

@@ -1,0 +1,262 @@
+"""When leaders log watermarks and deletions, in scripted histories. Each script also finds the bug that it is for."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from planted.plant import Change, Plant, planted
+
+from rewind_cluster import feature_levels
+from rewind_cluster.access.grants import Grant
+from rewind_cluster.access.users import User
+from rewind_cluster.batches import AppendRun, pack_runs
+from rewind_cluster.client_messages import AppendBatch, Code, CreateContext, DeleteContext, SetRetention
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_node.core import retention
+from rewind_node.core.retention import RetentionEnforcer
+from rewind_node.partition.appender import Appender
+from rewind_node.partition.expiry import watermark_up_to
+from rewind_node.partition.uncommitted_state import UncommittedState
+
+DEFAULT = 1
+STEP_MS = 3_000
+DELETE = DeletionRequest(Tombstone.DELETED)
+
+
+def event(kind: str = "Added", data: bytes = b"", number: int = 0) -> bytes:
+    return pack_events(Events(number.to_bytes(16), [kind], [data], None))
+
+
+class Script:
+    """A cluster with one data partition, in which the stream `cart` has two events."""
+
+    def __init__(self, make_cluster: Any, level: int = feature_levels.PROGRAM) -> None:
+        self.cluster = make_cluster(3, partitions=1, level=level).start()
+        self.cluster.until(lambda: all(host.state.map.level == level for host in self.cluster.hosts))
+        self.client = self.cluster.client()
+        self.leader = self.cluster.await_leader(1)
+        self.followers = [host for host in self.cluster.hosts if host is not self.leader]
+        for number in (1, 2):
+            self.client.append("cart", event(number=number))
+        self.cluster.turns(5)
+        self.sequence = 2
+
+    @property
+    def replica(self) -> Any:
+        return self.leader.state.replicas[1]
+
+    @property
+    def expired(self) -> int:
+        return self.replica.index.deletions.watermark(DEFAULT).position
+
+    def send(self, expected: int, deletion: DeletionRequest | None = None, **options: Any) -> int:
+        """Send an append or a deletion to the leader, and return its sequence number."""
+        self.sequence = sequence = options.get("sequence", self.sequence + 1)
+        content = (deletion.tombstone.value, deletion.tombstone_data) if deletion else ("Added", b"")
+        events = options.get("events") or event(*content, sequence)
+        run = AppendRun(sequence, options.get("opens", b""), ["cart"], [expected], None, None, events, None, deletion)
+        run.marks = options.get("marks")
+        batch = AppendBatch(
+            1, options.get("context", DEFAULT), self.client.session(1), 1, 1, self.client.deadline_us, 0
+        )
+        self.client.send(self.leader, batch, *pack_runs([run]))
+        return sequence
+
+    def answer(self, sequence: int) -> list[Any]:
+        return self.client.answer(1, sequence)
+
+    def forget_cart(self) -> None:
+        """Have the leader log a watermark over both events in its next turn."""
+        watermark = watermark_up_to(self.replica.index, self.leader.state.store, DEFAULT, 2)
+        self.leader.inbox.append(lambda node: node.state.touch(self.replica).log_watermark(watermark))
+
+    def ask_controller(self, kind: Any, *fields: Any) -> Any:
+        controller = self.cluster.await_leader(0)
+        admin = self.cluster.client("admin")
+        admin.hello(controller)
+        return admin.ask(controller, kind, *fields, admin.deadline_us)[0]
+
+    def check_replicas(self, version: int) -> None:
+        self.cluster.turns(300)
+        replicas = [host.state.replicas.get(1) for host in self.cluster.hosts if host.node is not None]
+        assert [replica and replica.index.head(DEFAULT, "cart") for replica in replicas] == [version] * len(replicas)
+
+
+@pytest.fixture(autouse=True)
+def _short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "STEP_US", STEP_MS * 1000)
+
+
+def an_append_is_validated_against_an_uncommitted_watermark(script: Script) -> None:
+    script.forget_cart()
+    script.cluster.turns(1)
+
+    assert script.answer(script.send(expected=0))[0] == Code.OK
+    script.check_replicas(version=1)
+
+
+def a_watermark_follows_the_appends_of_its_turn(script: Script) -> None:
+    script.forget_cart()
+
+    assert script.answer(script.send(expected=2))[0] == Code.OK
+    assert script.replica.raft.log.entry(script.replica.raft.log.last_index).context == 0
+    script.check_replicas(version=3)
+
+
+def a_new_leader_knows_the_watermarks_of_its_tail(script: Script) -> None:
+    script.forget_cart()
+    script.cluster.turns(1)
+    replica = script.replica
+
+    tail = UncommittedState(replica.index, replica.unapplied_entries())
+
+    assert (replica.index.head(DEFAULT, "cart"), tail.applied_head(DEFAULT, "cart")) == (2, 0)
+
+
+def a_refused_deletion_stays_refused_when_its_duplicate_arrives_late(script: Script) -> None:
+    truncation = DeletionRequest(Tombstone.TRUNCATED, before=4)
+    refused = script.send(-1, truncation, opens=b"\1")
+    assert script.answer(refused)[:1] == [Code.WRONG_VERSION]
+    script.answer(script.send(expected=2))
+
+    assert script.answer(script.send(-1, truncation, sequence=refused))[:1] == [Code.WRONG_VERSION]
+    script.check_replicas(version=3)
+
+
+def events_expire_after_one_step_and_within_two(script: Script) -> None:
+    script.cluster.turns(2_000)
+    script.ask_controller(SetRetention, "default", 0, 1)
+
+    script.cluster.turns(STEP_MS - 500)
+    assert script.expired == 0
+    script.cluster.until(lambda: script.expired == 1, STEP_MS + 500)
+
+
+def a_leader_with_a_stale_map_expires_nothing(script: Script) -> None:
+    script.cluster.turns(2_000)
+    if script.cluster.await_leader(0) is script.leader:
+        script.leader.state.control.raft.transfer(None, script.cluster.now_us)
+        script.cluster.until(lambda: script.cluster.leader(0) not in (None, script.leader))
+    script.ask_controller(SetRetention, "default", 0, 1)
+    script.cluster.turns(300)
+
+    script.cluster.cut(script.leader, script.cluster.await_leader(0))
+    script.cluster.turns(STEP_MS + 500)
+
+    assert (script.replica.leading, script.expired) == (True, 0)
+
+
+def a_jump_of_all_clocks_pauses_retention_by_age(script: Script) -> None:
+    script.ask_controller(SetRetention, "default", 100_000_000, 0)
+
+    for host in script.cluster.hosts:
+        host.wall_ahead_us = 86_400_000_000
+    script.cluster.turns(3 * STEP_MS)
+
+    assert script.expired == 0
+    assert "retention by age is paused" in script.leader.state.warnings["retention"][0]
+
+
+SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
+    an_append_is_validated_against_an_uncommitted_watermark: (
+        UncommittedState.add_watermark,
+        "self.applied_head = self._head_after_watermark",
+        "pass",
+    ),
+    a_watermark_follows_the_appends_of_its_turn: (
+        Appender.close_turn,
+        "for draft in self._drafts.values():",
+        "for draft in [self._watermarks_to_log and self._log_watermarks(wall_us), *self._drafts.values()][1:]:",
+    ),
+    a_new_leader_knows_the_watermarks_of_its_tail: (
+        UncommittedState.__init__,
+        "for watermark in (*index.deletions.watermarks.values(), *_watermarks_in(entries)):",
+        "for watermark in index.deletions.watermarks.values():",
+    ),
+    a_refused_deletion_stays_refused_when_its_duplicate_arrives_late: (
+        Appender.answer_conflicts,
+        "refused = answer[1] != Code.OK",
+        "refused = answer[1] != Code.OK and conflict.mismatch.expected >= 0",
+    ),
+    events_expire_after_one_step_and_within_two: (
+        RetentionEnforcer._expire,
+        "step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)",
+        "step_us = 0",
+    ),
+    a_leader_with_a_stale_map_expires_nothing: (
+        RetentionEnforcer.work,
+        'if self._is_map_confirmed() and not state.clocks.ahead_us(""):',
+        "if True:",
+    ),
+    a_jump_of_all_clocks_pauses_retention_by_age: (
+        RetentionEnforcer._read_clock,
+        "return 0 if now_us < self._paused_until_us else time_us",
+        "return time_us",
+    ),
+}
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_the_script_passes(make_cluster: Any, script: Callable[[Script], None]) -> None:
+    script(Script(make_cluster))
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_the_script_finds_its_planted_bug(make_cluster: Any, script: Callable[[Script], None]) -> None:
+    function, old, new = SCRIPTS[script]
+    with planted(Plant("", "", "", 0, (), (Change(function, f"- {old}\n+ {new}"),))):
+        prepared = Script(make_cluster)
+        with pytest.raises(AssertionError):
+            script(prepared)
+
+
+def test_a_deleted_context_loses_its_events_and_marks_for_good(make_cluster: Any) -> None:
+    script = Script(make_cluster)
+    context = script.ask_controller(CreateContext, "tenant", False).number
+    script.cluster.turns(10)
+    assert script.answer(script.send(0, context=context, marks={"seen": 1}))[0] == Code.OK
+    script.leader.core.finish()
+
+    script.ask_controller(DeleteContext, "tenant", context)
+    script.cluster.until(lambda: script.replica.index.deletions.watermark(context).deleted_at)
+    script.leader.core.finish()
+    script.leader.crash()
+    script.leader.start()
+
+    index = script.replica.index
+    assert (index.head(context, "cart"), index.marks.of(context), index.head(DEFAULT, "cart")) == (0, {}, 2)
+
+
+def test_deletions_and_retention_need_the_feature_level(make_cluster: Any) -> None:
+    script = Script(make_cluster, feature_levels.MARKS)
+
+    code, text = script.answer(script.send(-1, DELETE))
+    refusal = script.ask_controller(SetRetention, "default", 0, 1)
+
+    assert (code, refusal.code, "upgrade" in text, "upgrade" in refusal.text) == (
+        Code.INVALID,
+        Code.INVALID,
+        True,
+        True,
+    )
+    script.check_replicas(version=2)
+
+
+def test_a_deletion_must_carry_its_own_tombstone(make_cluster: Any) -> None:
+    script = Script(make_cluster)
+
+    assert script.answer(script.send(-1, DELETE, events=event("Added")))[0] == Code.INVALID
+
+
+@pytest.mark.parametrize(
+    ("grant", "code"),
+    [("append default", Code.ACCESS_DENIED), ("delete default", Code.OK), ("administer *", Code.OK)],
+)
+def test_a_deletion_needs_its_permission(make_cluster: Any, grant: str, code: Code) -> None:
+    script = Script(make_cluster)
+    (connection,) = script.leader.core.client_protocol
+    connection.user = User("ada", (), (Grant.parse(grant), Grant.parse("delete other")))
+
+    assert script.answer(script.send(-1, DELETE))[0] == code
+    assert script.answer(script.send(-1))[0] == Code.OK

@@ -24,7 +24,7 @@ from own_cluster import MEGABYTE, running
 from programs import exit_on_error
 
 import rewind
-from rewind.bench.plan import Where
+from rewind.bench.plan import Target
 from rewind_node.local.local_cluster import LocalCluster
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.lmdb_reader import DATA_FILE
@@ -86,7 +86,7 @@ def measure(seconds: float, rate: float, partitions: int, max_events: int | None
                 store.set_retention(CONTEXT, max_events=max_events)
         with (
             other_clients(cluster.servers),
-            SteadyLoad(Where(cluster.servers, CONTEXT, None), rate, EVENT_BYTES) as load,
+            SteadyLoad(Target(cluster.servers, CONTEXT, None), rate, EVENT_BYTES) as load,
         ):
             time.sleep(seconds * EARLY_SHARE)
             early_s, early = time.monotonic(), sizes_of(cluster)

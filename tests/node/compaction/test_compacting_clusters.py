@@ -1,14 +1,19 @@
 """Log compaction in whole clusters: what is removed, what stays, and what happens when a self-check fails."""
 
+import json
+
 import pytest
 from compaction_scripts import CONTEXT, PARTITION, SCRIPTS, SECRET, up_to
 from compaction_scripts import lab as make_lab
+from corruption_by_hand import on_disk
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.ranges import Subscribe, SubscriptionEnded
 from rewind_node.partition import compaction, entry_compaction
 from rewind_node.storage import layout
+from rewind_node.storage.data_directory import SHARD
+from rewind_node.storage.dump import dump
 
 
 @pytest.fixture
@@ -147,3 +152,39 @@ def test_a_throttled_compaction_waits_until_its_log_grows(lab, monkeypatch):
     lab.await_compaction(lab.leader)
 
     assert not lab.has_secret(lab.leader)
+
+
+def test_a_compaction_starts_over_after_a_repair(lab, monkeypatch):
+    monkeypatch.setattr(compaction, "SLICE_BYTES", compaction.ENTRY_COST_BYTES)
+    for _ in range(20):
+        lab.append("person", SECRET)
+    lab.delete("person")
+    follower, before = lab.follower, lab.replica(lab.follower)
+    lab.until(lambda: before.freed_bytes > 0)
+    assert not before.compacted
+
+    follower.engine.put(layout.log_table(PARTITION), [(layout.U64.pack(15), b"corrupt")])
+    follower.state.touch(before).quarantine("entry 15 is corrupt")
+    lab.cluster.until(lambda: follower.state.replicas.get(PARTITION) not in (None, before))
+    lab.await_compaction(follower)
+
+    assert (before.compacted, lab.has_secret(follower), lab.version(follower, "person")) == (0, False, 21)
+
+
+def test_the_dump_of_a_compacted_log_shows_gaps_and_partial_entries_and_no_damage(lab, tmp_path):
+    lab.send("person", SECRET)
+    lab.append("kept", b"one")
+    lab.delete("person")
+    lab.await_compaction(lab.leader)
+    (tmp_path / SHARD).mkdir()
+    (tmp_path / "lock").touch()
+    on_disk(lab.leader.engine, tmp_path / SHARD).close()
+    texts = []
+
+    dump(tmp_path, texts.append)
+
+    lines = list(map(json.loads, texts))
+    gap, partial = (line for line in lines if "horizon" in line)
+    assert [line for line in lines if line["kind"] == "damage"] == []
+    assert (gap["first"], gap["index"], gap["appends"]) == (1, partial["index"] - 1, [])
+    assert [(each["stream"], each["position"]) for each in partial["appends"]] == [("kept", 2)]

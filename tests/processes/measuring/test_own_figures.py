@@ -65,6 +65,15 @@ def test_backup_restore_and_recovery_are_measured() -> None:
     assert figures["switch to standbys"]["seconds"] > 0
 
 
+def test_retention_is_measured_beside_a_run_without_it() -> None:
+    result = run("retention.py", "--seconds", "3", "--rate", "20", "--partitions", "1", "--json")
+
+    assert result.returncode == 0, result.stderr
+    figures = json.loads(result.stdout)
+    assert set(figures) == {"without retention", "with retention"}
+    assert all(each["file, MB"] > 0 and each["memory, MB"] > 0 for each in figures.values())
+
+
 def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started() -> None:
     result = run("catch_up.py", "--bytes", str(1 << 60))
 

@@ -23,6 +23,7 @@ from rewind.blocking import (
     connect,
 )
 from rewind.core.feed import NOW
+from rewind.deletion_status import Deletions, WaitingPartition
 from rewind.errors import (
     AccessDenied,
     Closed,
@@ -68,6 +69,7 @@ __all__ = [
     "ContextReader",
     "CrossPartition",
     "DeadlineExceeded",
+    "Deletions",
     "Delivery",
     "DuplicateEventId",
     "Event",
@@ -93,6 +95,7 @@ __all__ = [
     "Subscription",
     "TooLarge",
     "Unavailable",
+    "WaitingPartition",
     "WrongExpectedVersion",
     "connect",
     "connect_async",

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from rewind_cluster.deletion.progress import DeletionsReport
 from rewind_cluster.wire import NUMBERS_MAX, Codec, Number, Text, message
 
 PEER_CODEC = Codec()
@@ -163,6 +164,7 @@ class PeerStatus:
     `unheard`: IDs of the other nodes of its map that it is not connected to, or has no recent report from.
     `version`: of its program. `warnings`: the first lines about problems that do not stop it from serving.
     `backup`: the timestamp of the newest recovery point that it knows of, 0 for none.
+    `deletions`: the deleted data that it waits for as a leader, or may still have in its files.
     """
 
     cluster_id: str
@@ -181,6 +183,7 @@ class PeerStatus:
     members: list[MembersReport] | None = None
     activity: ActivityReport | None = None
     backup: int = 0
+    deletions: DeletionsReport | None = None
 
 
 @message(PEER_CODEC, 21)

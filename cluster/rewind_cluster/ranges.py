@@ -21,7 +21,9 @@ import msgspec
 
 from rewind_cluster.client_messages import CLIENT_CODEC
 from rewind_cluster.columns import Column, Counts, Events, are_counts, size_of, unpack_columns
+from rewind_cluster.deletion.progress import WaitingReport
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.names import CONTEXT_NUMBER_MAX
 from rewind_cluster.wire import Frame, Number, message
 
 WINDOW_BYTES_MAX = 1024 * 1024  # Flow control: a node sends one subscription at most this many unconsumed bytes.
@@ -29,6 +31,7 @@ WINDOW_BYTES_MAX = 1024 * 1024  # Flow control: a node sends one subscription at
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024
 SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # The heartbeat interval of an idle subscription.
 WHOLE_LOG = 0  # in place of a context in `Cut`
+DELETIONS = CONTEXT_NUMBER_MAX + 1  # This also stands in place of a context in `Cut`.
 
 
 @message(CLIENT_CODEC, 24)
@@ -217,6 +220,7 @@ class CutRow(msgspec.Struct, array_like=True, frozen=True):
     partition: Number
     position: Number
     timestamp: Number
+    waiting: WaitingReport | None = None
 
 
 @message(CLIENT_CODEC, 48)
@@ -224,7 +228,8 @@ class Cut:
     """Asks a node for resolved timestamps of at least `clock`, for those of `partitions` that it leads.
 
     `clock` 0 means now: the rows then cover everything that was acknowledged before the request was sent. With the
-    context `WHOLE_LOG`, positions are log indexes, and partition 0 may be asked for too.
+    context `WHOLE_LOG`, positions are log indexes, and partition 0 may be asked for too. It may also with
+    `DELETIONS`: each position is then the index of the leader's map, and `waiting` is set while deletions wait.
     """
 
     request: int

@@ -46,6 +46,7 @@ class RecordKind(IntEnum):
     DELETION = 6  # For this and the next kind, see `rewind_cluster.deletion.records`. From feature level 5 on.
     WATERMARK = 7
     SNAPSHOT = 8  # A part of the state that compaction removes from the log; see `rewind_node.partition.snapshots`.
+    GONE = 9  # Deleted data is in no node's files; see `rewind_node.partition.pending_deletions`.
     CONTEXT = 16  # A context was created. This and all later kinds occur only in partition 0.
     NODE = 17  # A node joined, or its name, addresses or feature level changed.
     LEVEL = 18  # For this and the next four kinds, see `rewind_cluster.control_records`.

@@ -137,6 +137,21 @@ class BackupStatus(TypedDict):
     age_s: int
 
 
+class WaitingStatus(TypedDict):
+    """A partition in which data that was deleted at `since` or later may still be in files."""
+
+    partition: int
+    since: str  # in ISO 8601 and UTC
+    stage: str  # compaction, defrag, no-space, move or down
+    nodes: list[str]
+
+
+class DeletionsStatus(TypedDict):
+    """The deletions that are not gone, as far as leaders have reported them. `gone_before` needs a quorum."""
+
+    waiting: list[WaitingStatus]
+
+
 class Status(TypedDict):
     """The cluster as one node sees it."""
 
@@ -154,6 +169,7 @@ class Status(TypedDict):
     security: list[str]
     keys: KeyStatus
     backup: BackupStatus | None
+    deletions: DeletionsStatus
     nodes: list[NodeStatus]
     partitions: list[PartitionStatus]
     groups: list[GroupSummary]

@@ -7,6 +7,7 @@ from typing import Any
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.deletion.progress import DeletionsReport
 from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
@@ -84,6 +85,8 @@ class State:
     backlogs: dict[int, Backlog] = field(default_factory=dict)  # the queued appends of each learner, by data partition
     # The index of the placement that each partition led here has converged on.
     converged: dict[int, int] = field(default_factory=dict)
+    deletions: DeletionsReport = field(default_factory=DeletionsReport)  # This node's own, as it was last reported.
+    defragmentations: int = 0  # This process has replaced its database file so many times.
     free_bytes: int | None = None  # free disk space in bytes beyond the reserve, None if unknown
 
     joining: str = ""  # why this node has no replicas yet, or ""

@@ -17,7 +17,9 @@ from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.feed import Now
 from rewind.core.keychain import Keychain
+from rewind.core.order.deletions import deletions_in
 from rewind.core.requests import Call, Request
+from rewind.deletion_status import Deletions
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.clock import time_limit
 from rewind.engine.deleting import StreamDeletion, delete_request, erase_request, run_steps_async, truncate_request
@@ -696,6 +698,17 @@ class AsyncStore:
         'default'
         """
         return await self._engine.start(self._calls.contexts(timeout))  # type: ignore[no-any-return]
+
+    async def deletions(self, *, timeout: float | None = None) -> Deletions:
+        """Return the time before which all deleted, erased and expired events are gone from the files of all nodes.
+
+        Arguments, result and errors are those of `Store.deletions`.
+
+        >>> before = (await store.deletions()).gone_before
+        >>> (await store.deletions()).gone_before >= before
+        True
+        """
+        return deletions_in(await self._engine.start(self._calls.deletions(timeout)))
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return a node's view of the cluster, as in `/api/status`. No quorum is needed.

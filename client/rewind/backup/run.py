@@ -205,6 +205,7 @@ class Backup:
         else:
             name = new_chain(cut.time_us, random_bytes)
             writer = ChainWriter(survey.cluster_id, name, len(cut.indexes) - 1, self._key, random_bytes)
+            writer.gone_before_us = yield from self._source.gone_before_us()
         copier = Copier(self._runtime, self._source, self._repository, writer)
         yield from copier.copy(cut, self._during_long_work)
         # The previous chain gets the new one's first recovery point too, so that it ends where the new one begins.

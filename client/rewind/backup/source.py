@@ -7,6 +7,7 @@ from typing import NamedTuple
 from rewind.backup.runtime import Runtime, Steps, wait
 from rewind.core.core import Core
 from rewind.core.order.cuts import CutRequest, CutResult
+from rewind.core.order.deletions import deletions_request, gone_before
 from rewind.core.request_types import get_map
 from rewind.core.requests import Request, RequestTarget
 from rewind.tokens import Origin
@@ -66,6 +67,11 @@ class Source:
         request = CutRequest(origin, partitions, self._timeout_us, whole_microsecond=True)
         cut: CutResult = yield from wait(self._runtime.send(request))
         return LogCut(microseconds(cut.timestamp), tuple(cut.rows[partition].position for partition in partitions))
+
+    def gone_before_us(self) -> Steps[int]:
+        """Return the time before which all deleted data is gone, so that no later read of a log returns any."""
+        request = deletions_request(self._core.cluster_id, self._core.routing.partitions, self._timeout_us)
+        return microseconds(gone_before((yield from wait(self._runtime.send(request)))))
 
     def read_log(self, partition: int, first: int, last: int) -> Future[LogChunk]:
         """Start a read of committed entries, which returns those from `first` on that fit into one response.

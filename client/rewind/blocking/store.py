@@ -15,6 +15,8 @@ from rewind.blocking.subscription import Subscription
 from rewind.core import request_types
 from rewind.core.feed import Now, StartPosition
 from rewind.core.keychain import Keychain
+from rewind.core.order.deletions import deletions_in
+from rewind.deletion_status import Deletions
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.deduplication import this_caller
 from rewind.engine.deleting import StreamDeletion, delete_request, erase_request, run_steps, truncate_request
@@ -741,6 +743,20 @@ class Store:
         'default'
         """
         return self._engine.execute(self._calls.contexts(timeout))  # type: ignore[no-any-return]
+
+    def deletions(self, *, timeout: float | None = None) -> Deletions:
+        """Return the time before which all deleted, erased and expired events are gone from the files of all nodes.
+
+        It covers all contexts. Raises `DeadlineExceeded` while a partition has no leader, and `InvalidArgument` below
+        the feature level of 0.3.0.
+
+        >>> before = store.deletions().gone_before
+        >>> store.deletions().gone_before >= before
+        True
+        """
+        if not self._engine.core.routing.partitions:  # The command line's store has opened no context.
+            self._engine.execute(request_types.get_map(self._calls.timeout(timeout)))
+        return deletions_in(self._engine.execute(self._calls.deletions(timeout)))
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return a node's view of the cluster, as in `/api/status`. No quorum is needed.

@@ -19,6 +19,7 @@ from rewind.cli.access import token, unsecure, user
 from rewind.cli.backup import backup
 from rewind.cli.bench import bench
 from rewind.cli.deleting import delete, erase, truncate
+from rewind.cli.deletions import deletions
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.export import export
 from rewind.cli.gateway import gateway
@@ -108,6 +109,7 @@ for command in (
     node,
     partition,
     balance,
+    deletions,
     settings,
     user,
     token,

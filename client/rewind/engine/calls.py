@@ -16,6 +16,7 @@ from rewind.core import request_types
 from rewind.core.append import Append, Given, Part, first_few
 from rewind.core.feed import NOW, Now, StartPosition, StreamStartPosition
 from rewind.core.groups.requests import MemberSpec, PendingMember
+from rewind.core.order.deletions import deletions_request
 from rewind.core.order.read import OrderedRead
 from rewind.core.order.start import OrderedStartPosition
 from rewind.core.reads import ContextRead, StreamList, StreamRead
@@ -510,6 +511,10 @@ class Calls:
     def contexts(self, timeout: float | None) -> Request:
         """Return a request for all contexts."""
         return request_types.list_contexts(self.timeout(timeout))
+
+    def deletions(self, timeout: float | None) -> Request:
+        """Return a request for the progress of deletions."""
+        return deletions_request(self.origin.cluster_id, self._routing.partitions, self.timeout(timeout))
 
     def status(self, timeout: float | None) -> Request:
         """Return a request for a node's view of the cluster status."""

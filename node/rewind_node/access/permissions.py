@@ -98,6 +98,8 @@ def _denied(user: User, what: str, flag: str) -> Denial:
 
 
 def _cut(user: User, cluster_map: ClusterMap, message: ranges.Cut) -> Denial | None:
+    if message.context == ranges.DELETIONS:
+        return None
     check = _backup if message.context == ranges.WHOLE_LOG else _READ
     return check(user, cluster_map, message)
 

@@ -177,6 +177,9 @@ class Metrics:
     backup_age: int | None = field(
         default=None, metadata=_gauge("backup_age_seconds", "Age of the newest recovery point; absent without one.")
     )
+    deletion_waiting: int = field(
+        default=0, metadata=_gauge("deletion_waiting_seconds", "Age of the oldest deletion whose data is not gone.")
+    )
     native: int = field(
         default=int(fast.NATIVE is not None),
         metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),

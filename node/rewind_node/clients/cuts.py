@@ -18,11 +18,12 @@ from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.raft.options import FOREVER_US
-from rewind_cluster.ranges import WHOLE_LOG, Cut, CutIs, CutRow
+from rewind_cluster.ranges import DELETIONS, WHOLE_LOG, Cut, CutIs, CutRow
 from rewind_node.connections.clients import Client
 from rewind_node.partition.contexts import missing_context_error
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import PendingRead, Replica
+from rewind_node.placement.deletion_progress import waiting_report
 from rewind_node.state import State, is_map_current
 
 REQUESTS_MAX = 8192  # Each of the clients that a node admits may have two requests waiting.
@@ -78,7 +79,7 @@ class Cuts:
         request = _Request(client, message, unfinished=1)
         self._unanswered += 1
         for replica in self._led(dict.fromkeys(message.partitions)):
-            if message.context == WHOLE_LOG or isinstance(replica, DataPartition):
+            if message.context in (WHOLE_LOG, DELETIONS) or isinstance(replica, DataPartition):
                 request.unfinished += 1
                 if not self._reuse_round(request, replica):
                     self._queued.setdefault(replica.partition, []).append(request)
@@ -104,7 +105,7 @@ class Cuts:
             if cluster_map.first_changes() or not is_map_current(self._state):
                 return Code.CONTEXT_LAGGING, "this node does not know the cluster's feature level yet; retry"
             return Code.INVALID, f"resolved timestamps need level {feature_levels.V0_3}: {obstacle}"
-        if message.context != WHOLE_LOG and message.context not in cluster_map.contexts:
+        if message.context not in (WHOLE_LOG, DELETIONS) and message.context not in cluster_map.contexts:
             return missing_context_error(cluster_map, message.context)
         if self._unanswered >= REQUESTS_MAX:
             return Code.OVERLOADED, f"{REQUESTS_MAX} requests wait for resolved timestamps; retry later"
@@ -138,7 +139,9 @@ class Cuts:
         term, resolved = self._resolved.get(replica.partition, (0, 0))
         pending = self._pending.get(replica.partition)
         if term == replica.led_term and wanted <= resolved:
-            if not replica.guard(lambda: request.rows.append(_row(replica, request.message.context, resolved))):
+            if not replica.guard(
+                lambda: request.rows.append(_row(self._state, replica, request.message.context, resolved))
+            ):
                 self._state.touch(replica)
             self._finish(request)
         elif pending is not None and pending.term == replica.led_term and wanted <= pending.timestamp:
@@ -191,7 +194,7 @@ class Cuts:
         """Give each waiting request the partition's row, or raise `DamagedError` before any has one."""
         replica = proposal.replica
         contexts = {request.message.context for request in proposal.requests}
-        rows = {context: _row(replica, context, proposal.timestamp) for context in contexts}
+        rows = {context: _row(self._state, replica, context, proposal.timestamp) for context in contexts}
         self._resolved[replica.partition] = proposal.term, proposal.timestamp
         for request in proposal.requests:
             request.rows.append(rows[request.message.context])
@@ -212,8 +215,11 @@ class Cuts:
             self._state.outbox.send(request.client, answer)
 
 
-def _row(replica: Replica, context: int, timestamp: int) -> CutRow:
+def _row(state: State, replica: Replica, context: int, timestamp: int) -> CutRow:
     """Return a partition's row for a resolved timestamp, or raise `DamagedError`."""
+    if context == DELETIONS and isinstance(replica, DataPartition):
+        assert state.map is not None
+        return CutRow(replica.partition, state.map.index, timestamp, waiting_report(state, replica))
     if context != WHOLE_LOG and isinstance(replica, DataPartition):
         return CutRow(replica.partition, replica.index.position(context), timestamp)
     return CutRow(replica.partition, replica.applied, timestamp)

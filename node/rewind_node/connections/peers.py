@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rewind_cluster.bootstrap import ADDRESS, NODES_MAX, NodeInfo
+from rewind_cluster.deletion.progress import DeletionsReport
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
@@ -141,6 +142,7 @@ class PeerReport:
     version: str
     activity: ActivityReport | None
     backup: int
+    deletions: DeletionsReport
 
     @property
     def supports_lookups(self) -> bool:
@@ -374,6 +376,7 @@ def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
         message.version,
         message.activity,
         message.backup,
+        message.deletions or DeletionsReport(),
     )
 
 

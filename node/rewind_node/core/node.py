@@ -42,6 +42,7 @@ from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.bootstrap import NO_REPLICAS, Bootstrapper, check_record, option_conflict
 from rewind_node.peers.peer_discovery import addresses_to_dial
 from rewind_node.placement.controller import Controller
+from rewind_node.placement.deletion_progress import DeletionProgress
 from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.placement.reconfiguration import end_joint_memberships, follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
@@ -123,6 +124,7 @@ class Node:
         self.replicas = Replicas(self.state, self.subscriptions)
         self.replica_deletion = ReplicaDeletion(self.state, self.replicas.withdraw)
         self.throttle = RebalanceThrottle(self.state, self.replica_deletion)
+        self._deletion_progress = DeletionProgress(self.state, self.throttle.defragmenter)
         creation = ReplicaCreation(self.state, self.replica_deletion, self.replicas.adopt)
         self.peer_protocol = PeerProtocol(self.state, self.replicas, creation, self.accept_bootstrap_record)
         self._reporter = Reporter(self.state, self.peer_protocol.report)
@@ -311,6 +313,7 @@ class Node:
                     LEVEL_5_RECORDS if state.map.level >= feature_levels.V0_3 else ENTRIES_IN_PIECES
                 )
             self._end_deleted_groups()
+            self._deletion_progress.work(is_compacting=bool(self.throttle.compactor))
             state.clocks.check_skew()
             check_timestamps(state)
             self.peer_protocol.clone_detector.maintain()

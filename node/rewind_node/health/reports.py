@@ -43,6 +43,7 @@ def report(state: State) -> PeerStatus:
         group_members(state),
         state.activity.report(state.now_us),
         state.last_backup.timestamp(state.wall_us),
+        state.deletions,
     )
 
 

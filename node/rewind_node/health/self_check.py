@@ -54,7 +54,8 @@ class SelfCheck:
         self._options = options
         self._key_file = key_file
         self._config = config
-        self._store_files = {name: _identity(options.data_dir / SHARD / name) for name in STORE_FILES}
+        self._store_files = _store_identities(options.data_dir)
+        self._defragmentations = state.defragmentations
         # The files that a supervisor runs. Modules are not checked, because an in-place upgrade changes them.
         self._program = [path for path in map(Path, (sys.executable, *sys.argv[:1])) if _identity(path) is not None]
         self._certificate = _watch_certificate(options)
@@ -99,6 +100,9 @@ class SelfCheck:
                 yield f"its program is no longer installed: {path} is missing"
 
     def _data_blockers(self, directory: Path) -> Iterator[str]:
+        if self._defragmentations != self._state.defragmentations:  # The node has replaced the files itself.
+            self._defragmentations = self._state.defragmentations
+            self._store_files = _store_identities(self._options.data_dir)
         for name, identity in self._store_files.items():
             path = directory / SHARD / name
             if _identity(path) != identity:
@@ -160,6 +164,10 @@ def _watch_certificate(options: NodeOptions) -> WatchedFiles[Validity] | None:
         return None
     files = options.http_cert, options.http_key
     return WatchedFiles(files, partial(read_validity, *map(str, files)))
+
+
+def _store_identities(directory: Path) -> dict[str, tuple[int, int] | None]:
+    return {name: _identity(directory / SHARD / name) for name in STORE_FILES}
 
 
 def _identity(path: Path) -> tuple[int, int] | None:

@@ -18,6 +18,7 @@ from rewind_node.access.overview import key_attention, key_status, security_line
 from rewind_node.connections.peers import PeerReport, report_of
 from rewind_node.health.attention import SAFE_REPLICAS, DomainRisks, attention, domain_risks, redundancy_notes
 from rewind_node.health.backup_age import backup_attention, backup_status
+from rewind_node.health.deletions import deletions_attention, deletions_status
 from rewind_node.health.group_report import group_rows
 from rewind_node.health.origin import origin
 from rewind_node.health.readiness import reasons_not_ready
@@ -68,6 +69,7 @@ def status(state: State) -> Status:
         ),
         *risks.attention,
         *backup_attention(state),
+        *deletions_attention(state),
     ]
     reasons = reasons_not_ready(state)
     return {
@@ -91,6 +93,7 @@ def status(state: State) -> Status:
         "security": security_lines(state),
         "keys": key_status(state),
         "backup": backup_status(state),
+        "deletions": deletions_status(state),
         "groups": group_rows(state, reports.values()),
         "history": state.history.rows(state.now_us),
         "settings": cluster_map.settings.texts() if cluster_map else {},

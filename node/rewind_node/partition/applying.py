@@ -33,6 +33,7 @@ from rewind_cluster.records import (
     unpack_run,
 )
 from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
+from rewind_node.partition.pending_deletions import unpack_gone
 from rewind_node.partition.position_index import PositionIndex
 from rewind_node.partition.sessions import SessionKey, SessionTable, appended_outcome, marks_outcome, wrong_version
 from rewind_node.partition.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
@@ -190,13 +191,15 @@ class EventIndex:
         if not self.snapshots.is_complete and record.kind in SNAPSHOT_STATE_KINDS:
             return
         if record.kind == RecordKind.DELETION:
-            self.snapshots.deletion_applied(entry.index)
+            self.snapshots.deletion_applied(entry)
             self.deletions.apply(entry.context, entry.index, unpack_deletion(record.payload))
             applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
         elif record.kind == RecordKind.WATERMARK:
             self._apply_watermark(entry, unpack_watermark(record.payload))
         elif record.kind == RecordKind.SNAPSHOT:
             self._apply_snapshot(entry, *unpack_part(record.payload))
+        elif record.kind == RecordKind.GONE:
+            self.snapshots.gone_applied(unpack_gone(record.payload))
         elif record.kind == RecordKind.SESSION:
             self.sessions.opened(entry.index)
         elif record.kind == RecordKind.REFUSAL:
@@ -221,7 +224,7 @@ class EventIndex:
         context = watermark.context
         if watermark.index >= entry.index:
             raise self._mismatch(entry, f"its watermark is at entry {watermark.index}, which is not before it")
-        self.snapshots.deletion_applied(entry.index)
+        self.snapshots.deletion_applied(entry, watermark.deleted_at)
         # The entries that gave out its last positions may have been compacted.
         self._skip_positions(entry, context, max(watermark.position, self.positions.head(context)))
         self.deletions.apply_watermark(watermark)
@@ -268,7 +271,8 @@ class EventIndex:
             if session.owner is None:
                 session.owner = session_owner(Entry.decode(self._store.entry(self.partition, number)))
             owners[number] = session.owner
-        return Snapshot(self.sessions.rows(), owners, self.groups.rows(), self.marks.rows(), self.positions.heads())
+        tables = self.sessions.rows(), owners, self.groups.rows(), self.marks.rows()
+        return Snapshot(*tables, self.positions.heads(), self.snapshots.pending)
 
     def _apply_snapshot(self, entry: Entry, first: int, is_last: bool) -> None:
         """Install a snapshot at an incomplete replica, or compare it with the state of a complete one."""

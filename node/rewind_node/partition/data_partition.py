@@ -48,6 +48,7 @@ from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.contexts import DELETED, group_deletions
 from rewind_node.partition.expiry import due_position
 from rewind_node.partition.group_requests import GroupRequestHandler
+from rewind_node.partition.pending_deletions import Gone, pack_gone
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.partition.selection import Selection
@@ -254,6 +255,13 @@ class DataPartition(Replica):
         if body := group_deletions(self._map, self.index.groups):
             self.guard(appender.log_records, body, wall_us)
         return bool(body)
+
+    def log_gone(self, gone: Gone, wall_us: int) -> bool:
+        """Log that deleted data is gone, as the leader; return False if nothing can be logged now."""
+        appender = self._appender
+        if appender is None or not self.leading or appender.blocker(may_use_reserve=True) is not None:
+            return False
+        return self.guard(appender.log_records, pack_gone(gone), wall_us)
 
     def log_watermark(self, watermark: Watermark) -> bool:
         """Have a watermark logged, as the leader; return False if nothing can be logged now."""

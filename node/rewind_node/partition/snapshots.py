@@ -19,6 +19,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.records import RecordKind, iterate_body, pack_record, unpack_session
 from rewind_cluster.wire import check_shape
+from rewind_node.partition.pending_deletions import Gone, PendingDeletions
 from rewind_node.storage.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
 from rewind_node.storage.store import Store
 
@@ -35,7 +36,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: list[GroupRow]
     marks: list[MarkRow]
     positions: dict[int, int]  # This is the newest position of each context that has had events.
-    gone: list[Any] = []  # This is the state of the `GONE` records.
+    pending: PendingDeletions = PendingDeletions()
 
     def differences(self, other: "Snapshot") -> list[str]:
         """Return the names of the fields in which two snapshots differ."""
@@ -94,6 +95,7 @@ class SnapshotState:
         self._store = store
         self._partition = partition
         self.row = self.checkpointed = store.snapshot_row(partition)
+        self.pending = PendingDeletions.unpack(self.row.pending)
         self.is_complete = self.row.last >= self.row.horizon
         self.failure: tuple[int, str] | None = None  # A compaction under this snapshot has failed, for this reason.
         self._owners: dict[int, str] | None = None  # These are read from the newest snapshot when first needed.
@@ -126,13 +128,23 @@ class SnapshotState:
         self.row = self.row._replace(horizon=max(self.row.horizon, entry.horizon), last_gap=last_gap)
         self.is_complete = False
 
-    def deletion_applied(self, index: int) -> None:
-        """Record that entry `index` has a deletion or a watermark."""
-        self.row = self.row._replace(last_deletion=index)
+    def deletion_applied(self, entry: Entry, context_deleted_at: int = 0) -> None:
+        """Record that an entry has a deletion or a watermark."""
+        self.row = self.row._replace(last_deletion=entry.index)
+        self._set_pending(self.pending.after_deletion(entry.index, entry.timestamp, context_deleted_at))
+
+    def gone_applied(self, gone: Gone) -> None:
+        """Record that deletions are gone."""
+        self._set_pending(self.pending.after_gone(gone))
+
+    def _set_pending(self, pending: PendingDeletions) -> None:
+        self.pending, self.row = pending, self.row._replace(pending=pending.pack())
 
     def snapshot_applied(self, snapshot: Snapshot, first: int, last: int, *, is_verified: bool) -> None:
         """Record a snapshot that reaches the horizon, which makes the replica complete."""
         self.row = self.row._replace(first=first, last=last, verified=last if is_verified else self.row.verified)
+        if not self.is_complete:
+            self._set_pending(snapshot.pending)
         self.is_complete = True
         self._owners = snapshot.owners
 

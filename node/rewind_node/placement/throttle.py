@@ -1,4 +1,4 @@
-"""The throttle of background work: sending, receiving and deleting replicas, backups, and log compaction.
+"""The throttle of background work: sending, receiving and deleting replicas, backups, compaction, defragmentation.
 
 All of these run in slices, within one `copy-share` of the node's time. While none is in progress, a turn pays nothing.
 """
@@ -9,6 +9,7 @@ from rewind_cluster.raft.options import FOREVER_US
 from rewind_node.connections.clients import Client
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.compactor import Compactor
+from rewind_node.placement.defragmenter import Defragmenter
 from rewind_node.placement.log_reads import LogReads
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State
@@ -57,6 +58,7 @@ class RebalanceThrottle:
         self.active = False
         self.deadline_us = FOREVER_US  # when the next slice is due
         self.compactor = Compactor(state)
+        self.defragmenter = Defragmenter(state)
         self._state = state
         self._replica_deletion = replica_deletion
         self._log_reads = LogReads(state)
@@ -79,8 +81,9 @@ class RebalanceThrottle:
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
+        self.defragmenter.track_compactions()
         self.compactor.poll()
-        has_work = bool(self._senders or state.backlogs or self._log_reads or self.compactor)
+        has_work = bool(self._senders or state.backlogs or self._log_reads or self.compactor or self.defragmenter)
         self.active = has_work or self._replica_deletion.due is not None
 
     def queue_log_read(self, client: Client, message: ReadLog) -> None:
@@ -112,7 +115,8 @@ class RebalanceThrottle:
             self._replica_deletion.delete_slice(deleting)
         has_read = not wait and self._log_reads.serve_one()
         has_written = self.compactor.work(wait=wait) or deleting is not None
-        self._sliced = any([has_written, has_read, self._send(wait=wait), self._receive(wait=wait)])
+        has_copied = not wait and self.defragmenter.work()
+        self._sliced = any([has_written, has_read, has_copied, self._send(wait=wait), self._receive(wait=wait)])
         return has_written
 
     def _send(self, *, wait: bool) -> bool:
@@ -154,6 +158,7 @@ class RebalanceThrottle:
         elif (
             waiting
             or self.compactor
+            or self.defragmenter
             or self._log_reads.is_due
             or self._replica_deletion.due is not None
             or any(each.raft.has_catch_up_due for each in self._senders)

@@ -177,6 +177,7 @@ class SnapshotRow(NamedTuple):
     verified: int = 0  # The last entry of the newest snapshot that did not differ from the replica's own state.
     last_gap: int = 0
     last_deletion: int = 0  # The newest entry with a deletion or a watermark.
+    pending: bytes = b""  # This is no index, but the packed `PendingDeletions`.
 
 
 @cache  # This is called for each log write. The cache is bounded, because partition numbers have 16 bits.
@@ -350,9 +351,9 @@ def unpack_mark(key: bytes, value: bytes) -> MarkRow:
 def unpack_snapshot(key: bytes, value: bytes) -> SnapshotRow:
     """Return a partition's row of table `snapshots`, or raise `DamagedError`."""
     payload = unseal(SNAPSHOTS, key, value)
-    if len(payload) != SNAPSHOT_ROW.size:
+    if len(payload) < SNAPSHOT_ROW.size:
         raise DamagedError(f"the row {key.hex()} of table {SNAPSHOTS} has {len(payload)} bytes")
-    return SnapshotRow._make(SNAPSHOT_ROW.unpack(payload))
+    return SnapshotRow._make((*SNAPSHOT_ROW.unpack_from(payload), payload[SNAPSHOT_ROW.size :]))
 
 
 def _unpack(shape: Struct, table: str, key: bytes, payload: bytes) -> tuple[Any, ...]:

@@ -419,7 +419,7 @@ class Store:
     def put_snapshot_row(self, partition: int, row: SnapshotRow) -> None:
         """Store a replica's horizon and newest snapshot."""
         key = U16.pack(partition)
-        self.engine.put(layout.SNAPSHOTS, [(key, layout.seal(key, layout.SNAPSHOT_ROW.pack(*row)))])
+        self.engine.put(layout.SNAPSHOTS, [(key, layout.seal(key, layout.SNAPSHOT_ROW.pack(*row[:-1]) + row.pending))])
 
     # Repair and removal, in slices
 

@@ -11,9 +11,10 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from histories.remembering_engine import RememberingEngine
+
 from rewind_node.storage.disk_reserve import DISK_RESERVE_BYTES_MIN, DiskReserve
 from rewind_node.storage.errors import StorageFailedError, StorageFullError
-from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.tables import Pair
 
 COMMIT_US = (200, 3000)
@@ -45,7 +46,7 @@ class Flip(NamedTuple):
     value: bytes
 
 
-class FaultyEngine(MemoryEngine):
+class FaultyEngine(RememberingEngine):
     """The disk of one host. It outlives the host's process."""
 
     def __init__(self, random: Random, watch: Stopwatch) -> None:

@@ -7,6 +7,7 @@ two hosts at its ends. Finally the replicas' logs are read from their stores for
 
 from collections.abc import Iterator
 
+from histories.gone_before import NOT_GONE
 from histories.history import Outcome
 from histories.logs import StoredLog, log_of_store, views_of
 from histories.violations import Kind
@@ -104,6 +105,8 @@ class Verdict:
         for surprise in self._workload.records.surprises:
             self._found(SURPRISE, surprise)
         self._see_compactions()
+        if self._world.gone_checker.problem:
+            self._found(NOT_GONE, self._world.gone_checker.problem)
 
     def _see_compactions(self) -> None:
         """Check that every replica compacts all that was deleted, and report what the checks of the whole run found."""

@@ -12,6 +12,7 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any
 
 from histories.compactions import CompactionChecker
+from histories.gone_before import GoneChecker
 from histories.uncompacted import UncompactedLogs
 from msgspec.msgpack import encode
 
@@ -59,7 +60,8 @@ class World:
         self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
         self.uncompacted = UncompactedLogs()
         self.compaction_checker = CompactionChecker(self.uncompacted)
-        self.turned.append(self.check_compactions)
+        self.gone_checker = GoneChecker(self)
+        self.turned += (self.check_compactions, self.gone_checker.check)
         self.cuts: list[CutDone] = []  # that any client or fault has requested
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))

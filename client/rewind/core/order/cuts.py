@@ -30,6 +30,7 @@ from rewind_cluster.util.formatting import partition_list
 # A read waits for a time up to this far beyond the cluster's, because the caller's clock may be a little ahead.
 AHEAD_MAX_US = 1_000_000
 # Polls are at least this far apart, because a cluster clock that was pushed ahead stands still.
+LAGGING_POLL_US = 50_000  # A follower of partition 0 may learn of a commit only with the next heartbeat.
 CLOCK_POLL_MIN_US = 10_000
 
 
@@ -54,12 +55,13 @@ class CutRequest(Request):
     `until`: the cut's timestamp. By default it is the highest clock of all leaders, with `whole_microsecond` the end of
     that clock's microsecond. `after`: a timestamp that the cut must reach too, and whose positions are wanted.
     `at_least`: positions that the partitions must have, which is checked together with `after` and `find_ends`.
+    `lagging` returns the partitions whose rows are not usable yet; if there are any, a new cut is taken.
 
     It fails with `DeadlineExceeded` while a partition has no leader, and with `InvalidArgument` for a future time
     or below feature level `V0_3`.
     """
 
-    __slots__ = ("after", "at_least", "find_ends", "origin", "partitions", "until", "whole_microsecond")
+    __slots__ = ("after", "at_least", "find_ends", "lagging", "origin", "partitions", "until", "whole_microsecond")
 
     def __init__(
         self,
@@ -81,6 +83,7 @@ class CutRequest(Request):
         self.find_ends = find_ends
         self.at_least = at_least or {}
         self.whole_microsecond = whole_microsecond
+        self.lagging: Callable[[Mapping[int, CutRow]], list[int]] = lambda _: []
 
 
 def _never_sent(*_: Any) -> NoReturn:
@@ -117,9 +120,15 @@ class _PendingCut:
         self.missing = [each for each in partitions if each not in rows or rows[each].timestamp < self._target]
         for partition in self.missing:
             self._resolver.want(partition, self._target)
-        if not self.missing:
-            timestamp = self._target if self.request.until is None else self.request.until
-            self._find_positions(CutResult(timestamp, {each: rows[each] for each in partitions}), now_us)
+        if self.missing:
+            return
+        timestamp = self._target if self.request.until is None else self.request.until
+        result = CutResult(timestamp, {each: rows[each] for each in partitions})
+        self.missing = self.request.lagging(result.rows)
+        if self.missing:
+            self._target, self._ticket, self.not_before_us = None, 0, now_us + LAGGING_POLL_US
+        else:
+            self._find_positions(result, now_us)
 
     def _read_clocks(self, now_us: int) -> None:
         """Ask for the leaders' clocks, and choose the cut's timestamp when all have answered."""

@@ -1,0 +1,88 @@
+"""`rewind deletions`: whether deleted data is gone from the files of all nodes, and what it waits for."""
+
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from rewind.blocking.store import Store
+from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.output import escape_text, result_console, text_table
+from rewind.cli.times import parse_time
+from rewind.deletion_status import Deletions, WaitingPartition
+from rewind.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from rewind_cluster.util.formatting import listed, partition_list
+
+POLL_S = 0.5
+EXIT_NOT_GONE = 1
+
+
+@click.command()
+@click.option("--before", metavar="TIME", help="Ask about what was deleted before this time.  [default: now]")
+@click.option("--wait", is_flag=True, help="Wait until that is gone, however long it takes.")
+@pass_options
+def deletions(options: Options, before: str | None, wait: bool) -> int:
+    """Show whether deleted, erased and expired events are gone from the files of all nodes.
+
+    Exits with 1 while something that was deleted before TIME is not gone. A node removes deleted data at most once per
+    `defrag-every`: to hurry, lower that with `rewind settings`. Backups are not covered.
+    """
+    try:
+        limit = None if before is None else parse_time(before)
+    except InvalidArgument:
+        raise click.UsageError("--before is no ISO time such as 2026-05-01T12:00:00Z") from None
+    with options.cluster() as store:
+        found = store.deletions()
+        # The cluster's clock defines the present, because this machine's may be behind that of a deletion.
+        limit = limit or found.as_of
+        if wait:
+            found = _wait(store, found, limit)
+    is_gone = limit <= found.gone_before
+    if options.as_json:
+        print_json({"gone_before": _shown(found.gone_before), "waiting": list(map(_fields, found.waiting))})
+    else:
+        _print(found)
+    return 0 if is_gone else EXIT_NOT_GONE
+
+
+def _wait(store: Store, found: Deletions, limit: datetime) -> Deletions:
+    """Ask until all before `limit` is gone, through outages too. Each new reason to wait is printed to stderr."""
+    printed: set[str] = set()
+    while found.gone_before < limit:
+        lines = _reasons([each for each in found.waiting if each.since < limit])
+        for line in lines:
+            if line not in printed:
+                click.echo(escape_text(line), err=True)
+        printed = set(lines)
+        time.sleep(POLL_S)
+        with suppress(Unavailable, DeadlineExceeded):
+            found = store.deletions()
+    return found
+
+
+def _reasons(waiting: list[WaitingPartition]) -> list[str]:
+    partitions: dict[tuple[str, tuple[str, ...]], list[int]] = {}
+    for each in waiting:
+        partitions.setdefault((each.stage, each.nodes), []).append(each.partition)
+    return [
+        f"waiting in {partition_list(numbers)}: {stage}{f' ({listed(list(nodes))})' if nodes else ''}"
+        for (stage, nodes), numbers in partitions.items()
+    ]
+
+
+def _print(found: Deletions) -> None:
+    click.echo(f"All that was deleted before {_shown(found.gone_before)} is gone from the nodes' files.")
+    if found.waiting:
+        rows = ((str(each.partition), _shown(each.since), each.stage, ", ".join(each.nodes)) for each in found.waiting)
+        result_console().print(text_table(("PARTITION", "WAITS SINCE", "STAGE", "NODES"), rows, right=("PARTITION",)))
+
+
+def _fields(waiting: WaitingPartition) -> dict[str, Any]:
+    since, nodes = _shown(waiting.since), list(waiting.nodes)
+    return {"partition": waiting.partition, "since": since, "stage": waiting.stage, "nodes": nodes}
+
+
+def _shown(moment: datetime) -> str:
+    return moment.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")

@@ -1,0 +1,30 @@
+"""The progress of deletions as programs see it: the time before which deleted data is in no node's files."""
+
+from dataclasses import dataclass
+from datetime import datetime
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingPartition:
+    """A partition in which data that was deleted at `since` or later may still be in files.
+
+    `stage` is what it waits for: `compaction`, `defrag`, `no-space`, `move` or `down`. `nodes` has the names of the
+    nodes that this concerns. Both can be a few seconds old.
+    """
+
+    partition: int
+    since: datetime
+    stage: str
+    nodes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Deletions:
+    """The result of `Store.deletions`. All that was deleted, erased or expired before `gone_before` is gone.
+
+    `gone_before` never goes back. It equals `as_of`, the cluster's time of this answer, while no deletion waits.
+    """
+
+    gone_before: datetime
+    waiting: tuple[WaitingPartition, ...]
+    as_of: datetime

@@ -1,0 +1,188 @@
+"""The defragmenter: it decides when a node defragments, runs the slices, and knows what the files may still hold.
+
+A run notes at its start how far each log is compacted, and which partitions have no data here. The note is written
+into the new file, so it becomes true in the same rename as it becomes visible. Each item names the cluster and a
+replica ID, so it says nothing about a replica that was created later.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rewind_cluster.deletion.progress import FilesReport
+from rewind_cluster.entry import Entry
+from rewind_cluster.errors import DamagedError
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.replica import Replica
+from rewind_node.placement.replica_lifecycle import highest_id
+from rewind_node.state import State
+from rewind_node.storage import layout
+from rewind_node.storage.errors import DefragmentationError, NoRoomError
+
+if TYPE_CHECKING:
+    from rewind_node.storage.tables import Defragmentation
+
+NOTE_KEY = "defragged"
+DELAY_US = 30_000_000  # A due node waits this long, so that one run also covers the deletions that follow soon.
+RETRY_US = 600_000_000  # An abandoned run is repeated after this time. Both are at most `defrag-every`.
+
+
+class Note(msgspec.Struct, frozen=True, array_like=True):
+    """The state at the start of a defragmentation. The keys are partitions.
+
+    `replicas` has each replica's ID, its `compacted`, and the timestamp there. `absent` has the highest replica ID
+    that was ever used here, for each partition whose rows were all deleted.
+    """
+
+    cluster_id: str = ""
+    began_wall_us: int = 0
+    replicas: dict[int, tuple[int, int, int]] = {}
+    absent: dict[int, int] = {}
+
+
+class Defragmenter:
+    """The defragmentations of one node. It is true while one runs, and then needs slices of `work`."""
+
+    def __init__(self, state: State) -> None:
+        self.lacks_room = False
+        self._state = state
+        self._stored = Note()
+        with suppress(DamagedError, msgspec.MsgspecError):  # Without the note, the node only defragments again.
+            self._stored = msgspec.msgpack.decode(state.store.node_value(NOTE_KEY) or b"", type=Note)
+        self._run: tuple[Defragmentation, Note] | None = None
+        self._due_us: int | None = None  # The node has been due since this time.
+        self._failed_us: int | None = None
+        self._awaited: dict[int, int] | None = None  # The compactions up to these snapshots come first.
+        self._compacted_times: dict[int, tuple[Replica, int, int]] = {}  # Each has an index and its timestamp.
+
+    def __bool__(self) -> bool:
+        return self._run is not None
+
+    @property
+    def _note(self) -> Note:
+        return self._stored if self._stored.cluster_id == self._state.cluster_id else Note()
+
+    def files_reports(self, partitions: Collection[int]) -> tuple[FilesReport, ...]:
+        """Return what this node's files may hold of some data partitions."""
+        state, note = self._state, self._note
+        assert state.map is not None
+        has_rows = self._partitions_with_rows() if any(each not in state.replicas for each in partitions) else set()
+        reports = []
+        for partition in partitions:
+            placement, replica = state.map.placement(partition).index, state.replicas.get(partition)
+            if replica is None:
+                reports.append(FilesReport(partition, placement, is_clean=self._is_clean(partition, has_rows)))
+                continue
+            replica_id, defragged, timestamp = note.replicas.get(partition, (0, 0, 0))
+            if replica_id != replica.raft.replica or defragged > replica.compacted:
+                defragged = timestamp = 0
+            reports.append(
+                FilesReport(partition, placement, replica.raft.replica, replica.compacted, defragged, timestamp)
+            )
+        return tuple(reports)
+
+    def _is_clean(self, partition: int, has_rows: Collection[int]) -> bool:
+        """Return whether this node never had a replica of a partition, or has defragmented since it deleted one."""
+        store = self._state.store
+        if layout.log_table(partition) not in store.engine.tables():  # A log's table stays when its rows are deleted.
+            return True
+        return partition not in has_rows and self._note.absent.get(partition) == highest_id(store, partition)
+
+    def _partitions_with_rows(self) -> Collection[int]:
+        store = self._state.store
+        try:
+            return {*store.partitions(), *store.stateless_partitions(), *store.half_dropped_partitions()}
+        except DamagedError:
+            return layout.logged_partitions(store.engine.tables())
+
+    # Starting.
+
+    def track_compactions(self) -> None:
+        """Read the timestamp of each new `compacted`. Call it before the next compaction can make that entry a gap."""
+        for partition, replica in self._state.replicas.items():
+            if replica.compacted and self._compacted_times.get(partition, ())[:2] != (replica, replica.compacted):
+                with suppress(DamagedError):  # The scrub finds it too.
+                    self._compacted_times[partition] = replica, replica.compacted, self._read_timestamp(replica)
+
+    def _read_timestamp(self, replica: Replica) -> int:
+        """Return the timestamp of the snapshot at `compacted`, or 0 if a gap has replaced it."""
+        entry = Entry.decode(self._state.store.entry(replica.partition, replica.compacted))
+        return 0 if entry.is_gap else entry.timestamp
+
+    def poll(self, files: Collection[FilesReport], *, is_compacting: bool) -> None:
+        """Start a run if one is due. `files` are this node's reports for the partitions whose deletions wait."""
+        state = self._state
+        every_us = state.map.settings.defrag_every_us if state.map else None
+        if self._run is not None:
+            return
+        if every_us is None or not self._would_help(files) or 0 <= state.wall_us - self._note.began_wall_us < every_us:
+            self._due_us, self._awaited, self.lacks_room = None, None, False
+            return
+        if self._due_us is None:
+            self._due_us = state.now_us
+        is_early = state.now_us < self._due_us + min(DELAY_US, every_us)
+        is_retry_early = self._failed_us is not None and state.now_us < self._failed_us + min(RETRY_US, every_us)
+        if not (is_early or is_retry_early or state.repairs or (is_compacting and self._awaits_compaction())):
+            self._start()
+
+    def _would_help(self, files: Collection[FilesReport]) -> bool:
+        if any(each.compacted > each.defragged for each in files):
+            return True
+        remains = {each.partition for each in files if not each.replica and not each.is_clean}
+        return bool(remains and remains.difference(self._partitions_with_rows()))
+
+    def _awaits_compaction(self) -> bool:
+        """Return whether a compaction that was due at the first call is unfinished. Later ones might never end."""
+        replicas = self._state.replicas
+        if self._awaited is None:
+            data = {number: each for number, each in replicas.items() if isinstance(each, DataPartition)}
+            rows = {number: each.index.snapshots.row for number, each in data.items()}
+            self._awaited = {number: row.verified for number, row in rows.items() if row.last_deletion}
+        return any(number in replicas and replicas[number].compacted < last for number, last in self._awaited.items())
+
+    def _start(self) -> None:
+        state = self._state
+        self._awaited = None
+        replicas = {
+            partition: (int(replica.raft.replica), compacted, timestamp)
+            for partition, (replica, compacted, timestamp) in self._compacted_times.items()
+            if state.replicas.get(partition) is replica
+        }
+        dropped = set(layout.logged_partitions(state.store.engine.tables())).difference(self._partitions_with_rows())
+        absent = {partition: highest_id(state.store, partition) for partition in sorted(dropped)}
+        try:
+            self._run = state.store.engine.defragment(), Note(state.cluster_id, state.wall_us, replicas, absent)
+        except DefragmentationError as error:
+            self._fail(error)
+        else:
+            state.log.info("defragmenting the database, to remove deleted data")
+
+    # Running.
+
+    def work(self) -> bool:
+        """Do one slice, and return whether there was one. The last commits the store and switches to the new file."""
+        if self._run is None:
+            return False
+        state, (run, note) = self._state, self._run
+        try:
+            if state.repairs:
+                raise DefragmentationError("a replica is corrupt")
+            if run.work():
+                state.store.commit()
+                key = NOTE_KEY.encode()
+                run.switch(layout.NODE, [(key, layout.seal(key, msgspec.msgpack.encode(note)))])
+                self._stored, self._run, self._due_us, self._failed_us, self.lacks_room = note, None, None, None, False
+                state.defragmentations += 1
+                state.log.info("defragmented the database")
+        except DefragmentationError as error:
+            run.abandon()
+            self._fail(error)
+        return True
+
+    def _fail(self, error: DefragmentationError) -> None:
+        lacks_room = isinstance(error, NoRoomError)
+        if not (lacks_room and self.lacks_room):
+            self._state.log.warning("the database is not defragmented now; trying again later", reason=str(error))
+        self._run, self._failed_us, self.lacks_room = None, self._state.now_us, lacks_room

@@ -1,0 +1,131 @@
+"""The progress of deletions: what each leader waits for, and when it logs that deleted data is gone.
+
+A leader logs `GONE` for a snapshot when its placement has converged, every member has defragmented since it compacted
+under that snapshot, and every other node has no remains of a replica. All reports must name the current placement. A
+node gets entries only under a placement that their sender knows, so no copy can have been made behind the reports.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from rewind_cluster.clock import microseconds
+from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, Stage, WaitingReport
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.pending_deletions import Gone
+from rewind_node.placement.defragmenter import Defragmenter
+from rewind_node.state import State, is_map_current
+from rewind_node.trackers.in_sync import FRESH_US
+
+Files = Mapping[str, FilesReport]  # These are the reports on one partition, by node ID.
+
+
+def pending_since(state: State, replica: DataPartition) -> int:
+    """Return the timestamp of a partition's oldest deletion that is not gone, or 0 if there is none.
+
+    A context counts from its deletion in partition 0, which precedes its final watermark here.
+    """
+    assert state.map is not None
+    index = replica.index
+    times = [at for context, at in state.map.deleted_at.items() if not index.deletions.watermark(context).deleted_at]
+    return min(filter(None, [index.snapshots.pending.pending_since(state.cluster_id), *times]), default=0)
+
+
+def waiting_report(state: State, replica: DataPartition) -> WaitingReport | None:
+    """Return what a partition that this node leads waits for, or None if all its deletions are gone."""
+    since = pending_since(state, replica)
+    if not since:
+        return None
+    known = next((each for each in state.deletions.waiting if each.partition == replica.partition), None)
+    stage, nodes = (known.stage, known.nodes) if known else (Stage.COMPACTION.value, ())
+    return WaitingReport(replica.partition, since, stage, nodes)
+
+
+def all_waiting(state: State) -> list[WaitingReport]:
+    """Return the leaders' latest reports, by partition."""
+    partitions = state.map.partitions if state.map else ()
+    rows = {row.partition: row for report in _reports(state).values() for row in report.waiting}
+    return [rows[partition] for partition in sorted(rows) if partition in partitions]
+
+
+def _reports(state: State) -> dict[str, DeletionsReport]:
+    current = state.peers.current_reports(state.now_us, FRESH_US)
+    return {node: report.deletions for node, report in current.items()} | {state.me.id: state.deletions}
+
+
+class DeletionProgress:
+    """The periodic work for deletions: this node's report, its defragmentations, and the `GONE` records it leads."""
+
+    def __init__(self, state: State, defragmenter: Defragmenter) -> None:
+        self._state = state
+        self._defragmenter = defragmenter
+        self._logged: dict[int, tuple[int, int]] = {}  # This is the term and the snapshot of each last proposal.
+
+    def work(self, *, is_compacting: bool) -> None:
+        """Update `state.deletions`, and act on the reports. Call it once before each periodic report."""
+        state = self._state
+        waiting = all_waiting(state)
+        files = self._defragmenter.files_reports([row.partition for row in waiting]) if waiting else ()
+        self._defragmenter.poll(files, is_compacting=is_compacting)
+        # A map that is replayed after a restart may name an older placement than this node has acted on.
+        files = files if files and is_map_current(state) else ()
+        state.deletions = DeletionsReport((), files, self._defragmenter.lacks_room)
+        reports = _reports(state)
+        by_partition: defaultdict[int, dict[str, FilesReport]] = defaultdict(dict)
+        for node, report in reports.items():
+            for row in report.files:
+                by_partition[row.partition][node] = row
+        led = [each for each in state.replicas.values() if isinstance(each, DataPartition) and each.leading]
+        rows = (self._lead(each, by_partition[each.partition], reports) for each in led if each.is_complete)
+        state.deletions = DeletionsReport(tuple(filter(None, rows)), files, self._defragmenter.lacks_room)
+        oldest = min((row.since for row in all_waiting(state)), default=0)
+        state.metrics.deletion_waiting = max(0, state.wall_us - microseconds(oldest)) // 1_000_000 if oldest else 0
+
+    def _lead(
+        self, replica: DataPartition, files: Files, reports: Mapping[str, DeletionsReport]
+    ) -> WaitingReport | None:
+        """Log `GONE` if the reports allow it, and return what the partition's deletions wait for."""
+        state = self._state
+        since = pending_since(state, replica)
+        if not since:
+            return None
+        obstacles = self._obstacles(replica, files, reports)
+        if not obstacles:
+            self._log_gone(replica, files)
+        stage = next((stage for stage in Stage if stage in obstacles), Stage.DEFRAG)
+        names = sorted(map(state.name_of, obstacles.get(stage, ())))
+        return WaitingReport(replica.partition, since, stage.value, tuple(names))
+
+    def _obstacles(
+        self, replica: DataPartition, files: Files, reports: Mapping[str, DeletionsReport]
+    ) -> dict[Stage, list[str]]:
+        """Return the nodes that keep a partition's next `GONE` back, by the stage that they are in."""
+        state, raft = self._state, replica.raft
+        assert state.map is not None
+        placement = state.map.placement(replica.partition)
+        gone_snapshot = replica.index.snapshots.pending.gone_snapshot(state.cluster_id)
+        obstacles: defaultdict[Stage, list[str]] = defaultdict(list)
+        members = {member.node: number for number, member in raft.membership.members.items()}
+        if state.map.converged(replica.partition).index != placement.index or members != placement.replicas:
+            obstacles[Stage.MOVE] = sorted(placement.replicas.keys() ^ state.map.replica_nodes(replica.partition))
+        for node in state.map.nodes:
+            row, wanted = files.get(node), placement.replicas.get(node, 0)
+            if node not in reports:
+                obstacles[Stage.DOWN].append(node)
+            elif row is None or (wanted and (row.replica != wanted or row.compacted <= gone_snapshot)):
+                obstacles[Stage.COMPACTION].append(node)
+            elif row.placement != placement.index or row.replica != wanted:
+                obstacles[Stage.MOVE].append(node)
+            elif row.defragged <= gone_snapshot if wanted else not row.is_clean:
+                obstacles[Stage.NO_SPACE if reports[node].lacks_room else Stage.DEFRAG].append(node)
+        return obstacles
+
+    def _log_gone(self, replica: DataPartition, files: Files) -> None:
+        state = self._state
+        members = (files[member.node] for member in replica.raft.membership.members.values())
+        snapshot, timestamp = min((row.defragged, row.timestamp) for row in members)
+        proposal = replica.raft.term, snapshot
+        if self._logged.get(replica.partition) == proposal:
+            return
+        state.touch(replica)
+        if replica.log_gone(Gone(snapshot, timestamp, state.cluster_id), state.wall_us):
+            self._logged[replica.partition] = proposal

@@ -1,0 +1,281 @@
+"""`gone_before` on simulated nodes whose disks keep deleted bytes until they are defragmented.
+
+Each script checks after every step that no disk has a word whose deletion counts as gone.
+"""
+
+import pytest
+from appends_by_hand import AppendPart, AppendRequest, run_of
+from histories.remembering_engine import RememberingEngine
+from planted.gone import PLANTS
+from planted.plant import planted
+
+from rewind_cluster import feature_levels
+from rewind_cluster.batches import pack_runs
+from rewind_cluster.client_messages import ANY_VERSION, AppendBatch, Code
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.control_records import ContextDeletion, PlacementChange, SettingChange
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_cluster.names import CONTROL
+from rewind_cluster.ranges import DELETIONS, Cut
+from rewind_node.health.status import status
+from rewind_node.partition import data_partition
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.pending_deletions import CONTEXTS_MAX, Gone, PendingDeletions
+from rewind_node.placement import defragmenter, replica_lifecycle
+from rewind_node.placement.deletion_progress import DeletionProgress, pending_since
+
+KEPT = "deleted data is on a disk after gone_before"
+STEP_MS = 50
+
+
+class Script:
+    """A cluster with one partition, on the first three of its hosts."""
+
+    def __init__(self, cluster, named, monkeypatch):
+        self.cluster, self.hosts, self.monkeypatch, self._named = cluster, cluster.hosts, monkeypatch, named
+        self.deleted = {}  # This is the timestamp at which each word was deleted.
+        self._gone_before = 0
+        for host in self.hosts:
+            host.engine = RememberingEngine()
+        cluster.start()
+        cluster.until(lambda: all(host.state.map.level == feature_levels.V0_3 for host in self.hosts))
+        cluster.turns(2000)  # The first leaders may still hand over.
+        self.change(SettingChange("defrag-every", "1s"))
+        self.move(*self.hosts[:3])
+        self.client = cluster.client()
+
+    def change(self, change):
+        answers = []
+        self.cluster.await_leader(CONTROL).state.control.change(lambda: [change], lambda *each: answers.append(each))
+        assert self.cluster.until(lambda: answers) == [(Code.OK, "")]
+
+    def move(self, *hosts):
+        self.change(PlacementChange(1, tuple(host.node_id for host in hosts), pinned=True))
+        self.until(lambda: not self.cluster.await_leader(CONTROL).state.map.moving)
+        self.run(500)
+
+    def write(self, word):
+        self.client = self.cluster.client(f"writer-{self.cluster.now_us}")
+        assert self.client.append(f"stream-{word[-1]}", self._named(word))[0] == Code.OK
+
+    def erase(self, word):
+        client = self.cluster.client(f"eraser-{self.cluster.now_us}")
+        tombstone = pack_events(Events(bytes(range(16)), [Tombstone.ERASED.value], [b'{"versions":"all"}'], None))
+        run = run_of(AppendRequest(1, False, [AppendPart(f"stream-{word[-1]}", ANY_VERSION, tombstone)]))
+        run.deletion = DeletionRequest(Tombstone.ERASED)
+        batch = AppendBatch(1, 1, client.session(1), 1, 1, client.deadline_us, 0)
+        client.send(self.cluster.await_leader(1), batch, *pack_runs([run]))
+        self.deleted[word] = client.answer(1, 1)[1][0][2]
+        self.cluster.turns(5)
+
+    def holders(self, word):
+        return [host.name for host in self.hosts if word.encode() in host.engine.all_bytes()]
+
+    def pending_since(self):
+        """Return the leader's answer, after checking it."""
+        state = self.cluster.await_leader(1).state
+        since = pending_since(state, state.replicas[1])
+        for word, timestamp in self.deleted.items():
+            assert 0 < since <= timestamp or not self.holders(word), KEPT
+        assert not since or since >= self._gone_before
+        self._gone_before = since or state.clock.latest
+        return since
+
+    def until(self, condition, limit_ms=30_000):
+        for _ in range(limit_ms // STEP_MS):
+            self.pending_since()
+            if condition():
+                return
+            self.cluster.turns(STEP_MS)
+        raise TimeoutError(self.waiting())
+
+    def run(self, duration_ms):
+        end_us = self.cluster.now_us + duration_ms * 1000
+        self.until(lambda: self.cluster.now_us >= end_us, 2 * duration_ms)
+
+    def until_gone(self):
+        self.until(lambda: not self.pending_since())
+
+    def waiting(self):
+        rows = status(self.cluster.await_leader(1).state)["deletions"]["waiting"]
+        return [(row["stage"], row["nodes"]) for row in rows]
+
+    def assert_stays(self, stage, nodes):
+        self.until(lambda: self.waiting() == [(stage, nodes)])
+        self.run(9000)
+        assert self.waiting() == [(stage, nodes)]
+
+
+@pytest.fixture
+def script(make_cluster, named, monkeypatch):
+    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 500_000)
+    monkeypatch.setattr(replica_lifecycle, "GRACE_US", 2_000_000)
+    cluster = make_cluster(4, partitions=1, level=feature_levels.PROGRAM)
+    return Script(cluster, named, monkeypatch)
+
+
+def all_nodes_are_up(script):
+    script.write("secret-a")
+    script.write("public-b")
+    script.run(200)
+    script.erase("secret-a")
+    assert script.holders("secret-a") == ["n1", "n2", "n3"]
+
+    script.until_gone()
+
+    assert script.holders("public-b") == ["n1", "n2", "n3"]
+    assert [host.engine.defragmentations for host in script.hosts] == [1, 1, 1, 0]
+
+
+def a_member_is_down(script):
+    script.write("secret-a")
+    script.run(200)
+    script.hosts[2].crash()
+    script.erase("secret-a")
+
+    script.assert_stays("down", ["n3"])
+    line = "deleted data of partition 1 is not gone, because node n3 is down: start it, or remove it"
+    assert line in status(script.hosts[3].state)["attention"]
+    assert script.hosts[3].state.metrics.deletion_waiting >= 9
+    script.hosts[2].start()
+
+    script.until_gone()
+
+
+def a_former_member_has_no_room(script):
+    first, second, third, fourth = script.hosts
+    script.write("secret-a")
+    third.engine.has_room_to_defragment = False
+    script.move(first, second, fourth)
+    script.erase("secret-a")
+
+    script.assert_stays("no-space", ["n3"])
+    assert any("n3 has no room to defragment" in line for line in status(first.state)["attention"])
+    third.engine.has_room_to_defragment = True
+
+    script.until_gone()
+
+
+def a_node_gets_a_replica_after_its_last_report(script):
+    first, second, third, fourth = script.hosts
+    script.write("secret-a")
+    with script.monkeypatch.context() as patch:
+        with script.monkeypatch.context() as snapshots:
+            snapshots.setattr(DataPartition, "request_snapshot", lambda _: False)
+            script.erase("secret-a")
+            script.until(lambda: fourth.state.deletions.files)
+            work = DeletionProgress.work
+            patch.setattr(
+                DeletionProgress, "work", lambda self, **flags: self._state is fourth.state or work(self, **flags)
+            )
+            script.move(first, second, fourth)
+            script.move(first, second, third)
+
+        script.assert_stays("move", ["n4"])
+
+    script.until_gone()
+
+
+def a_deletion_follows_the_snapshot(script):
+    script.change(SettingChange("defrag-every", "12s"))
+    script.monkeypatch.setattr(defragmenter, "DELAY_US", 1_000_000)
+    script.cluster.turns(12_000)  # The simulated wall clock starts at 0, which counts as the last defragmentation.
+    script.write("secret-a")
+    script.write("secret-b")
+    script.erase("secret-a")
+    script.until(lambda: all(host.engine.defragmentations for host in script.hosts[:3]))
+    script.erase("secret-b")
+
+    script.until(lambda: not script.holders("secret-a") and script.pending_since() > script.deleted["secret-a"])
+    script.hosts[2].crash()
+    script.hosts[2].start()
+    script.run(7000)
+    assert [host.engine.defragmentations for host in script.hosts] == [1, 1, 1, 0]
+
+    script.until_gone()
+
+
+def a_context_is_deleted(script):
+    script.write("secret-a")
+    with script.monkeypatch.context() as patch:
+        patch.setattr(DataPartition, "end_deleted_contexts", lambda _: False)
+        script.change(ContextDeletion(1))
+        state = script.cluster.await_leader(1).state
+        script.deleted["secret-a"] = script.cluster.until(lambda: state.map.deleted_at)[1]
+        assert script.pending_since() == script.deleted["secret-a"]
+
+    script.until_gone()
+
+
+FINDERS = {
+    "gone by a majority": a_member_is_down,
+    "gone without non-members": a_former_member_has_no_room,
+    "gone under an older placement": a_node_gets_a_replica_after_its_last_report,
+    "gone by compaction": all_nodes_are_up,
+    "gone by dropping": a_former_member_has_no_room,
+    "gone with later deletions": a_deletion_follows_the_snapshot,
+    "gone before the final watermark": a_context_is_deleted,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", dict.fromkeys(FINDERS.values()), ids=lambda steps: steps.__name__)
+def test_gone_before_passes_a_deletion_and_only_when_no_disk_has_the_data(script, steps):
+    steps(script)
+
+    assert [script.holders(word) for word in script.deleted] == [[]] * len(script.deleted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.name)
+def test_a_planted_bug_of_gone_before_is_found(script, plant):
+    with planted(plant), pytest.raises(AssertionError, match=KEPT):
+        FINDERS[plant.name](script)
+
+
+def test_a_new_replica_learns_from_the_snapshot_which_deletions_are_gone(script):
+    first, second, _, fourth = script.hosts
+    script.write("secret-a")
+    script.write("secret-b")
+    script.erase("secret-a")
+    script.until_gone()
+    script.change(SettingChange("defrag-every", "never"))
+    script.erase("secret-b")
+    script.until(lambda: script.waiting() == [("defrag", ["n1", "n2", "n3"])])
+
+    script.move(first, second, fourth)
+
+    assert fourth.state.replicas[1].index.snapshots.horizon
+    assert pending_since(fourth.state, fourth.state.replicas[1]) == script.deleted["secret-b"]
+
+
+def test_a_cut_has_the_oldest_deletion_that_is_not_gone_and_the_index_of_the_map(script):
+    script.write("secret-a")
+    script.erase("secret-a")
+    leader, client = script.cluster.await_leader(1), script.client
+
+    (waiting,) = client.ask(leader, Cut, DELETIONS, [1], 0, client.deadline_us)[0].rows
+    script.until_gone()
+    (gone,) = client.ask(leader, Cut, DELETIONS, [1], 0, client.deadline_us)[0].rows
+
+    assert (waiting.position, waiting.waiting.since) == (leader.state.map.index, script.deleted["secret-a"])
+    assert gone.waiting is None
+
+
+def test_an_ancestors_gone_does_not_count_until_the_cluster_has_logged_its_own():
+    pending = PendingDeletions().after_deletion(5, 500).after_gone(Gone(7, 700, "old"))
+
+    assert (pending.pending_since("old"), pending.pending_since("new")) == (0, 500)
+    assert pending.after_deletion(9, 900).pending_since("new") == 500
+    assert pending.after_gone(Gone(7, 700, "new")).pending_since("new") == 0
+
+
+def test_a_context_holds_gone_before_at_its_deletion_until_its_final_watermark_is_gone():
+    pending = PendingDeletions().after_deletion(2, 200).after_gone(Gone(3, 300, "id")).after_deletion(5, 500)
+    for number in range(2 * CONTEXTS_MAX):
+        pending = pending.after_deletion(10 + number, 1000 + number, context_deleted_at=600 + number)
+
+    assert len(pending.contexts) == CONTEXTS_MAX
+    assert pending.after_gone(Gone(8, 800, "id")).pending_since("id") == 600
+    assert pending.after_gone(Gone(200, 1190, "id")).pending_since("id") == 600 + CONTEXTS_MAX - 1
+    assert pending.after_gone(Gone(999, 9990, "id")).pending_since("id") == 0

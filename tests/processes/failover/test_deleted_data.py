@@ -1,0 +1,183 @@
+"""Deleted data on real nodes: it leaves their files and the backups, and its space is used again."""
+
+import json
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+from keyed_cluster import command
+from real_cluster import RealCluster, eventually
+
+import rewind
+from rewind import NewEvent
+from rewind_cluster.backups.chains import chains_in
+from rewind_cluster.backups.reader import BackupFile
+from rewind_cluster.backups.urls import open_repository
+
+pytestmark = pytest.mark.processes
+
+WORD = b"Rumpelstiltskin"
+GONE_MAX_S = 150
+
+
+def run(cluster: RealCluster, *words: object):
+    return command("--servers", cluster.servers, "--timeout", 60, *words)
+
+
+def files_with_word(cluster: RealCluster) -> list[Path]:
+    files = (file for node in cluster.nodes for file in node.directory.rglob("*") if file.is_file())
+    return [file for file in files if WORD in file.read_bytes()]
+
+
+def backup_has_word(repository: Path) -> bool:
+    opened = open_repository(str(repository))
+    files = (BackupFile(opened, name, ()) for chain in chains_in(opened.list_files()) for name in chain.reachable)
+    blocks = (entries for file in files for _, entries in file.read_blocks(file.table.blocks))
+    return any(WORD in entry.data for entries in blocks for entry in entries)
+
+
+def stages(store: rewind.Store) -> set[tuple[str, tuple[str, ...]]]:
+    return {(each.stage, each.nodes) for each in store.deletions(timeout=30).waiting}
+
+
+def contents(store: rewind.Store) -> list[tuple[str, int, str, bytes, int]]:
+    return sorted((each.stream, each.version, each.type, each.data, each.position) for each in store.read_all())
+
+
+@contextmanager
+def appending(cluster: RealCluster):
+    """Append within the block, and yield the list of the acknowledged events' data."""
+    acknowledged, stop = [], threading.Event()
+
+    def append() -> None:
+        with rewind.connect(cluster.url, timeout=60) as store:
+            for data in (b"%d" % number for number in count()):
+                if stop.wait(0.02):
+                    return
+                store.append("load", NewEvent("Happened", data))
+                acknowledged.append(data)
+
+    thread = threading.Thread(target=append)
+    thread.start()
+    try:
+        yield acknowledged
+    finally:
+        stop.set()
+        thread.join()
+
+
+def write_secrets(store: rewind.Store) -> None:
+    """Write the word into events that `delete_secrets` deletes, beside others. Some are larger than a page."""
+    secret = [NewEvent("Secret", WORD * size, metadata={"name": WORD.decode()}) for size in (1, 30, 700)]
+    for name in ("erased", "truncated", "deleted"):
+        store.append(name, [*secret, NewEvent("Public", b"stays")])
+    for name in ("expiring", "doomed"):
+        store.create_context(name, ordered=True)
+        with store.with_context(name) as other:
+            other.append("stream", secret)
+            other.append("stream", NewEvent("Public", b"stays"))
+
+
+def delete_secrets(store: rewind.Store) -> None:
+    store.set_retention("expiring", max_events=1)
+    store.erase("erased", versions=[1, 2, 3])
+    store.truncate_stream("truncated", before=4)
+    store.delete_stream("deleted")
+    store.delete_context("doomed")
+
+
+def test_deleted_data_leaves_all_files_and_the_backup_although_nodes_are_killed(cluster, make_cluster, tmp_path):
+    (repository := tmp_path / "backups").mkdir()
+    with rewind.connect(cluster.url, timeout=60) as store:
+        write_secrets(store)
+        assert run(cluster, "settings", "defrag-every", "1s").code == 0
+        assert run(cluster, "backup", "run", repository).code == 0
+        assert len(files_with_word(cluster)) >= 3
+        with appending(cluster) as acknowledged:
+            down, killed = cluster.nodes[2], cluster.nodes[0]
+            cluster.kill(down)
+            delete_secrets(store)
+            eventually(lambda: stages(store) == {("down", (down.name,))}, "the node that is down is named")
+            assert run(cluster, "deletions").code == 1
+            with store.with_context("expiring") as expiring:
+                eventually(lambda: len(list(expiring.read("stream", after=None))) == 1, "events expire", GONE_MAX_S)
+            cluster.start_node(down)
+            cluster.wait_serving()
+            cluster.kill(killed)
+            cluster.start_node(killed)
+
+            result = run(cluster, "--json", "deletions", "--wait")
+
+            assert (result.code, json.loads(result.out)["waiting"], files_with_word(cluster)) == (0, [], [])
+        assert run(cluster, "status", "--wait").code == 0
+        assert [event.data for event in store.read("load")] == acknowledged
+        assert [event.data for event in store.read("erased")][:4] == [b"", b"", b"", b"stays"]
+        assert next(iter(store.read("truncated", after=None))).data == b"stays"
+        expected = contents(store)
+
+    assert run(cluster, "backup", "run", repository).code == 0
+    assert backup_has_word(repository)
+    assert run(cluster, "backup", "run", repository, "--full", "--keep", "0s").code == 0
+    assert not backup_has_word(repository)
+    chain = json.loads(run(cluster, "--json", "backup", "list", repository).out)
+    assert chain["since"] <= json.loads(result.out)["gone_before"] <= chain["gone_before"]
+    cluster.stop()
+    assert_restorable(make_cluster(nodes=1, name="restored"), repository, expected)
+
+
+def assert_restorable(restored: RealCluster, repository: Path, expected: list) -> None:
+    program = [sys.executable, "-m", "rewind_node", "restore", str(repository), "--no-retention"]
+    subprocess.run([*program, "--data-dir", str(restored.nodes[0].directory)], check=True, capture_output=True)
+    with rewind.connect(restored.serve().url, timeout=60) as store:
+        assert contents(store) == expected
+        assert {context.max_events for context in store.contexts()} == {None}
+        assert run(restored, "deletions", "--wait").code == 0
+
+
+def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_has_room(make_cluster, mount):
+    cluster = make_cluster(nodes=1, partitions=1)
+    node = cluster.nodes[0]
+    mount(node.directory, size=96 << 20)
+    (filler := node.directory / "filler").write_bytes(bytes(56 << 20))
+    data_file = node.directory / "shard-0" / "data.mdb"
+
+    def fill(*stores: rewind.Store) -> int:
+        """Append to the stores in turn until the disk is full, and return the number of events."""
+        for number in count():
+            try:
+                stores[number % len(stores)].append(
+                    f"stream-{number % 7}", NewEvent("Happened", bytes(60_000)), timeout=2
+                )
+            except rewind.StorageFull:
+                return number
+        raise AssertionError
+
+    def takes_appends() -> bool:
+        with suppress(rewind.StorageFull):
+            return bool(store.append("probe", NewEvent("Happened", b""), timeout=2))
+        return False
+
+    with rewind.connect(cluster.serve().url, timeout=60) as store:
+        assert run(cluster, "settings", "defrag-every", "1s").code == 0
+        for name in ("first", "second"):
+            store.create_context(name)
+        with store.with_context("first") as first, store.with_context("second") as second:
+            first.append("secret", NewEvent("Secret", WORD))
+            written = fill(store, first)
+            store.delete_context("first")
+            eventually(lambda: stages(store) == {("no-space", (node.name,))}, "the node lacks room", GONE_MAX_S)
+            eventually(takes_appends, "the freed pages are used")
+            assert fill(second) > 0.4 * written
+        assert any("has no room to defragment" in line for line in store.status()["attention"])
+        full_bytes = data_file.stat().st_size
+
+        store.delete_context("second")
+        filler.unlink()
+
+        assert run(cluster, "deletions", "--wait").code == 0
+    assert data_file.stat().st_size < 0.6 * full_bytes
+    assert files_with_word(cluster) == []

@@ -1,0 +1,57 @@
+"""A memory engine that keeps deleted log entries until it is defragmented, as a database file does."""
+
+from collections.abc import Iterator, Sequence
+
+from rewind_node.storage.errors import NoRoomError
+from rewind_node.storage.layout import LOG_PREFIX, PIECES
+from rewind_node.storage.memory_engine import MemoryDefragmentation, MemoryEngine
+from rewind_node.storage.tables import Pair
+
+
+def _holds_entries(table: str) -> bool:
+    return table == PIECES or table.startswith(LOG_PREFIX)
+
+
+class RememberingEngine(MemoryEngine):
+    """`written` has every part of an entry that the storage has held since the last defragmentation began."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written: list[bytes] = []
+        self.has_room_to_defragment = True
+        self.defragmentations = 0
+
+    def put(self, table: str, items: Sequence[Pair]) -> None:
+        """Write pairs, and remember the entries among them."""
+        super().put(table, items)
+        if _holds_entries(table):
+            self.written += [value for _, value in items]
+
+    def live_entries(self) -> Iterator[bytes]:
+        """Yield the parts of the entries that are stored now."""
+        return (
+            value for name, table in self._tables.items() if _holds_entries(name) for value in table.values.values()
+        )
+
+    def all_bytes(self) -> bytes:
+        """Return all that a search of the files could find of log entries."""
+        return b"\n".join([*self.written, *self.live_entries()])
+
+    def defragment(self) -> MemoryDefragmentation:
+        """Begin a defragmentation."""
+        if not self.has_room_to_defragment:
+            raise NoRoomError("the simulated disk has no room for a second copy")
+        return _Defragmentation(self)
+
+
+class _Defragmentation(MemoryDefragmentation):
+    def __init__(self, engine: RememberingEngine) -> None:
+        super().__init__(engine)
+        self._remembering = engine
+        self._copied = list(engine.live_entries())
+        self._written_before = len(engine.written)
+
+    def switch(self, table: str, items: Sequence[Pair]) -> None:
+        super().switch(table, items)
+        self._remembering.written[: self._written_before] = self._copied
+        self._remembering.defragmentations += 1

@@ -116,6 +116,8 @@ services:
       gateway-user: {condition: service_completed_successfully}
     restart: unless-stopped
     stop_grace_period: 30s
+    # Slow subscribers must not take the nodes' memory: see ../../client/GATEWAY.md.
+    mem_limit: 2g
     # It has no certificate, so it is published on loopback only. Callers still need their keys.
     command: [rewind, --credentials, /var/lib/rewind/gateway.rewind, gateway, --listen, "0.0.0.0:7073", --insecure]
     ports: ["127.0.0.1:7073:7073"]

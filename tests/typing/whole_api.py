@@ -207,6 +207,7 @@ def deleting(store: Store) -> None:
     assert_type(store.truncate_stream("account-7", before=101), AppendResult | None)
     assert_type(store.erase("person-7", versions=[1, 3], expected=ANY), AppendResult | None)
     assert_type([event.erased for event in store.read("person-7", after=None)], list[bool])
+    assert_type(store.deletions().waiting, tuple[rewind.WaitingPartition, ...])
     clicks = store.set_retention("clicks", max_age=timedelta(days=30), max_events=None)
     assert_type((clicks.max_age, clicks.max_events), tuple[timedelta | None, int | None])
     store.erase("person-7", versions="all")  # type: ignore[arg-type]
@@ -313,6 +314,7 @@ async def deleting_async(store: AsyncStore) -> None:
     assert_type(await store.delete_stream("cart-7", force=True), AppendResult | None)
     assert_type(await store.truncate_stream("account-7", before=101), AppendResult | None)
     assert_type(await store.erase("person-7", rewind.ALL), AppendResult | None)
+    assert_type(await store.deletions(), rewind.Deletions)
     assert_type(await store.set_retention("clicks", max_events=1000), Context)
 
 

@@ -8,7 +8,7 @@ from rewind_node.placement.deletion_progress import DeletionProgress
 
 
 def _plant(name: str, what: str, change: Change) -> Plant:
-    return Plant(name, what, "deleted data is still in a node's files after `gone_before`", 11, (), (change,))
+    return Plant(name, what, "deleted data is still in a node's files after `gone_before`", 12, (), (change,))
 
 
 PLANTS = (

@@ -15,6 +15,7 @@ from rewind import NewEvent
 from rewind.core.append import RUN_BYTES_TARGET, Append, Single
 from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.names import DATA_BYTES_MAX, SLOTS, STREAM_BYTES_MAX, TYPE_BYTES_MAX
 from rewind_cluster.ranges import EventRow
@@ -64,6 +65,7 @@ class Numbered:
     size: int = 1
     open: tuple[int, ...] = ()
     marks: dict[str, int] | None = None
+    deletion: DeletionRequest | None = None
     parts = Append.parts
     _parts = (("several", 0, Events(bytes(2 * ID_BYTES), ["T", "U"], [b"", b"d"], None)),)
 
@@ -86,7 +88,14 @@ ROWS = st.binary(min_size=ROW.size, max_size=ROW.size)
 TABLES = st.dictionaries(PLAIN, st.just(b"held"))
 DATAS = st.binary(max_size=3) | st.sampled_from([256, 1 << 16]).map(b"d".__mul__)
 ODD = st.sampled_from(ODD_ARGUMENTS)
-ODD_APPENDS = ({"sequence": 20}, {"single": None}, {"open": (1,)}, {"marks": {"m": 1}}, {"size": RUN_BYTES_TARGET})
+ODD_APPENDS = (
+    {"sequence": 20},
+    {"single": None},
+    {"open": (1,)},
+    {"marks": {"m": 1}},
+    {"size": RUN_BYTES_TARGET},
+    {"single": None, "deletion": DeletionRequest(Tombstone.DELETED)},
+)
 ORIGIN = Origin("0" * 32, 1)
 NEW_EVENTS = st.builds(NewEvent, NAMES, DATAS, st.none(), st.none()) | st.builds(
     NewEvent, PLAIN | ODD, st.just(b"d") | ODD, st.sampled_from([None, UUID(int=7)]), st.sampled_from([None, {"a": 1}])

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from compaction_scripts import CONTEXT, PARTITION, SCRIPTS, SECRET, up_to
-from compaction_scripts import lab as make_lab
 from corruption_by_hand import on_disk
+from planted.compaction_scripts import CONTEXT, PARTITION, SCRIPTS, SECRET, up_to
+from planted.compaction_scripts import lab as make_lab
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone

@@ -3,10 +3,10 @@
 from random import Random
 
 import pytest
-from compaction_model import Author, Model, ModelReplica
-from compaction_scripts import lab
 from histories.uncompacted import UncompactedLogs
 from planted.compaction import IN_MODEL, IN_SCRIPTS
+from planted.compaction_model import Author, Model, ModelReplica
+from planted.compaction_scripts import lab
 from planted.plant import planted
 
 from rewind_cluster.errors import DamagedError

@@ -3,8 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-import compaction_scripts as scripts
-
+from planted import compaction_scripts as scripts
 from planted.plant import Change, Plant
 from rewind_cluster.raft import acceptance
 from rewind_node.partition import entry_compaction

@@ -27,7 +27,9 @@ HEADERS = (
     (b"cache-control", b"no-store, no-transform"),
     (b"x-accel-buffering", b"no"),  # Without this, nginx holds messages back until its buffer is full.
 )
-CATCH_UP_POLL_S = 0.1  # A subscription can catch up without an event, and then nothing wakes its poll.
+# A subscription can catch up without an event, and then nothing wakes its poll. So it polls after this time, and then at
+# doubling intervals, which keeps many subscribers cheap while the cluster is slow.
+CATCH_UP_POLL_S = 0.05
 
 
 class Subscribers:
@@ -76,9 +78,12 @@ class Subscribers:
     async def _next_page(self, subscription: AsyncSubscription, *, base64: bool, caught_up: bool) -> list[bytes]:
         """Wait for events and return those at hand. Return none if a heartbeat is due, or on catching up."""
         heartbeat_s = time.monotonic() + self._limits.heartbeat_s
-        while not (first := await subscription.poll(1, self._limits.heartbeat_s if caught_up else CATCH_UP_POLL_S)):
-            if caught_up or subscription.caught_up or time.monotonic() >= heartbeat_s:
+        wait_s = self._limits.heartbeat_s if caught_up else CATCH_UP_POLL_S
+        while not (first := await subscription.poll(1, wait_s)):
+            left_s = heartbeat_s - time.monotonic()
+            if caught_up or subscription.caught_up or left_s <= 0:
                 return []
+            wait_s = min(2 * wait_s, left_s)
         events = [event_json(first[0], base64=base64)]
         size = len(events[0])
         # A timeout of 0 interrupts only a call that has to wait. An error is raised again by the next poll.

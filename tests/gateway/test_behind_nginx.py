@@ -1,0 +1,147 @@
+"""Two gateways behind nginx are killed in turn, and so is a leader. `GATEWAY_KILLS` sets the number of kills."""
+
+import http.client
+import json
+import os
+import shutil
+import socket
+import subprocess
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from itertools import count, islice
+from pathlib import Path
+
+import pytest
+from gateways import JSON, Caller, new
+from guide import environment, examples
+from real_cluster import RealCluster, eventually
+
+import rewind
+from rewind_node.local.demo import free_port_base
+
+pytestmark = pytest.mark.processes
+
+KILLS = int(os.environ.get("GATEWAY_KILLS", "4"))
+PAUSE_S = 0.01  # The writers leave most of the machine to the processes that start.
+# Like many installations, this nginx repeats a POST at the other gateway when the first one fails.
+NGINX = """
+daemon off; master_process off; pid nginx.pid; error_log stderr;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+    upstream gateways {{ server 127.0.0.1:{1} max_fails=0; server 127.0.0.1:{2} max_fails=0; keepalive 8; }}
+    server {{
+        listen 127.0.0.1:{0};
+        location / {{
+            proxy_pass http://gateways;
+            proxy_http_version 1.1;
+            proxy_set_header Host $host;
+            proxy_set_header Connection "";
+            proxy_next_upstream error timeout non_idempotent;
+        }}
+    }}
+}}
+"""
+SUBSCRIBER = """
+for await (const page of follow({ after: "now" })) console.log(JSON.stringify(page.events.map((event) => event.id)));
+"""
+
+
+def free_ports(number: int) -> list[int]:
+    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(number)]
+    ports = [each.getsockname()[1] for each in sockets]
+    for each in sockets:
+        each.close()
+    return ports
+
+
+@contextmanager
+def running(*command: object, **options: object) -> Iterator[subprocess.Popen]:
+    with subprocess.Popen(list(map(str, command)), **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def nginx(folder: Path, ports: list[int]):
+    (folder / "nginx.conf").write_text(NGINX.format(*ports), "utf-8")
+    program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
+    assert program, "install nginx"
+    return running(program, "-p", folder, "-c", "nginx.conf", "-e", "stderr", stderr=subprocess.DEVNULL)
+
+
+def write(caller: Caller, name: str, written: list[str], stopping: threading.Event) -> None:
+    """Append with a version or with a mark, and send each body until it has an answer."""
+    for number in count():
+        event, stream = new(number), f"{{{name}}}s"
+        if name.startswith("version"):
+            path, body = "/v1/append", {"stream": stream, "expected": number, "events": [event]}
+        else:
+            append = {"stream": stream, "any_version": True, "events": [event]}
+            path, body = "/v1/append-many", {"appends": [append], "marks": {f"{{{name}}}m": number + 1}}
+        status, answer = 500, b""
+        while status >= 500:
+            if stopping.wait(PAUSE_S) and not answer:
+                return
+            answer = b"unknown"
+            with (
+                suppress(OSError, http.client.HTTPException),
+                closing(caller.send("POST", path, json.dumps(body), JSON)) as sent,
+            ):
+                response = sent.getresponse()
+                answer, status = response.read() or answer, response.status
+        assert status == 200 or json.loads(answer)["code"] == "StaleMark", answer
+        written.append(event["id"])
+
+
+@pytest.mark.timeout(300 + 30 * KILLS)
+def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order(tmp_path, start):
+    written, stopping = {name: [] for name in ("version-1", "version-2", "mark-1", "mark-2")}, threading.Event()
+    subscriber, pages = tmp_path / "subscriber.mjs", tmp_path / "pages"
+    subscriber.write_text(examples("javascript")[0] + SUBSCRIBER, "utf-8")
+
+    def followed() -> list[str]:
+        return [each for line in pages.read_text("utf-8").split("\n")[:-1] for each in json.loads(line)]
+
+    def wait_for_progress() -> None:
+        before, seen = {name: len(ids) for name, ids in written.items()}, len(followed())
+        eventually(lambda: all(len(ids) > before[name] + 2 for name, ids in written.items()), "all writers go on")
+        eventually(lambda: len(followed()) > seen, "the subscriber goes on")
+
+    with RealCluster(tmp_path / "cluster", nodes=3, partitions=3, port_base=free_port_base(3)) as cluster:
+        cluster.serve()
+        ports = free_ports(3)
+        url, words = f"http://127.0.0.1:{ports[0]}", ("--servers", cluster.servers, "gateway", "--listen")
+        gateways = [start(*words, f"127.0.0.1:{port}") for port in ports[1:]]
+        assert all(each.url() for each in gateways)
+        with (
+            nginx(tmp_path, ports),
+            pages.open("w") as output,
+            running("node", subscriber, env=environment(url), stdout=output),
+            ThreadPoolExecutor(len(written)) as pool,
+        ):
+            eventually(lambda: bool(pages.read_text("utf-8")), "the subscriber has its first checkpoint")
+            writers = [pool.submit(write, Caller(url), name, ids, stopping) for name, ids in written.items()]
+            try:
+                for kill in range(KILLS):
+                    wait_for_progress()
+                    gateways[kill % 2].close()
+                    if kill == KILLS // 2:
+                        cluster.kill(cluster.leader(1))
+                    gateways[kill % 2] = start(*words, f"127.0.0.1:{ports[1 + kill % 2]}")
+                    gateways[kill % 2].url()
+                wait_for_progress()
+            finally:
+                stopping.set()
+            assert [each.result() for each in writers] == [None] * len(writers)
+            total = sum(map(len, written.values()))
+            eventually(lambda: len(followed()) >= total, "the subscriber has all events")
+
+        with rewind.connect(cluster.url, timeout=60) as store:
+            assert {name: [str(event.id) for event in store.read(f"{{{name}}}s")] for name in written} == written
+        tail = start("--servers", cluster.servers, "--json", "tail", "--ordered", "--after", "start")
+        assert followed() == [json.loads(line)["id"] for line in islice(tail.process.stdout, total)]

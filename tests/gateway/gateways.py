@@ -168,6 +168,7 @@ class Caller:
         connection = socket.socket()
         if stalling:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1024)  # The sender's buffer grows with this.
         connection.settimeout(WAIT_S)
         connection.connect(self.address)
         return connection

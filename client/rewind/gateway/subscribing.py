@@ -27,8 +27,8 @@ HEADERS = (
     (b"cache-control", b"no-store, no-transform"),
     (b"x-accel-buffering", b"no"),  # Without this, nginx holds messages back until its buffer is full.
 )
-# A subscription can catch up without an event, and then nothing wakes its poll. So it polls after this time, and then at
-# doubling intervals, which keeps many subscribers cheap while the cluster is slow.
+# A subscription can catch up without an event, and then nothing wakes its poll. So it polls after this time, and then
+# at doubling intervals, which keeps many subscribers cheap while the cluster is slow.
 CATCH_UP_POLL_S = 0.05
 
 

@@ -170,7 +170,8 @@ def test_the_cluster_key_is_rotated_and_a_node_is_lost_without_a_restart_of_the_
         cluster.serve().wait_secure()
         early, late = (key_in(cluster.user(name, "--append", "default")) for name in ("early", "late"))
 
-        with in_thread(cluster.servers, credentials=cluster.user("gateway")) as url:
+        # The early caller must keep its connections throughout, however slow the rotation is.
+        with in_thread(cluster.servers, credentials=cluster.user("gateway"), store_idle_s=3000) as url:
             eventually(lambda: Caller(url).get("/readyz").status == 200, "the gateway is ready")
             eventually(lambda: Caller(url, key=early).append("s").status == 200, "a caller is connected")
             key_command(cluster.key, "--add")

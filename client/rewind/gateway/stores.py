@@ -40,10 +40,16 @@ logger = logging.getLogger("rewind.gateway")
 class _CallerKeychain(Keychain):
     """The keys of a caller, who has no credentials file for errors to speak of."""
 
-    def __init__(self, credentials: Credentials | None) -> None:
+    def __init__(self, credentials: Credentials | None, gateway_keychain: Keychain) -> None:
         super().__init__(credentials)
+        self._gateway_keychain = gateway_keychain
         self.credentials_info = None  # The nodes would take it for the contents of the user's own file.
         self.is_refused = False
+
+    @property
+    def cluster_keys(self) -> tuple[str, ...]:
+        """The keys that the gateway trusts now. Nodes announce a rotation only to clients that describe their file."""
+        return self._gateway_keychain.cluster_keys
 
     def explain(self, address: str, failure: HandshakeFailure) -> str:
         if failure is not HandshakeFailure.UNKNOWN_KEY:
@@ -55,9 +61,9 @@ class _CallerKeychain(Keychain):
 class Caller:
     """The connections of one key, which the stores of all its contexts share."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, gateway_keychain: Keychain) -> None:
         self._target = target
-        self._keychain = _CallerKeychain(target.credentials)
+        self._keychain = _CallerKeychain(target.credentials, gateway_keychain)
         self.engine = LoopEngine(target.addresses, PROGRAM, self._keychain)
         self._ownership = Ownership(self.engine, "store of a caller", None)
         self._stores: dict[str, AsyncStore] = {}
@@ -147,7 +153,7 @@ class Stores:
             async with self._opening_slots.slot():
                 caller = self._callers.get(key)
                 if caller is None or not caller.engine.is_open:
-                    caller = Caller(self._target_of(key))
+                    caller = Caller(self._target_of(key), self._own.core.keychain)
                 try:
                     await caller.connect()
                 except RewindError:

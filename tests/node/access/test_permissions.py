@@ -74,7 +74,7 @@ READING = {
 }
 APPENDING = {"OpenSession", "AppendBatch"}
 CONSUMING = {"AttendGroup", "ClaimGroup", "SettleGroup"}
-ADMINISTERING = {"CreateContext", "DeleteContext", "ResetGroup", "DeleteGroup", "ReplayParked"}
+ADMINISTERING = {"CreateContext", "DeleteContext", "SetRetention", "ResetGroup", "DeleteGroup", "ReplayParked"}
 IN_A_CONTEXT = KNOWING | READING | APPENDING | CONSUMING | ADMINISTERING
 BACKING_UP = {"ReadLog", "NoteBackup"}
 GUARDED = IN_A_CONTEXT | BACKING_UP | {"Operate"}
@@ -110,6 +110,7 @@ def test_each_code_has_its_row_here():
         ("administer other,read def,append defaults*,consume other/*", set()),
         ("read default", KNOWING | READING),
         ("append def*", KNOWING | APPENDING),
+        ("delete default", KNOWING | READING | APPENDING),
         ("consume default/other", KNOWING | READING),
         ("consume */d*", KNOWING | READING | CONSUMING),
         ("administer default", IN_A_CONTEXT),

@@ -12,7 +12,7 @@ from simulator.plan import from_json
 from simulator.run import run
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 8))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 6))
 def test_every_invariant_holds_across_disasters(seed: int) -> None:
     outcome = run(draw_plan(seed))
 

@@ -189,11 +189,8 @@ class Generation:
         yield from backup_checks.check_last_run(backups, is_rolled_back=is_rolled_back)
         committed = committed_logs(world)
         yield from backup_checks.check_backups(backups, history, committed)
-        if origin and (until_us := backup_checks.newest_point_us(origin.files, self.past[-1].cluster_id)):
-            old = self.past[-1]
-            yield from backup_checks.check_restore(
-                world, backups.repository.files, old.cluster_id, until_us, old.committed
-            )
+        if origin:
+            yield from self._check_old_backup()
         if origin and not is_rolled_back:
             checks = ForkChecks(world, committed, self.past, self._operator.preparation)
             yield from checks.check()
@@ -205,6 +202,18 @@ class Generation:
         first = (node.id for node in cluster_map.bootstrap_record.nodes)
         active = {node for node in first if cluster_map.state(node) is NodeState.ACTIVE}
         self.past.append(OldCluster(cluster_map.cluster_id, committed, self._commits, active, backups.repository.files))
+
+    def _check_old_backup(self) -> list[Finding]:
+        """Check that the newest recovery point from before the disaster can still be restored.
+
+        After an unnoticed rollback two generations have one ID, and the point may be of either.
+        """
+        cluster_id, files = self.past[-1].cluster_id, self._backups.repository.files
+        if not (until_us := backup_checks.newest_point_us(self._origin.files, cluster_id)):
+            return []
+        histories = (old.committed for old in self.past if old.cluster_id == cluster_id)
+        results = (backup_checks.check_restore(self.world, files, cluster_id, until_us, logs) for logs in histories)
+        return min(map(list, results), key=len)
 
 
 def _possible_writes(history: History) -> History:

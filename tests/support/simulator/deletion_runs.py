@@ -7,12 +7,14 @@ The checks of every run apply to the cluster and to its compacted logs, and `his
 import logging
 from collections import Counter
 from dataclasses import replace
+from functools import partialmethod
 from unittest.mock import patch
 
 from histories.deleting import check_deletions
 
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.records import RecordKind, iterate_body
+from rewind_cluster.settings import Settings
 from rewind_node.core import retention
 from rewind_node.partition import data_partition
 from simulator import short_runs
@@ -28,6 +30,7 @@ from simulator.world import World
 
 STEP_US = 500_000
 CHECKPOINT_INTERVAL_US = 500_000
+DEFRAG_EVERY_US = 1_000_000
 
 
 def run_with_deletions(number: int) -> tuple[list[str], Counter[str]]:
@@ -42,6 +45,7 @@ def run_with_deletions(number: int) -> tuple[list[str], Counter[str]]:
         hurried(miniature=True, short=True),
         patch.object(logging.getLogger("rewind.client"), "disabled", True),
         patch.object(retention, "STEP_US", STEP_US),
+        patch.object(Settings, "__init__", partialmethod(Settings.__init__, defrag_every_us=DEFRAG_EVERY_US)),
         patch.object(data_partition, "CHECKPOINT_INTERVAL_US", CHECKPOINT_INTERVAL_US),
     ):
         world.start()

@@ -1,0 +1,125 @@
+"""The gateway under programs that are not ours: curl, Node, Java, a generated client and Schemathesis."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from importlib.util import find_spec
+
+import pytest
+from gateways import Program, fitting
+from guide import environment, examples
+
+pytestmark = pytest.mark.slow
+
+GENERATED_PROGRAM = """
+import os, uuid
+from generated import Client
+from generated.api.default import append, read
+from generated.models import Append, NewEvent
+
+client = Client(os.environ["GATEWAY"])
+for _ in range(2):
+    event = NewEvent(id=uuid.uuid4(), type_="Generated", data={"n": 1})
+    print(type(append.sync(client=client, body=Append(stream="a/b", expected=0, events=[event]))).__name__)
+print([(each.version, each.type_, each.data) for each in read.sync(client=client, stream="a/b").events])
+"""
+CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
+
+
+@pytest.fixture(scope="module")
+def url(memory, tmp_path_factory) -> Iterator[str]:
+    words = ("--servers", memory.url, "--timeout", 60, "gateway", "--listen", "127.0.0.1:0")
+    with closing(Program(tmp_path_factory.mktemp("gateway") / "log", *words)) as gateway:
+        yield gateway.url()
+
+
+@pytest.fixture
+def run(url, tmp_path):
+    def output_of(*command: str) -> list[str]:
+        ended = subprocess.run(command, cwd=tmp_path, env=environment(url), capture_output=True, text=True, check=False)
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return ended.stdout.splitlines()
+
+    return output_of
+
+
+def types_in(pages: list[str], schema: str) -> list[str]:
+    return [event["type"] for page in pages for event in fitting(schema, json.loads(page))["events"]]
+
+
+def followed_in(lines: list[str]) -> list[str]:
+    return types_in([line.removeprefix("data: ") for line in lines if line.startswith("data: ")], "SubscriptionPage")
+
+
+def test_the_example_in_curl(url):
+    [script], lines = examples("bash"), []
+    with subprocess.Popen(
+        ["/bin/bash", "-ec", script], env=environment(url), stdout=subprocess.PIPE, text=True, process_group=0
+    ) as shell:
+        try:
+            for line in shell.stdout:
+                lines.append(line)
+                if line.endswith('"caught_up":true}\n'):
+                    break
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)
+
+    assert [json.loads(line).get("version") for line in lines[:2]] == [1, 2]
+    assert json.loads(lines[2])["code"] == "WrongExpectedVersion"
+    assert types_in(lines[3:5], "StreamPage") == followed_in(lines[5:]) == ["OrderPlaced", "OrderPaid"]
+
+
+def test_the_example_in_javascript(run, tmp_path):
+    (tmp_path / "orders.mjs").write_text("".join(examples("javascript")), "utf-8")
+
+    assert run("node", "orders.mjs") == [
+        "WrongExpectedVersion",
+        *(f"{how} {what}" for how in ("read", "followed") for what in ("1 OrderPlaced", "2 OrderPaid")),
+    ]
+
+
+def test_the_example_in_java(run, tmp_path):
+    assert find_spec("httptools"), "Java's requests fail with this parser, so the gateway must be able to choose it"
+    (tmp_path / "Orders.java").write_text("".join(examples("java")), "utf-8")
+
+    lines = run("java", "-XX:TieredStopAtLevel=1", "Orders.java")
+
+    assert lines[:3] == ["200", "200", "409"]
+    assert types_in(lines[3:5], "StreamPage") == followed_in(lines[5:]) == ["OrderPlaced", "OrderPaid"]
+
+
+def test_a_client_generated_from_the_description_appends_and_reads(run, url, tmp_path):
+    (tmp_path / "config.json").write_text('{"post_hooks": []}', "utf-8")
+    options = ("--meta=none", "--output-path=generated", "--config=config.json", "--fail-on-warning")
+    run(sys.executable, "-m", "openapi_python_client", "generate", f"--url={url}/openapi.json", *options)
+
+    assert run(sys.executable, "-c", GENERATED_PROGRAM) == ["AppendResult", "Problem", "[(1, 'Generated', {'n': 1})]"]
+
+
+def test_schemathesis_finds_no_server_error_and_no_answer_outside_the_description(run, tmp_path, url):
+    # Random contexts do not exist, so nearly all requests would end at that check. A subscription never ends.
+    (tmp_path / "schemathesis.toml").write_text('[parameters]\ncontext = "default"\n', "utf-8")
+    options = (
+        f"--checks={CHECKS}",
+        "--exclude-path=/v1/subscribe",
+        "--phases=fuzzing",
+        "--max-examples=20",
+        "--request-timeout=90",
+        "--seed=1",
+    )
+
+    lines = run(
+        sys.executable,
+        "-c",
+        "from schemathesis.cli import schemathesis as main; main()",
+        "run",
+        f"{url}/openapi.json",
+        *options,
+        "--suppress-health-check=all",
+    )
+
+    assert any("generated" in line and "passed" in line for line in lines), lines

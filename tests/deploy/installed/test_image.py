@@ -103,6 +103,10 @@ def test_three_containers_bootstrap_a_cluster_lose_one_and_get_it_back(
         n1.run(*services["n1"]["healthcheck"]["test"][1:])
         n1.wait_for("wants credentials", "env -u REWIND_CREDENTIALS rewind status")
 
+        for _ in range(2):  # It runs at each `up`.
+            composed(site, "gateway-user", tmp_path).run(*services["gateway-user"]["command"])
+        composed(site, "gateway", tmp_path).start(*services["gateway"]["command"])
+
         n3.kill()
         n1.wait_for("n3:7070 is down", "rewind status")
         n1.shell(f"{APPEND} '\"without n3\"'")
@@ -114,10 +118,7 @@ def test_three_containers_bootstrap_a_cluster_lose_one_and_get_it_back(
         n1.shell(f"{APPEND} '\"with n3\"'")
 
         read = n1.shell("rewind --credentials shop.rewind --timeout 60 --json read greetings")
-
-        for _ in range(2):  # It runs at each `up`.
-            composed(site, "gateway-user", tmp_path).run(*services["gateway-user"]["command"])
-        composed(site, "gateway", tmp_path).start(*services["gateway"]["command"])
+        # The gateway has kept running through both failures.
         n1.wait_for('"data":"with n3"', reading_through_gateway("http://gateway:7073", "greetings", "shop.rewind"))
 
     assert [json.loads(line)["data"] for line in read.splitlines()] == ["hello", "without n3", "with n3"]

@@ -76,7 +76,10 @@ class AppendValidator:
         return validated
 
     def validate_with_marks(self, context: ContextInfo, single: AppendRun) -> ValidatedRun:
-        """Validate an append with marks. A stale mark is reported before a wrong version, because the work is done."""
+        """Validate an append with marks.
+
+        A stale mark is reported before a wrong version, because it shows that the client's work was already done.
+        """
         if blocker := level_obstacle(self._map, feature_levels.MARKS):
             raise InvalidArgumentError(f"marks need level {feature_levels.MARKS}: {blocker}")
         marks = check_marks(single.marks)

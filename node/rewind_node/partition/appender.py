@@ -52,7 +52,7 @@ ENTRY_BODY_BYTES_TARGET = 1024 * 1024
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted bytes per leader; beyond that, appends are refused as `OVERLOADED`
 CONFLICTS_MAX = 4096  # pending refusals per leader; each holds its events' fingerprints
 OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a client needs only one
-FINAL_WATERMARKS_MAX = 1000  # One entry ends at most so many deleted contexts.
+FINAL_WATERMARKS_MAX = 1000  # This limit is per entry. A final watermark expires all events of a deleted context.
 _BODY_BYTES = attrgetter("body_bytes")
 
 
@@ -133,6 +133,7 @@ class Appender:
             for number, run in enumerate(runs, 1):
                 if self._accept_run(send_epoch, run, context, session):
                     continue
+                # A new cluster is about to log its feature level, so the client should retry rather than fail.
                 if (run.marks or run.deletion) and self._map.level < feature_levels.V0_3 and self._map.first_changes():
                     self.refuse(send_epoch, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is bootstrapping")
                     return
@@ -172,7 +173,7 @@ class Appender:
         return None
 
     def refuse(self, send_epoch: SendEpoch, runs: Sequence[AppendRun], code: Code, text: str) -> None:
-        """Refuse the rest of a batch for routing or load, and with it the rest of its epoch."""
+        """Refuse the rest of a batch because of routing or load, and the rest of its send epoch to keep the order."""
         send_epoch.client.refused[self._partition] = send_epoch.epoch
         if code is Code.NOT_LEADER:
             self._outbox.refuse(send_epoch, runs, (code, "", self.term), (code, "", self.term))
@@ -212,7 +213,7 @@ class Appender:
     def _append_singles(
         self, send_epoch: SendEpoch, singles: Sequence[AppendRun], context: ContextInfo, session: TailSession
     ) -> Sequence[AppendRun]:
-        """Handle appends one by one. Return the rest from the first that is beyond the session's window."""
+        """Handle appends one by one, up to the first that is beyond `SESSION_WINDOW`; return those left unhandled."""
         for offset, single in enumerate(singles):
             if self._deduplicate(send_epoch, single, session):
                 continue
@@ -324,14 +325,14 @@ class Appender:
     # Watermarks.
 
     def add_watermark(self, watermark: Watermark) -> None:
-        """Have a watermark logged at the end of the turn, unless its context has a higher one."""
+        """Queue a low watermark to be logged at the end of the turn, unless its context has a higher one."""
         known = self._watermarks_to_log.get(watermark.context) or self._watermarks.get(watermark.context)
         if known is None or (known.index < watermark.index and not known.deleted_at):
             self._watermarks_to_log[watermark.context] = watermark
             self.has_proposals = True
 
     def end_deleted_contexts(self) -> bool:
-        """Have the final watermarks of deleted contexts logged, and return whether any was missing."""
+        """Queue a final watermark for each deleted context that lacks one, and return whether any did."""
         missing = [
             Watermark(context, self._uncommitted.position(context), 0, 0, deleted_at)
             for context, deleted_at in self._map.deleted_at.items()
@@ -446,6 +447,7 @@ class Appender:
             self.conflicts.end(conflict)
             session = self._uncommitted.session(conflict.session)
             refused = answer[1] != Code.OK
+            # If an earlier attempt is unanswered, the refusal is logged so that no attempt can take effect.
             if refused and conflict.open and session is not None and not self._raft.transferring:
                 refusal = conflict.refusal
                 pending = Pending(conflict.session, conflict.sequence, conflict.sequence, conflict.waiters)

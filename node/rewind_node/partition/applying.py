@@ -46,8 +46,8 @@ from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun
 CHECKPOINT_ROWS = 262_144
 CHECKPOINT_ROWS_MIN = 4096  # per partition, however many partitions there are
 SLICE_ROWS = 256  # the least number of checkpoint rows written per turn
-# Rows merged per row applied. A row rises one level for each power of eight in the number of checkpoints so far, so
-# merging keeps up with 4,096 checkpoints.
+# This many index rows are merged for each row applied. A row is merged once for each power of eight in the number of
+# checkpoints so far, so merging keeps up with 8 ** 4 = 4,096 checkpoints.
 MERGE_PACE = 4
 # An incomplete replica skips these records, because it lacks earlier ones. A snapshot will replace their state.
 SNAPSHOT_STATE_KINDS = frozenset((RecordKind.SESSION, RecordKind.REFUSAL, RecordKind.GROUP, RecordKind.MARK))
@@ -141,7 +141,7 @@ class EventIndex:
         self.snapshots = SnapshotState(store, partition)
         self.streams.allows_holes = self.snapshots.horizon > 0
         self._store = store
-        self._replaces_tables = False  # This is set until the next checkpoint begins.
+        self._replaces_tables = False  # If set, the next checkpoint rewrites all sessions, groups and marks.
         self._checkpoint: Checkpoint | None = None
 
     def head(self, context: int, stream: str) -> int:

@@ -4,8 +4,9 @@ The pass walks from the previous snapshot to the entry before the new one. The n
 only copy of the state that the compacted entries held. Entries without events become gaps. The deletions and
 watermarks on the way are collected and carried out: the indexes lead to the older entries that they concern.
 
-Each step leaves a valid log, and a pass can start over at any time. That is because a deletion's record stays as long
-as its tombstone, whatever deletes the tombstone also deletes all that the record did, and gaps keep their watermarks.
+Each step leaves a valid log, and a pass can start over at any time, because it never removes a deletion that it may
+still need. A deletion's record stays as long as its tombstone event. A later deletion that removes the tombstone covers
+all that the earlier one did. A gap keeps the watermarks of the entries that it replaces.
 """
 
 from collections import defaultdict
@@ -65,7 +66,7 @@ class Compaction:
         self._index = index
         self._partition = index.partition
         self._last = snapshot.first - 1  # No entry after this one is touched.
-        self._watermarks: dict[int, Watermark] = {}  # These are collected and not yet carried out, as are the next.
+        self._watermarks: dict[int, Watermark] = {}  # These and `_deletions` are collected but not yet carried out.
         self._deletions: defaultdict[int, dict[str, list[tuple[int, Deletion]]]] = defaultdict(dict)
         self._deletion_count = 0
         self._steps = self._walk(compacted)
@@ -131,7 +132,8 @@ class Compaction:
         context = watermark.context
         oldest = next(self._store.position_rows(self._partition, context, 1), None)
         reached = 0 if oldest is None else oldest.first_position - 1
-        # A row that corruption hides would leave its entry in the log for ever. The row that a pass keeps is dead.
+        # A row that corruption hides would leave its entry in the log for ever. So the oldest row must either begin at
+        # position 1, or be the one that an earlier pass has kept, which leads to a gap (an entry with position 0).
         if (
             oldest is not None
             and reached
@@ -265,7 +267,7 @@ class Compaction:
         return entries
 
     def _gap_at(self, index: int) -> list[Entry]:
-        """Return the gap that covers an index, if there is one and it may be touched."""
+        """Return the gap that covers an index before the snapshot, as a list of one or none."""
         if not 1 <= index <= self._last or self._store.entry_position_and_timestamp(self._partition, index)[0]:
             return []
         entry = self._entry(index)

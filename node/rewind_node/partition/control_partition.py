@@ -76,7 +76,7 @@ class ControlPartition(Replica):
         if not self.leading or self.raft.transferring:
             return False
         if message.name in self.map.context_numbers or self.applied < self.raft.log.last_index:
-            # The context may exist in this log although a later leader has deleted it.
+            # A later leader may have deleted a context that this log has, so a read-index round comes first.
             self._add_read(client, message, lambda: self._queue(client, message))
         else:
             self._queue(client, message)

@@ -2,7 +2,11 @@
 
 It owns the partition's index and, while it leads, an `Appender` and a `GroupRequestHandler`, both recreated each term.
 Only the leader accepts appends. It also serves fresh (linearizable) reads, after a round of heartbeats. Any replica
-that has applied the requested position serves other reads, unless it is incomplete.
+that has applied the requested position serves other reads, unless it is *incomplete*: it has applied compacted entries,
+but not yet the snapshot that makes up for them (see `rewind_node.partition.snapshots`).
+
+A *watermark* here is a context's low watermark, up to which its events have expired. An *older client* predates
+deletions, so it gets an error where a read would skip missing events.
 """
 
 from collections.abc import Callable, Sequence
@@ -61,11 +65,11 @@ TURN_ANSWER_BYTES_MAX = 4 * 1024 * 1024  # read replies per turn, for all partit
 CHUNK_EVENTS_MAX = 4096
 RANGE_COST_MAX = 1024 * 1024  # the cost of reading and sending one range, including filtered-out events: 3 to 6 ms
 RANGE_COST_FACTOR = 4  # a range verifies and unpacks whole entries, which takes four times as long as a stream read
-# The interval under light load; it bounds the entries to apply again after a restart.
+# An index checkpoint begins this often, or sooner under heavy load. That bounds the entries to reapply after a restart.
 CHECKPOINT_INTERVAL_US = 10_000_000
-SNAPSHOT_INTERVAL_US = 10_000_000  # This is the least time between snapshots. Each MiB adds as much again.
+SNAPSHOT_INTERVAL_US = 10_000_000  # The pause after a snapshot is this long, plus this long for each MiB of its size.
 NAMES_MAX = 1000  # stream names per reply
-# An older client takes a reply without names for the end, so this many pages of deleted streams are examined for it.
+# An older client stops listing at a reply without names, so up to this many pages are searched for an undeleted stream.
 EMPTY_PAGES_MAX = 16
 LISTEN_US = 10_000_000  # how long after a read or subscription a follower asks for immediate commit notifications
 
@@ -104,7 +108,8 @@ class DataPartition(Replica):
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
-        self.retention_time_us = 0  # This is the time by which events expire, or 0; the retention enforcer sets it.
+        # The retention enforcer sets this to the wall-clock time against which it measures the age of events, or 0.
+        self.retention_time_us = 0
         self._snapshot_requested = False  # While this is set, new entries wait until the log is applied.
         self._next_snapshot_us = now_us
         # Stagger the checkpoints of a node's partitions.
@@ -151,6 +156,7 @@ class DataPartition(Replica):
 
     def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], leader: tuple[int, str]) -> None:
         """Handle a batch of appends, or refuse it with `leader`: the newest known term, and its leader's node."""
+        # After one refusal the rest of its send epoch is refused too, so that pipelined appends stay in order.
         if client.refused.get(self.partition, -1) >= batch.epoch:
             code, detail = Code.EPOCH, list[Any]([""])
         elif self._appender is not None and self.leading:
@@ -231,7 +237,7 @@ class DataPartition(Replica):
             handler.close_turn(partial(appender.log_records, wall_us=wall_us))
 
     def request_snapshot(self) -> bool:
-        """Have the leader log a snapshot if deletions await compaction and it is time; return whether it will."""
+        """Request a snapshot if deletions await compaction and the pause is over; return whether one is requested."""
         if self.leading and self.index.snapshots.is_due and self._now() >= self._next_snapshot_us:
             # A snapshot may use the disk reserve, because it is the way to free space.
             self._snapshot_requested = not self.raft.storage_full and not self.raft.quorum_full()
@@ -257,33 +263,33 @@ class DataPartition(Replica):
         return bool(body)
 
     def log_gone(self, gone: Gone, wall_us: int) -> bool:
-        """Log that deleted data is gone, as the leader; return False if nothing can be logged now."""
+        """Log, as the leader, that deleted data has left all nodes' files; return False if that is not possible now."""
         appender = self._appender
         if appender is None or not self.leading or appender.blocker(may_use_reserve=True) is not None:
             return False
         return self.guard(appender.log_records, pack_gone(gone), wall_us)
 
     def log_watermark(self, watermark: Watermark) -> bool:
-        """Have a watermark logged, as the leader; return False if nothing can be logged now."""
+        """Queue a watermark for the log, as the leader; return False if nothing can be logged now."""
         if self._appender is None or self._appender.blocker(may_use_reserve=True) is not None:
             return False
         self._appender.add_watermark(watermark)
         return True
 
     def end_deleted_contexts(self) -> bool:
-        """Have the final watermarks of deleted contexts logged, as the leader; return whether this replica has work."""
+        """Queue the watermarks that expire all events of deleted contexts; return whether this leader needs a turn."""
         appender = self._appender
         if appender is None or appender.blocker(may_use_reserve=True) is not None:
             return False
         return not self.guard(appender.end_deleted_contexts) or appender.has_proposals
 
     def reads_ready(self, number: int) -> None:
-        """Release the refusals that waited for a read-index round."""
+        """Record a successful read-index round. Version conflicts wait for one, so that refusals are linearizable."""
         if self._appender is not None:
             self._appender.reads_ready(number)
 
     def settle_refusals(self) -> None:
-        """Answer the refusals that are ready."""
+        """Answer the version conflicts whose read-index round has succeeded and whose entries are applied."""
         assert self._appender is not None
         if self._appender.conflicts.open:
             self._appender.answer_conflicts(self.applied)
@@ -304,7 +310,10 @@ class DataPartition(Replica):
         self.index.checkpoint_and_compact()
 
     def request_checkpoint(self) -> bool:
-        """Make a checkpoint due if a snapshot awaits one, without which it cannot be compacted; return whether so."""
+        """Make a checkpoint due if none includes the newest snapshot yet, and return whether that is the case.
+
+        Log compaction uses a snapshot only once a checkpoint includes it.
+        """
         is_awaited = self.index.snapshots.checkpointed.last < self.index.snapshots.last
         if is_awaited and not self.index.checkpointing:
             self._checkpoint_us = self._now() - CHECKPOINT_INTERVAL_US
@@ -312,7 +321,7 @@ class DataPartition(Replica):
 
     @property
     def needs_compaction(self) -> bool:
-        """Whether the stored segments need compaction."""
+        """Whether the stream index has segments to merge. This is not about log compaction."""
         return self.index.streams.segments.needs_compaction
 
     def finish_checkpoint(self) -> None:
@@ -383,7 +392,10 @@ class DataPartition(Replica):
             self._serve_names(client, message)
 
     def _timestamp_of(self, message: FindTime) -> int:
-        """Return the timestamp to search for. No checkpoint of a cluster that is no ancestor is valid."""
+        """Return the timestamp to search for: the requested one, or the checkpoint limit of the named ancestor.
+
+        If this cluster does not descend from the named one, the limit is 0: none of its checkpoints is valid here.
+        """
         if not message.ancestor:
             return message.timestamp
         ancestors = self._map.bootstrap_record.ancestors
@@ -476,7 +488,7 @@ class DataPartition(Replica):
     def stream_names(
         self, context: int, prefix: str, after: str | None, count: int, pages: int
     ) -> tuple[list[str], str]:
-        """Return the existing streams of the first page of `count` names that has any, examining at most `pages`.
+        """Return the next undeleted streams. Up to `pages` pages of `count` names are examined, until one has any.
 
         The second result is the last name examined, or "" if no further name follows it.
         """
@@ -501,7 +513,11 @@ class DataPartition(Replica):
 
 
 def _asks_for_missing(message: ReadStream, chunk: Chunk, expired: int) -> bool:
-    """Return whether a read begins at an event that is missing, or that may be because its stream was forgotten."""
+    """Return whether a read begins at a deleted or expired event.
+
+    Once events have expired, a read beyond the stream's end counts too: all of the stream may have expired, which
+    resets its version to 0.
+    """
     if message.after is None:
         return not message.reverse and chunk.first_version > 1
     if expired and message.after > chunk.version:

@@ -97,7 +97,7 @@ class DeletionTable:
         self._last_indexes: dict[int, int] = {}  # This is the entry of each context's newest deletion.
         self._streams = _StreamSet()
         self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
-        self._frozen: dict[Key, StreamDeletions] = {}
+        self._frozen: dict[Key, StreamDeletions] = {}  # The checkpoint in progress writes these rows.
         self._sweep_keys: dict[int, bytes] = {}  # The next sweep of each context starts at this key.
         for key, value in scan_verified(self._engine, layout.DELETIONS, partition):
             self._load(key, value)
@@ -118,7 +118,7 @@ class DeletionTable:
         return self.watermarks.get(context) or Watermark(context, 0, 0, 0)
 
     def may_affect(self, context: int, index: int) -> bool:
-        """Return whether a stream's deletion may hide events of entry `index`, which it can only do from there on."""
+        """Return whether deletions may hide events of entry `index`. Only those in it or in later entries can."""
         return index <= self._last_indexes.get(context, 0)
 
     def of(self, context: int, stream: str) -> StreamDeletions | None:

@@ -84,7 +84,7 @@ def _erases(deletions: Deletions, entry: Entry, stream: str, version: int) -> bo
 
 
 def _pack_runs(run: RecordBatch, events: Events, offsets: Sequence[int]) -> Iterator[bytes]:
-    """Yield a record for each stretch of consecutive `offsets` of a run. The parts keep their ends."""
+    """Yield a record for each stretch of consecutive `offsets` of a run. Events of different parts stay apart."""
     names = _stream_versions(run)
     parts = [part for part, count in enumerate(run.counts or [1] * len(run.streams)) for _ in range(count)]
     for _, pairs in groupby(enumerate(offsets), key=lambda pair: pair[1] - pair[0]):
@@ -115,7 +115,7 @@ def as_gap(entries: Sequence[Entry], horizon: int) -> Entry:
 
 
 def merge_gaps(entries: Sequence[Entry], is_dead: Sequence[bool], horizon: int) -> list[Entry]:
-    """Return consecutive entries with the dead ones replaced by as few gaps as possible."""
+    """Return consecutive entries, with those that `is_dead` marks for removal replaced by as few gaps as possible."""
     merged: list[Entry] = []
     keys = [(dead, entry.term) for dead, entry in zip(is_dead, entries, strict=True)]
     for (dead, _), pairs in groupby(zip(keys, entries, strict=True), key=itemgetter(0)):

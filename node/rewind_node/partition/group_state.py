@@ -110,7 +110,7 @@ class GroupState:
         return [Delay(position, timer.left_us(time_us)) for position, timer in sorted(self.timers.items())]
 
     def is_settled(self, position: int) -> bool:
-        """Return whether a position needs no delivery. Of a backlog only the first event is known by its position."""
+        """Return whether a position needs no delivery. In a backlog, only the first event's position is known."""
         return _covers(self.checkpoint, self.settled, position) and position not in _backlog_starts(self.backlogs)
 
     # Claims.
@@ -134,7 +134,7 @@ class GroupState:
         self._drop_timers()
 
     def _drop_waits(self) -> None:
-        """Go back to the earliest backlog, as a reset does: a member that does not know backlogs would skip them."""
+        """Drop the delays and go back to the earliest backlog, because an older member would skip the backlogs."""
         self.timers = {}
         if not self.backlogs:
             return

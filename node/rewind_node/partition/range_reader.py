@@ -56,7 +56,7 @@ class Range:
     size: int = 0  # the bytes in `rows`
     events: int = 0
     deleted: int = 0  # This counts the range's positions whose events are deleted.
-    expired: int = 0  # This is the context's low watermark.
+    expired: int = 0  # This is the context's low watermark: the position of its last expired event.
     is_blocked: bool = False  # Nothing was read, because the first event is missing and must not be skipped.
     cost: int = 0
     stuck: bool = False  # nothing was read, because the first row is over its limit
@@ -174,7 +174,7 @@ class RangeReader:
             return cached[1], ENTRY_COST_BYTES
         data = self._store.entry(partition, row.index)
         runs = _unpack(data, context, row)
-        # A replica that is recreated from a less compacted log must not find a compacted entry here.
+        # The cache outlives a replica, and its replacement may have a less compacted log. So these are not cached.
         if not is_compacted(data):
             self._add_to_cache(key, len(data), runs)
         return runs, ENTRY_COST_BYTES + len(data)

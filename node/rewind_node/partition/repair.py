@@ -8,7 +8,7 @@ committed: it is truncated, as on any follower, because the repair would wait fo
 dropped, to be rebuilt, and the replica is loaded as after a restart.
 
 A leader that has compacted less than this replica could bring deleted data back, so the repair waits for it to catch
-up. A received gap replaces all that it covers.
+up. A gap (a compacted range of entries) from the leader replaces all local entries in its range.
 
 The log is scanned sequentially, as readers scan it. A row with a corrupt key cannot be looked up and hides later rows
 from a scan, so the rows around it are reordered by their own contents.
@@ -38,7 +38,7 @@ REPLACED = "must be replaced under a new ID"
 class LogCheck:
     """A scan of a stored log that verifies entries and their chain. `next_index` is the first not yet verified.
 
-    `covered` counts the indexes so far that gaps cover besides their own.
+    `covered` counts the verified indexes that have no stored entry, because one gap replaces several entries.
     """
 
     def __init__(self, store: Store, partition: int) -> None:

@@ -30,8 +30,8 @@ APPLY_ENTRIES_MIN = 32
 APPLY_BYTES_MIN = 256 * 1024  # a batch of this size is applied even if it has fewer entries
 APPLY_BYTES_MAX = 4 * 1024 * 1024  # applied per turn, because a replica that catches up must not stall the others
 READS_MAX = 10_000  # pending reads per replica; further reads are refused as `OVERLOADED`
-# A new leader with more unapplied entries transfers leadership: they are half a second's work, much longer than a
-# transfer.
+# A new leader with more unapplied entries than this transfers leadership, because applying them takes half a second,
+# much longer than a transfer.
 BEHIND_ENTRIES_MAX = 10_000
 TAIL_SLICE_BYTES = 4 * 1024 * 1024
 REPAIR_BYTES_MAX = 1024 * 1024
@@ -67,7 +67,7 @@ class Replica(ABC):
         self.partition = partition
         self.store = store
         self.applied = state.applied
-        self.compacted = state.compacted  # The log holds nothing that was deleted before this index.
+        self.compacted = state.compacted  # The deletions before this index have been compacted out of the log.
         self.freed_bytes = 0  # Compaction has removed this much from the log since this replica was loaded.
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
@@ -126,7 +126,7 @@ class Replica(ABC):
 
     @abstractmethod
     def settle_refusals(self) -> None:
-        """Answer, as the leader, the refusals that waited for entries to be applied."""
+        """Answer, as the leader, the version conflicts that waited for entries to be applied."""
 
     @property
     @abstractmethod
@@ -291,7 +291,8 @@ class Replica(ABC):
     def _put_log(self) -> None:
         try:
             if self.raft.log.horizon:
-                # This commits the store, so it precedes the writes. The node's map may not have the level yet.
+                # Compacted entries need the newer data format, even if this node's map lacks its feature level yet.
+                # Raising the format commits the store, so it precedes the writes.
                 self.store.begin_pieces(LEVEL_5_RECORDS)
             for output in self.awaiting_sync:
                 if output.truncate_from is not None:
@@ -317,7 +318,7 @@ class Replica(ABC):
         return envelopes
 
     def set_compacted(self, index: int) -> None:
-        """Record that the log holds nothing that was deleted before `index`. The turn's `persist` stores it."""
+        """Record that the deletions before `index` are compacted out of the log. The turn's `persist` stores it."""
         assert index > self.compacted
         self.compacted, self._state_changed = index, True
 
@@ -342,7 +343,10 @@ class Replica(ABC):
     # Applying.
 
     def _apply(self) -> None:
-        """Apply committed entries, a bounded number of bytes. A gap is committed even beyond the commit index."""
+        """Apply committed entries, a bounded number of bytes.
+
+        A gap may reach beyond the commit index. It is applied whole, because only committed entries are compacted.
+        """
         size = 0
         while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
             for entry in self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX):
@@ -353,7 +357,7 @@ class Replica(ABC):
     def guard(self, action: Callable[P, object], *arguments: P.args, **options: P.kwargs) -> bool:
         """Run `action`, and quarantine the replica if it finds corruption. Return whether it succeeded.
 
-        A caller outside a turn's steps must then touch the replica, because the node only checks touched replicas.
+        After a failure outside a turn's steps, call `State.touch`, because the node only checks touched replicas.
         """
         try:
             action(*arguments, **options)

@@ -3,9 +3,10 @@
 Compaction removes the records of sessions, consumer groups and marks, so the leader first logs the state that they have
 led to. A snapshot takes consecutive entries, and counts only with its last one, which names its first.
 
-A replica that applies a compacted entry has missed such records, and has seen deletions too early. It is *incomplete*
-until it applies a snapshot at or beyond the highest horizon that it has seen. Meanwhile it stores entries and votes,
-but neither serves reads nor leads. This one rule covers new replicas, lagging ones, repair and restore.
+A replica that applies a compacted entry has missed such records, and lacks events whose deletion it has not applied
+yet. Each compacted entry names its *horizon*: the index of the snapshot that makes up for it. The replica is
+*incomplete* until it applies a snapshot at or beyond the highest horizon that it has seen. Meanwhile it stores entries
+and votes, but neither serves reads nor leads. This one rule covers new replicas, lagging ones, repair and restore.
 """
 
 from collections.abc import Iterator, Sequence
@@ -97,7 +98,7 @@ class SnapshotState:
         self.row = self.checkpointed = store.snapshot_row(partition)
         self.pending = PendingDeletions.unpack(self.row.pending)
         self.is_complete = self.row.last >= self.row.horizon
-        self.failure: tuple[int, str] | None = None  # A compaction under this snapshot has failed, for this reason.
+        self.failure: tuple[int, str] | None = None  # A failed compaction leaves its snapshot's index and the reason.
         self._owners: dict[int, str] | None = None  # These are read from the newest snapshot when first needed.
 
     @property
@@ -134,7 +135,7 @@ class SnapshotState:
         self._set_pending(self.pending.after_deletion(entry.index, entry.timestamp, context_deleted_at))
 
     def gone_applied(self, gone: Gone) -> None:
-        """Record that deletions are gone."""
+        """Record that deleted data has left the files of all nodes."""
         self._set_pending(self.pending.after_gone(gone))
 
     def _set_pending(self, pending: PendingDeletions) -> None:

@@ -10,7 +10,7 @@ Rows are packed at once, in their stored format. Most runs create streams with o
 same bytes. An append therefore costs almost nothing here, and a checkpoint moves many rows with one call.
 
 Rows at or below a context's watermark are ignored. A stream that has no other rows is *forgotten*, and its name may be
-used again from version 1. The successor's first row replaces the old ones in the fresh table, and merges drop them from
+used again from version 1. The new stream's first row replaces old rows in the fresh table, and merges drop them from
 the segments. Rows of truncated events stay until the log is compacted, because compaction finds the entries by them.
 """
 
@@ -165,7 +165,8 @@ def _version_mismatch(stream: str, version: int, row: bytes) -> DamagedError:
 class StreamIndex:
     """The index rows of one partition's streams. `segments` holds those that are on disk.
 
-    `allows_holes` is set once the replica has applied a compacted entry, whose deletions it may not have applied yet.
+    `allows_holes` lets a stream's versions jump. It is set once the replica has applied a compacted entry, which may
+    lack events whose deletion is not applied yet.
     """
 
     def __init__(self, partition: int, store: Store, applied: int) -> None:
@@ -312,7 +313,7 @@ class StreamIndex:
         return sorted(names)[:count_max]
 
     def without_deleted(self, context: int, names: list[str]) -> list[str]:
-        """Return the streams that are neither forgotten nor deleted without having been appended to since."""
+        """Return `names` without the forgotten streams, and without deleted ones that have had no append since."""
         if context not in self.deletions.contexts:
             return names
         rows = self.deletions.of_streams(context, names)

@@ -2,7 +2,7 @@
 
 A record holds a run of appends, and a *part* is the events of one append to one stream. Every read verifies the
 checksums of header and record, and that the record matches its index row. A mismatch raises `DamagedError`, and is
-never served. A partial entry has other offsets than its rows name, so it is searched by stream and version.
+never served. Compaction moves the records within an entry, so such a *partial entry* is searched by stream and version.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,7 +25,7 @@ from rewind_node.partition.hiding import hide_in_part
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
-FINGERPRINT_BYTES = ID_BYTES + 16  # a pending refusal keeps these, not the events
+FINGERPRINT_BYTES = ID_BYTES + 16  # A pending version conflict keeps each event's ID and hash, not the event.
 
 
 class Chunk(NamedTuple):

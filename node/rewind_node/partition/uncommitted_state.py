@@ -209,7 +209,7 @@ class UncommittedState:
             waiters = Waiters()
         self._opened.discard(entry.index)
         heads = self.heads[entry.context]
-        # A head that equals the version in an expired entry belongs to the stream's successor, and is not applied yet.
+        # If the entry has expired, an equal version in `heads` is that of a new stream of the same name, and must stay.
         if not (self.watermarks and self._has_expired(entry)):
             for run in applied.runs:
                 _forget_heads(heads, run.streams, run.last_versions)

@@ -89,13 +89,14 @@ def security_lines(state: State) -> list[str]:
     files = UserFiles(state)
     if step := next_step(state, reports):
         rotation = step.lines
-    else:  # a file that lacks the only key also trusts a dropped one, so one line is enough
+    else:  # A user's file that lacks the cluster's only key also trusts a dropped one, so one line is enough.
         rotation = files.missing_key_lines(state.keyring.public) or files.dropped_key_lines()
     return [*_migration_lines(state, reports), *rotation, *files.stale_server_lines(), *files.plain_lines()]
 
 
 def _migration_lines(state: State, reports: dict[str, AccessReport]) -> Iterator[str]:
     assert state.map is not None
+    # In a report, `in_file` has the keys of the node's key file, and `locked` means that its client port is encrypted.
     prefix = "not secure" if state.map.access.secure else "not secure yet"
     most = max(reports.values(), key=lambda report: report.keyless)  # each client connects to all nodes
     if most.keyless:

@@ -61,7 +61,7 @@ class Cuts:
         self._unanswered = 0
         self._queued: dict[int, list[_Request]] = {}  # They wait for the next round, by partition.
         self._pending: dict[int, _Proposal] = {}  # Each partition has its newest unresolved proposal here.
-        self._resolved: dict[int, tuple[int, int]] = {}  # Each partition has its last term and timestamp here.
+        self._resolved: dict[int, tuple[int, int]] = {}  # Each partition has its last resolved (term, timestamp) here.
         # The rounds of these partitions began before their timestamp was on this disk.
         self._awaiting_disk: list[int] = []
         self._round_us = -FOREVER_US  # The last round began at this time.
@@ -75,7 +75,7 @@ class Cuts:
             return
         state.metrics.cuts += 1
         state.observe_client(message.clock)
-        # The extra count keeps it open until all its partitions are counted.
+        # `unfinished` starts at 1, so that the request is not answered before the loop has added all partitions.
         request = _Request(client, message, unfinished=1)
         self._unanswered += 1
         for replica in self._led(dict.fromkeys(message.partitions)):

@@ -2,9 +2,10 @@
 
 Invariants:
 
-* A subscription's ranges are contiguous from `Subscribe` on. Only applied events are sent, so a majority has them.
-* Backpressure: at most one window, or one larger row, is sent and not yet consumed. A slow subscriber costs only that,
-  and blocks no other.
+* Each message covers a *range* of positions, and the ranges are contiguous from `Subscribe` on. Only applied events are
+  sent, so a majority has them.
+* Backpressure: the bytes sent and not yet consumed fit the subscription's *window*, unless they are a single larger
+  *row* (a batch of events). A slow subscriber costs only that, and blocks no other.
 * A turn does bounded work: first for caught-up subscriptions with new events, then for those that are catching up,
   round robin. Both queues keep their order into the next turn.
 * A subscriber gets a heartbeat every second, or the end of its subscription with the reason.
@@ -310,7 +311,7 @@ class Subscriptions:
         return found.cost
 
     def _serve_missing(self, subscription: Subscription, replica: DataPartition, found: Range) -> None:
-        """Report an expired range in a message of its own, or end a subscription that cannot pass a missing event."""
+        """Report an expired range in its own message, or end the subscription of a deleted context or older client."""
         if subscription.reported < subscription.through:
             self._send_heartbeat(subscription)  # These positions were read before they expired.
         if replica.index.deletions.watermark(subscription.context).deleted_at:

@@ -63,7 +63,7 @@ class Client:
         self._send_epochs: dict[int, SendEpoch] = {}  # the newest send epoch of each partition
 
     def may_use(self, owner: str) -> bool:
-        """Return whether this client may use a session of `owner`. Ownerless ones are open on an unencrypted port."""
+        """Return whether this client may use a session of `owner`. Without encryption, all may use ownerless ones."""
         return owner == self.id or (not owner and self.user is None)
 
     def refuse_epoch(self, partition: int, epoch: int) -> None:

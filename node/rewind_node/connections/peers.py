@@ -8,7 +8,7 @@ Several links can lead to one node, because it is dialled as a seed and as a mem
 The first to complete its handshake is the *primary link* and carries the messages; when it drops, another takes over. A
 node counts as disconnected when its last link has dropped.
 
-Several processes can claim to be the same node. Only the current incarnation is accepted, and all of the
+Several processes can claim to be the same node. Only one, the node's current *incarnation*, is accepted, and all of the
 node's routes belong to it; `rewind_node.peers.clone_detection` decides which process that is.
 
 On a slow network a leader's appends can take longer than a follower's election timeout or a connection's heartbeat
@@ -17,8 +17,8 @@ address, which can be busy for minutes and closes with the main link. Heartbeats
 link, which quickly shows whether the node is up. See `choose_link`.
 
 A follower rejects entries that arrive out of order, and they must be resent. So a partition's entries, and its empty
-appends, stay on the bulk link for as long as that lives. Only probes use the main link, because they are small and only
-one is in flight at a time.
+appends, stay on the bulk link for as long as that lives. Only Raft's probes, which search for the end of a follower's
+log, use the main link, because they are small and only one is in flight at a time.
 """
 
 from collections import deque
@@ -63,7 +63,7 @@ BULK_TIMEOUT_US = 2_000_000  # if a bulk link is not up by then, the main link i
 
 @dataclass(frozen=True, slots=True)
 class Seed:
-    """A seed's reply: its identity, its plan, and its cluster, if it has one."""
+    """A seed's reply: its identity, its bootstrap settings (`plan`), and its cluster, if it has one."""
 
     node: NodeInfo
     plan: Plan

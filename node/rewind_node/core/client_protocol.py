@@ -247,7 +247,7 @@ class ClientProtocol:
         elif not self._authorizer.is_admitted(caller):
             self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
         elif any(ancestor.cluster_id == message.cluster_id for ancestor in state.bootstrap_record.ancestors):
-            # Clients of every version give up at this code, whereas they would try the next node for "cluster".
+            # The code "version" makes every client give up, whereas "cluster" would make it try the next node.
             self._refuse(route, "version", SUPERSEDED.format(message.cluster_id, state.cluster_id))
         elif message.cluster_id and message.cluster_id != state.cluster_id:
             other = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]

@@ -9,6 +9,8 @@ and some after the disk sync. `rewind_node.loop` or a simulator does the I/O. Th
 4. `persist` writes to the store and applies committed entries. The caller then commits the store, if asked to.
 5. `committed` queues the Raft messages that waited for that commit.
 6. `end_turn` does deferred work, which may queue more replies.
+
+These steps visit only the *touched* replicas: those that `State.touch` has marked as having work in this turn.
 """
 
 from collections.abc import Callable
@@ -117,8 +119,8 @@ class Node:
         self._sync_us: int | None = None
         self._map_index = 0
         self._moving: dict[int, tuple[int, int]] = {}  # the partitions whose replicas move; see `end_joint_memberships`
-        self._blockers: dict[str, bool] = {}
-        self._held_replies: list[Envelope] = []  # to heartbeats, until the stored clock is durable
+        self._blockers: dict[str, bool] = {}  # These are the last logged reasons against a bootstrap.
+        self._held_replies: list[Envelope] = []  # These heartbeat replies wait until the stored clock is durable.
         self.cuts = Cuts(self.state)
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
@@ -149,7 +151,7 @@ class Node:
         self._update_links()
 
     def _replace_stored_clock(self) -> None:
-        """Advance the clock as far as a client can have pushed it, because this node may have promised that much."""
+        """Advance the clock as far as a client can have pushed it, in case this node had resolved such a timestamp."""
         state = self.state
         state.clock.observe(state.clock.read(state.wall_us) + (CLOCK_AHEAD_MAX_US << COUNTER_BITS))
         state.stored_clock.require(state.clock.latest)

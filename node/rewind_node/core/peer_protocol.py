@@ -114,7 +114,7 @@ class PeerProtocol:
         state = self._state
         is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
         for link in state.peers.links.values():
-            is_prepared = state.log_report or (link.seed and link.seed.log_report)  # its reasons to wait change
+            is_prepared = state.log_report or (link.seed and link.seed.log_report)  # Its log report may change.
             is_open = link.node is None or is_unknown or is_prepared
             is_due = members_at(state, link.address) if link.foreign_cluster else is_open
             if link.up and is_due and not link.self_link:
@@ -162,6 +162,7 @@ class PeerProtocol:
         return hello
 
     def _introduce(self, kind: type[Any]) -> Any:
+        """Return this node's description of itself, as a `PeerHello` or a `PeerWelcome`."""
         state = self._state
         versions: Any = list(PROTOCOL_VERSIONS) if kind is PeerHello else PROTOCOL_VERSIONS[-1]
         return kind(
@@ -227,6 +228,7 @@ class PeerProtocol:
         state = self._state
         peer = NodeInfo.unpack(message.node)
         plan = plan_of(message)
+        # An equal nonce means that this node has dialled itself.
         if message.nonce == state.nonce:
             state.peers.reply(route, self._introduce(PeerWelcome))
             return
@@ -258,7 +260,7 @@ class PeerProtocol:
         return self.prepared.refusal(peer, message, _record_in(message))
 
     def _refuse_uninvited(self, message: PeerHello) -> PeerRefused | None:
-        """Return the refusal for a cluster that dials this empty node only because it was once a seed, or None.
+        """Return the refusal for a cluster that dials this empty node only as one of its seed addresses, or None.
 
         Raises `ProtocolError` if the hello's bootstrap record is invalid.
         """

@@ -87,7 +87,7 @@ class Replicas:
                     create_replica(self._state.store, partition, replica, placement)
 
     def adopt(self, partition: int, replica: ReplicaId) -> None:
-        """Create and load a learner replica of a partition, because its leader has assigned one to this node."""
+        """Create and load a learner replica that was assigned to this node, reusing an old log if one is left."""
         store = self._state.store
         has_log = partition in (*store.partitions(), *store.stateless_partitions())
         if has_log:

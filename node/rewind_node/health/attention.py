@@ -182,7 +182,10 @@ class DomainRisks(NamedTuple):
 
 
 def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus]) -> DomainRisks:
-    """Return the failure domains that hold a majority of a partition's voters, by the outermost label in use."""
+    """Return lines about the failure domains that hold a majority of a partition's voters.
+
+    A domain is a value of the first label in the setting `spread` that any node has.
+    """
     nodes = cluster_map.nodes.values()
     label = next((each for each in cluster_map.settings.spread if any(each in node.labels for node in nodes)), None)
     risks = DomainRisks([], [])

@@ -98,7 +98,7 @@ class Reporter:
         self._summary: object = None  # the summary of the last report sent
 
     def send_periodic(self) -> None:
-        """Send the report of this second."""
+        """Update the per-second figures, and send the report."""
         check_compactions(self._state)
         state = self._state
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
@@ -119,6 +119,7 @@ class Reporter:
         self._send(message)
 
     def _summarize(self) -> object:
+        """Return the facts whose change triggers an immediate report."""
         state = self._state
         led = [
             (partition, replica.raft.membership_index <= replica.raft.commit, in_sync_nodes(state, replica))

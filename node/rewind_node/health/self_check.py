@@ -35,7 +35,7 @@ STORE_FILES = (DATA_FILE, JOURNAL_FILE)
 
 
 def watch_config(flags: Mapping[str, object], environment: Mapping[str, str]) -> WatchedFiles[NodeOptions] | None:
-    """Return the options that the next start would get, None without a configuration file that can be read again."""
+    """Return a watcher whose `value` is the options of the next start, or None if no regular file configures them."""
     path = config_file(flags, environment)
     return WatchedFiles([path], partial(resolve, flags, environment)) if path and path.is_file() else None
 
@@ -59,7 +59,7 @@ class SelfCheck:
         # The files that a supervisor runs. Modules are not checked, because an in-place upgrade changes them.
         self._program = [path for path in map(Path, (sys.executable, *sys.argv[:1])) if _identity(path) is not None]
         self._certificate = _watch_certificate(options)
-        # These two are used only while the configuration names other files than those in use.
+        # If the configuration now names another certificate or key file, these watch the ones for the next start.
         self._next_certificate: WatchedFiles[Validity] | None = None
         self._next_key: WatchedFiles[tuple[ClusterKey, ...]] | None = None
         self._due_us = 0
@@ -85,6 +85,7 @@ class SelfCheck:
             set_warnings(state, "certificate", expiry_warnings(file, validity, state.wall_us // 1_000_000))
 
     def _restart_blockers(self) -> Iterator[str]:
+        """Yield the result of each check: why the next start would fail, or "" if that check passes."""
         options = self._options
         if self._config is not None:
             self._config.poll()
@@ -171,6 +172,7 @@ def _store_identities(directory: Path) -> dict[str, tuple[int, int] | None]:
 
 
 def _identity(path: Path) -> tuple[int, int] | None:
+    """Return a file's device and inode, which change if it is replaced, or None if it cannot be found."""
     try:
         found = path.stat()
     except OSError:

@@ -71,7 +71,7 @@ def _upgrade_lines(cluster_map: ClusterMap) -> list[str]:
 
 
 def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
-    """Return why a cluster that can move replicas lacks the feature level of its newest node."""
+    """Return why the cluster's feature level is below its newest node's. `_upgrade_lines` covers the first level."""
     newest = max(node.level for node in cluster_map.nodes.values())
     if not feature_levels.PLACES <= cluster_map.level < newest:
         return []

@@ -1,5 +1,7 @@
 """Bootstrap over existing logs: when the seeds' log reports allow it, and the lineage that follows from them.
 
+A seed is *prepared* after `rewind-node recover` or `restore`. It then describes its logs in a *log report*.
+
 Each partition continues from its *best log*: the one with the highest last term and then index, as in a Raft election,
 among those that contain every entry that any seed has applied. A majority of the old voters has every committed entry
 in its best log, so nothing is lost where a majority survives. Only holders of the best log vote at first, so shorter
@@ -66,7 +68,7 @@ class Seeds:
         return ", ".join(f"{value} ({listed(sorted(those))})" for value, those in sorted(names.items()))
 
     def _absent_nodes(self) -> list[OldNode]:
-        """Return the old cluster's nodes that are no seeds, according to the survivor that knows most."""
+        """Return the old cluster's nodes that are not seeds, as listed by the survivor with the newest partition 0."""
         control = self._logs.get(CONTROL, {})
         survivors = [node for node, report in self._reports.items() if report.nodes]
         newest = max(survivors, key=lambda node: _rank(control[node]) if node in control else (0, 0), default=None)
@@ -155,7 +157,7 @@ class Seeds:
         return ForkPoint(best.index, best.digest, best.timestamp, term, voters, learners)
 
     def _checkpoint_limit(self, partition: int) -> int:
-        """Return the timestamp up to which the best log is known to be what the old cluster's readers have seen."""
+        """Return the timestamp up to which the best log surely matches what the old cluster's readers have seen."""
         logs = list(self._logs.get(partition, {}).values())
         if not _complete_logs(logs):
             return 0  # Readers may have seen either history.

@@ -12,8 +12,8 @@ this node's name, the other cluster *claims* it:
 
 A claim expires when it is no longer repeated, as after `rewind node remove` in the other cluster.
 
-Another cluster at a member's address is reported, and at any other address ignored. This node exits for it only if the
-node was started with a seed that is new to its data directory, because then one of the two is a mistake.
+Another cluster is reported if it answers at a member's address, and ignored elsewhere. This node exits only if that
+cluster answers at a seed that is new to the data directory, because then `--seeds` or `--data-dir` is a mistake.
 """
 
 from contextlib import suppress

@@ -37,7 +37,7 @@ class Controller:
         self._plan_us = 0
         self._planned_index = 0
         self._healthy_since_us = 0
-        # Otherwise a node that has not reported yet would count as unresponsive since the machine's boot.
+        # Without this reset, a node that has not reported yet would count as unresponsive since the machine's boot.
         state.failure_detector.reset(state.now_us)
 
     def work(self) -> None:
@@ -50,7 +50,7 @@ class Controller:
             self._term = control.led_term
             self._healthy_since_us = self._plan_us = state.now_us
             state.failure_detector.reset(state.now_us)
-        # This follows the failure detector's reset, because name takeover depends on it.
+        # This must follow the reset, because the failure detector decides whether a new node may take over a name.
         control.learn_nodes(unlogged_nodes(state))
         if not control.idle or self._reconfigure_control(control):
             return

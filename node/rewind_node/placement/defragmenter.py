@@ -1,8 +1,9 @@
 """The defragmenter: it decides when a node defragments, runs the slices, and knows what the files may still hold.
 
-A run notes at its start how far each log is compacted, and which partitions have no data here. The note is written
-into the new file, so it becomes true in the same rename as it becomes visible. Each item names the cluster and a
-replica ID, so it says nothing about a replica that was created later.
+Defragmentation copies the database into a new file, which leaves the last bytes of deleted data behind. A run records
+at its start, in a `Note`, how far each log is compacted and which partitions have no data here. The note is written
+into the new file, so one rename both removes the deleted data and publishes the note. The note names the cluster and
+the replica IDs, so it says nothing about a replica that was created later.
 """
 
 from collections.abc import Collection
@@ -25,15 +26,15 @@ if TYPE_CHECKING:
     from rewind_node.storage.tables import Defragmentation
 
 NOTE_KEY = "defragged"
-DELAY_US = 30_000_000  # A due node waits this long, so that one run also covers the deletions that follow soon.
-RETRY_US = 600_000_000  # An abandoned run is repeated after this time. Both are at most `defrag-every`.
+DELAY_US = 30_000_000  # A run starts this long after it is due, so that it also covers the deletions that follow soon.
+RETRY_US = 600_000_000  # An abandoned run is repeated after this time. `defrag-every` caps both delays.
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
     """The state at the start of a defragmentation. The keys are partitions.
 
-    `replicas` has each replica's ID, its `compacted`, and the timestamp there. `absent` has the highest replica ID
-    that was ever used here, for each partition whose rows were all deleted.
+    `replicas` has each replica's ID, the index up to which its log is compacted, and that entry's timestamp. `absent`
+    has the highest replica ID that was ever used here, for each partition whose rows were all deleted.
     """
 
     cluster_id: str = ""
@@ -43,7 +44,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Defragmenter:
-    """The defragmentations of one node. It is true while one runs, and then needs slices of `work`."""
+    """The defragmentations of one node. The object is truthy while one runs, and `work` must then be called."""
 
     def __init__(self, state: State) -> None:
         self.lacks_room = False
@@ -54,8 +55,10 @@ class Defragmenter:
         self._run: tuple[Defragmentation, Note] | None = None
         self._due_us: int | None = None  # The node has been due since this time.
         self._failed_us: int | None = None
-        self._awaited: dict[int, int] | None = None  # The compactions up to these snapshots come first.
-        self._compacted_times: dict[int, tuple[Replica, int, int]] = {}  # Each has an index and its timestamp.
+        # The next run waits until each partition here is compacted up to this snapshot index.
+        self._awaited: dict[int, int] | None = None
+        # Each partition has its replica here, the index up to which that is compacted, and the timestamp there.
+        self._compacted_times: dict[int, tuple[Replica, int, int]] = {}
 
     def __bool__(self) -> bool:
         return self._run is not None
@@ -65,7 +68,7 @@ class Defragmenter:
         return self._stored if self._stored.cluster_id == self._state.cluster_id else Note()
 
     def files_reports(self, partitions: Collection[int]) -> tuple[FilesReport, ...]:
-        """Return what this node's files may hold of some data partitions."""
+        """Return, for each of these data partitions, how much of its deleted data may remain in this node's files."""
         state, note = self._state, self._note
         assert state.map is not None
         has_rows = self._partitions_with_rows() if any(each not in state.replicas for each in partitions) else set()
@@ -100,7 +103,7 @@ class Defragmenter:
     # Starting.
 
     def track_compactions(self) -> None:
-        """Read the timestamp of each new `compacted`. Call it before the next compaction can make that entry a gap."""
+        """Record the timestamp up to which each log is compacted, before the next compaction removes that entry."""
         for partition, replica in self._state.replicas.items():
             if replica.compacted and self._compacted_times.get(partition, ())[:2] != (replica, replica.compacted):
                 with suppress(DamagedError):  # The scrub finds it too.
@@ -134,7 +137,10 @@ class Defragmenter:
         return bool(remains and remains.difference(self._partitions_with_rows()))
 
     def _awaits_compaction(self) -> bool:
-        """Return whether a compaction that was due at the first call is unfinished. Later ones might never end."""
+        """Return whether a compaction that was due at the first call is unfinished.
+
+        Compactions that become due later are ignored, because they could delay the run for ever.
+        """
         replicas = self._state.replicas
         if self._awaited is None:
             data = {number: each for number, each in replicas.items() if isinstance(each, DataPartition)}

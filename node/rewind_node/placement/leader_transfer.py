@@ -134,7 +134,7 @@ class LeaderBalancer:
         self._balanced = not transfers
 
     def _transfer_one(self) -> None:
-        """Transfer the first partition whose preferred leader is another node that has been stable long enough."""
+        """Transfer the leadership of the first partition whose preferred leader is another, stable node."""
         state = self._state
         led = {
             partition: replica
@@ -186,7 +186,7 @@ class LeaderBalancer:
     def _transfer(self, replica: Replica, node: str) -> None:
         state = self._state
         members = replica.raft.membership.members
-        # The node's newest replica.
+        # A node has two replicas for a while if one is recreated. The newer one has the higher ID.
         target = max(each for each, member in members.items() if member.node == node and member.voter)
         state.touch(replica).raft.transfer(target, state.now_us)
         state.log.info("handing over to the node that should lead", partition=replica.partition, to=state.name_of(node))

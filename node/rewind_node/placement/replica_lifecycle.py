@@ -164,7 +164,7 @@ class ReplicaCreation:
         """Create the missing replica that a message is addressed to; return whether it is in service now."""
         state = self._state
         if not self._is_assigned(partition, replica) or replica <= highest_id(state.store, partition):
-            return False  # an ID that was used here before would have forgotten its votes
+            return False  # A new replica under an ID that was used here would have forgotten its votes.
         if self._replica_deletion.make_way(partition):
             return False
         self._adopt(partition, replica)

@@ -1,6 +1,7 @@
 """The throttle of background work: sending, receiving and deleting replicas, backups, compaction, defragmentation.
 
-All of these run in slices, within one `copy-share` of the node's time. While none is in progress, a turn pays nothing.
+All of these run in slices. Together they may take the share of a busy node's time that the setting `copy-share` gives.
+While none is in progress, a turn pays nothing.
 """
 
 from rewind_cluster.client_messages import ReadLog
@@ -45,7 +46,7 @@ class DutyCycle:
         self._average_turn_us += (turn_us - self._average_turn_us) // SMOOTHING
 
     def record_slice_turn(self, began_us: int, turn_us: int, percent: int) -> None:
-        """Record a turn with a slice, which is charged the time beyond the average turn, and at least a quarter."""
+        """Record a turn with a slice, whose cost is the time beyond an average turn, at least a quarter of the turn."""
         if began_us - self._served_us < BUSY_US:
             cost_us = min(max(turn_us - self._average_turn_us, turn_us // 4), COST_US_MAX)
             self.next_us = began_us + cost_us * 100 // percent
@@ -128,6 +129,7 @@ class RebalanceThrottle:
         return bool(due)
 
     def _receive(self, *, wait: bool) -> bool:
+        """Deliver the appends that learners have queued, and return whether that counts as a slice."""
         state, received = self._state, False
         for partition, backlog in list(state.backlogs.items()):
             replica = state.replicas[partition]

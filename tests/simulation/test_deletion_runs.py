@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 from planted.plant import Change, Plant, planted
-from simulator.deletion_runs import run_with_deletions
+from simulator.clients.deletion_runs import run_with_deletions
 
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.append_validation import AppendValidator

@@ -3,7 +3,7 @@
 from histories.gone_before import NOT_GONE
 from planted.gone import PLANTS
 from planted.plant import planted
-from simulator.deletion_runs import run_with_deletions
+from simulator.clients.deletion_runs import run_with_deletions
 
 RUN = 1
 

@@ -72,10 +72,12 @@ def test_the_json_of_the_three_commands(cluster, backup, repository):
         "seconds",
     ]
     assert (full["full"], full["events"], increment["full"], increment["events"]) == (True, 10, False, 0)
-    assert backup("list", repository, "--json")[1] == [
+    chains = backup("list", repository, "--json")[1]
+    assert chains[0].pop("gone_before") <= full["until"]
+    assert chains == [
         {
             **names,
-            **dict.fromkeys(("source_cluster", "since", "key_id", "gone_before")),
+            **dict.fromkeys(("source_cluster", "since", "key_id")),
             "partitions": 2,
             "events": 10,
             "files": len(files),

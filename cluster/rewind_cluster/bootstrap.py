@@ -185,7 +185,7 @@ class BootstrapRecord:
             learners = [(member.node, replica) for replica, member in members.items() if not member.voter]
             return Placement(0, dict(voters[first:] + voters[:first] + learners))
         if self.is_even and partition != CONTROL:
-            # Partitions start at every stride-th node only, so each pass over the nodes moves the leaders on by one.
+            # Partitions start only at every stride-th node. To spread leaders, each round of starts shifts them by one.
             stride = gcd(len(self.nodes), len(voters))
             position = (partition - 1) * len(voters) + (partition - 1) * stride // len(self.nodes) % stride
             first = [replica for _, replica in voters].index(ReplicaId(position % len(self.nodes) + 1))

@@ -25,7 +25,10 @@ SESSION_WINDOW = 1024  # sequence numbers, from the low-water mark on, whose res
 
 
 class Code(IntEnum):
-    """The result code of an append or a request."""
+    """The result code of an append or a request.
+
+    *Final* means that a retry would fail too. *Refused* means that this attempt has had no effect.
+    """
 
     OK = 0
     WRONG_VERSION = 1  # final: the stream has another version
@@ -44,8 +47,8 @@ class Code(IntEnum):
     WRONG_PARTITION = 14  # final: the stream belongs to another partition
     NOT_READY = 15  # refused: no replica of the partition here, or it cannot serve yet
     ACCESS_DENIED = 16
-    CONTEXT_EXISTS = 17  # the context exists and is of the other kind
-    BEYOND_HEAD = 18  # a token is beyond the newest event
+    CONTEXT_EXISTS = 17  # the context exists, but is ordered where a partitioned one was asked for, or the reverse
+    BEYOND_HEAD = 18  # a position in the request is beyond the newest event
     DAMAGED = 19  # this replica is under repair: ask another
     FENCED = 20  # the claim on a group's partition has ended: it has another epoch or none; nothing changed
     HELD = 21  # another member holds the partition and is alive: ask again later
@@ -179,7 +182,7 @@ class ContextIs:
 
 @message(CLIENT_CODEC, 15)
 class CreateContext:
-    """Asks partition 0's leader to create a context, or to find it where it exists and is of the same kind."""
+    """Asks partition 0's leader to create a context, or to return it if it exists with the same `ordered`."""
 
     request: int
     name: str
@@ -253,7 +256,7 @@ class SessionIs:
 
 @message(CLIENT_CODEC, 22)
 class AppendBatch:
-    """Appends of one session, in order; further frames hold them, two a run, see `rewind_cluster.batches`.
+    """Appends of one session, in order. The further frames hold them; see `rewind_cluster.batches`.
 
     `low`: the client has the results of all lower sequence numbers. `epoch` counts the client's rounds of (re)sends to
     this partition: after refusing one append of an epoch for routing or load, a node refuses the rest of it.
@@ -273,17 +276,23 @@ class AppendsDone:
     """The results of a session's appends, in any order.
 
     `answers` holds `[sequence, 0, last_versions, position, timestamp, counts, parts]` for a run of appends that took
-    effect, numbered from `sequence` on: the version of the last event of each part; position and timestamp of the
-    first event, and each further one has the next; `counts` and `parts` as in `rewind_cluster.columns`. Where the
-    events were already stored (a deduplicated append), position and timestamp are arrays: of each part's last event.
+    effect, numbered from `sequence` on. A *part* is the events of one append to one stream, and `last_versions` has the
+    version of each part's last event. `position` and `timestamp` are those of the first event, and rise by one with
+    each further event. `counts` and `parts` are as in `rewind_cluster.columns`. If the events were already stored (a
+    deduplicated append), `position` and `timestamp` are arrays, with the values of each part's last event.
 
-    Or it holds `[sequence, code, …]` for an append that failed: after WRONG_VERSION stream, expected, actual, logged;
-    after NOT_LEADER the leader's node ID or "" and the term; after any other code a text. A WRONG_VERSION that is
-    `logged` applies to every attempt with that sequence number; otherwise it applies to this attempt alone, and is
-    final only if no other attempt is unanswered. STALE_MARK works the same way: mark, value, actual, logged. `logged`
-    may be followed by the hex ID of an event that is stored where the append expects it, but with different content.
-    EVENTS_DELETED has stream, expected, the stream's first remaining version, logged. A deletion of a version that the
-    stream has not reached gets WRONG_VERSION, although `expected` is `actual` or any version.
+    For an append that failed it holds `[sequence, code, …]`, with these further items:
+
+    - WRONG_VERSION: stream, expected, actual, logged. A deletion of a version that the stream has not reached gets this
+      code too, even if `expected` is `actual` or any version.
+    - STALE_MARK: mark, value, actual, logged.
+    - EVENTS_DELETED: stream, expected, the stream's first remaining version, logged.
+    - NOT_LEADER: the leader's node ID or "", and the term.
+    - Any other code: a text.
+
+    A refusal that is `logged` applies to every attempt with that sequence number. Otherwise it applies to this attempt
+    alone, and is final only if no other attempt is unanswered. `logged` may be followed by the hex ID of an event that
+    is stored where the append expects it, but with different content.
     """
 
     partition: int
@@ -297,8 +306,9 @@ class AppendsDone:
 class ReadStream:
     """Asks for a stream's events.
 
-    Forward those after version `after`, in reverse from version `after` (None: the head) down.
-    `fresh`: linearizable, at the leader; else any replica. `at_least`: a position that must have been reached.
+    It reads forward from after version `after`, or in reverse from version `after` (None: from the newest).
+    A `fresh` read is linearizable, and only the leader serves it. Any replica serves other reads. `at_least` is a
+    position that the replica must have applied.
     """
 
     request: int
@@ -320,8 +330,8 @@ class StreamIs:
 
     A row is a whole append to the stream: its first event's version, position and timestamp, which rise by one with
     each event, and the events as in `rewind_cluster.columns`. The first and last row may hold events beyond what was
-    asked for. `more`: ask again from the last version on. `version` is the stream's, `position` the context's newest in
-    this partition, when the chunk was read.
+    asked for. If `more`, ask again from the last version on. `version` is the stream's version when the chunk was read,
+    and `position` the context's newest position in this partition at that time.
 
     The events below `first_version` are missing, and the chunk skips them. Those below `truncated` were deleted, and
     the others have expired. `expired` is the context's low watermark: the position of its last expired event.

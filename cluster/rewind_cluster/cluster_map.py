@@ -82,7 +82,7 @@ class ClusterMap:
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # The highest context number ever assigned.
         self.deleted_at: dict[int, int] = {}  # The timestamp of each deleted context's deletion, by number.
-        # The retention policies, by context number. A lifted one stays without limits, because events may have expired.
+        # Retention policies by context number. A lifted one is kept, with limits of 0, because events may have expired.
         self.retentions: dict[int, Retention] = {}
         self._retentions_to_end: set[int] = set()  # These contexts have an inherited policy that does not apply.
         self.level = feature_levels.FIRST
@@ -179,7 +179,7 @@ class ClusterMap:
                 self.access.apply(index, self.timestamp, change, self.client_addresses())
 
     def _apply_retention(self, index: int, change: Retention) -> None:
-        """Apply a policy. An inherited one that the cluster ends is never in force, so that nothing expires."""
+        """Apply a policy. If a restore or recovery has ended the inherited policies, they get no limits."""
         lineage = self.bootstrap_record.lineage
         self._retentions_to_end.discard(change.context)
         if lineage is not None and lineage.ends_retention and index <= self.bootstrap_record.fork_index(CONTROL):

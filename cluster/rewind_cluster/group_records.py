@@ -75,7 +75,7 @@ class Reset(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """The group is deleted, unless a claim other than `from_epoch` was granted meanwhile."""
+    """The deletion of the group. It fails if a claim with an epoch other than `from_epoch` was granted meanwhile."""
 
     context: int
     group: str

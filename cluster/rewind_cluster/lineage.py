@@ -2,7 +2,7 @@
 
 Such a cluster has a new ID. Its logs begin with entries of its *source cluster*, up to each partition's *fork point*.
 The source cluster and the clusters that it descends from in turn are the *ancestors*. Before the bootstrap, each
-seed describes the logs that it holds in a *log report*.
+*prepared* seed (one on which `rewind-node recover` or `restore` has run) describes its logs in a *log report*.
 """
 
 from collections.abc import Sequence
@@ -45,7 +45,7 @@ Ancestors = Annotated[tuple[Ancestor, ...], Meta(max_length=ANCESTORS_MAX)]
 class ForkPoint(msgspec.Struct, frozen=True, array_like=True):
     """The last inherited entry of a partition, and the partition's first term and members in the new cluster.
 
-    `voters` hold the log up to here, and `learners` another one. Both are positions in the bootstrap record's nodes.
+    `voters` hold exactly this log, and `learners` a different one. Both are indexes into the bootstrap record's nodes.
     """
 
     index: Number
@@ -84,7 +84,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     """The last entry of a prepared node's log, and the last one that it has applied and so knows to be committed.
 
     `term_starts`: its latest terms, each with the index of its first entry. `raft_term`: the replica's current term.
-    `voter`: the log is intact, and a voter's or restored. `damaged`: it is reported only up to its first damage.
+    `voter`: the log is intact, and was a voter's or is restored. `damaged`: it is reported only up to its first damage.
     `incomplete`: it ends before the snapshot that its compacted entries need, so it is reported as damaged and empty.
     `stored_index`: the index of a damaged log's last entry behind the damage, 0 for an intact log.
     """

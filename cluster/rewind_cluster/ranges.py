@@ -4,9 +4,9 @@ Both deliver ranges. A range covers the positions above the lower of `after` and
 those filtered out. So `through` is the next range's `after`, in both directions, and an empty range has both equal. The
 receiver checks that each range begins where the last one ended, which detects any gap or overlap.
 
-A row holds a run's events as columns, see `rewind_cluster.columns`: all of them as stored, or those that match a filter
-or that a range begins with. Rows hold only events of their range, and come in the requested order; the events within a
-row always ascend.
+A row holds events of one run (record batch) as columns, see `rewind_cluster.columns`. It has all of them, as stored,
+unless a filter or the start of the range leaves some out. Rows hold only events of their range, and come in the
+requested order; the events within a row always ascend.
 
 A range also covers deleted and expired positions, and counts them. It lies either wholly above the context's low
 watermark, the position of its last expired event, or wholly at or below it.
@@ -30,8 +30,9 @@ WINDOW_BYTES_MAX = 1024 * 1024  # Flow control: a node sends one subscription at
 # All windows of one connection together: as much as a node buffers for a slow client.
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024
 SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # The heartbeat interval of an idle subscription.
-WHOLE_LOG = 0  # in place of a context in `Cut`
-DELETIONS = CONTEXT_NUMBER_MAX + 1  # This also stands in place of a context in `Cut`.
+# These two are special values of `Cut.context`.
+WHOLE_LOG = 0
+DELETIONS = CONTEXT_NUMBER_MAX + 1
 
 
 @message(CLIENT_CODEC, 24)
@@ -57,7 +58,7 @@ class EventsAre:
 
     It continues the previous range, or `Subscribe`. Without rows it is a heartbeat, sent at least once a second, that
     shows how far the filter has scanned. `position` is the context's newest at this replica, which may lag the leader.
-    `last_timestamp` and `deleted` as in `AllIs`. `expired` is the low watermark if the range had expired before the
+    `last_timestamp` and `deleted` are as in `AllIs`. `expired` is the low watermark if the range had expired before the
     node read it, and otherwise 0.
     """
 
@@ -73,7 +74,7 @@ class EventsAre:
 
 @message(CLIENT_CODEC, 26)
 class Consumed:
-    """An acknowledgement up to `through`, for flow control. MUST be sent at the latest when the buffer is empty."""
+    """An acknowledgement up to `through`, for flow control. A client MUST send it before it waits for more events."""
 
     subscription: int
     through: int
@@ -123,6 +124,7 @@ class AllIs:
 
     `position` is the context's newest in this partition when it was read. If `more`, ask again after `through`.
     `expired` is the low watermark, and `deleted` the number of positions in the range whose events are missing.
+    `last_timestamp` is that of the last event examined, whether or not it matches the filter.
     """
 
     request: int
@@ -166,7 +168,8 @@ class PositionIs:
 class FindTime:
     """Asks for the position of a context's last event in one partition that is stamped `timestamp` or earlier.
 
-    With `ancestor`, the ID of a cluster that this one descends from, that cluster's checkpoint limit is used instead.
+    `ancestor` may name a cluster that this one was restored or recovered from. The search is then for its *checkpoint
+    limit*: the timestamp up to which its checkpoints are valid here.
     """
 
     request: int
@@ -228,8 +231,8 @@ class Cut:
     """Asks a node for resolved timestamps of at least `clock`, for those of `partitions` that it leads.
 
     `clock` 0 means now: the rows then cover everything that was acknowledged before the request was sent. With the
-    context `WHOLE_LOG`, positions are log indexes, and partition 0 may be asked for too. It may also with
-    `DELETIONS`: each position is then the index of the leader's map, and `waiting` is set while deletions wait.
+    context `WHOLE_LOG`, positions are log indexes. With `DELETIONS`, a data partition's position is the index of its
+    leader's map, and `waiting` is set while deleted data may still be in files. Both allow partition 0 too.
     """
 
     request: int

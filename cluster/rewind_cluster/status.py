@@ -125,7 +125,7 @@ class OriginStatus(TypedDict):
 
     kind: Literal["restore", "recovery"]
     source_cluster: str
-    time: str  # in ISO 8601: to which it was restored, or at which it was recovered
+    time: str  # The time to which it was restored, or at which it was recovered, in ISO 8601.
     lost: list[str]  # the names of the nodes that a recovery went on without
     ends: list[InheritedEnd]
 
@@ -147,7 +147,10 @@ class WaitingStatus(TypedDict):
 
 
 class DeletionsStatus(TypedDict):
-    """The deletions that are not gone, as far as leaders have reported them. `gone_before` needs a quorum."""
+    """The deleted data that may still be in files, as reported by leaders.
+
+    `gone_before` is not part of it, because that needs a quorum.
+    """
 
     waiting: list[WaitingStatus]
 

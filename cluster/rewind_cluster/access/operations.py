@@ -158,7 +158,7 @@ def _changed(request: RequestContext, user: User, what: str) -> list[AccessChang
 
 
 def _was_done_recently(request: RequestContext, what: str) -> bool:
-    """Return whether the same was done recently, so that this request may be a retry after a lost answer.
+    """Return whether the audit log has `what` recently, so that this request may be a retry after a lost answer.
 
     A retry can come from another source address, and after other administrators' changes.
     """

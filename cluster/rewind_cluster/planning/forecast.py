@@ -42,7 +42,7 @@ class Forecast:
 
     @property
     def moves(self) -> list[ReplicaCopy]:
-        """The copies that nodes will get, including those in progress; none of a partition without a majority."""
+        """The replicas that nodes will get, including those in progress. Partitions without a majority are left out."""
         return [
             ReplicaCopy(partition, self._after.nodes[node].name, self._after.situation.sizes.get(partition, 0))
             for partition in self._affected

@@ -25,13 +25,15 @@ from rewind_cluster.raft.membership import Membership
 from rewind_cluster.records import RecordKind, iterate_body
 from rewind_cluster.wire import UINT_MAX
 from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.entry_compaction import watermarks_of
 from rewind_node.partition.repair import LogCheck
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import Prepared, Recovery, stored_bootstrap_record
 from rewind_node.storage.store import LogStore, ReplicaState, Store
 
 SLICE_BYTES = 4 * 1024 * 1024  # This many bytes of entries are in memory at once.
-CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS)  # Every context with data is in one of these.
+# Every context with data is in one of these. So is a deleted one, whose final watermark would block its successor.
+CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS, layout.DELETIONS)
 
 
 class _Log(NamedTuple):
@@ -195,7 +197,7 @@ def _last_context(store: Store, partition: int, log: RaftLog, indexed: int) -> i
     except DamagedError:
         indexed = 0
     for entry in _entries_after(log, 0 if partition == CONTROL else indexed):
-        highest = max(highest, entry.context)
+        highest = max([highest, entry.context, *(watermark.context for watermark in watermarks_of(entry))])
         if entry.kind is RECORDS and not entry.event_count:
             groups = (record for record in iterate_body(entry.body) if record.kind == RecordKind.GROUP)
             highest = max([highest, *(unpack_operation(record.payload).context for record in groups)])

@@ -2,7 +2,8 @@
 
 import pytest
 
-from rewind_cluster.entry import Entry
+from rewind_cluster.deletion.records import Watermark, pack_watermark
+from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import UsageError
 from rewind_node.partition.applying import EventIndex
@@ -184,3 +185,15 @@ def test_a_log_that_ends_before_its_horizon_counts_as_empty_in_a_recovery(store,
     log = read_log_report(store, prepared).logs[1]
 
     assert (log.index, log.voter, log.damaged, log.incomplete) == (0, False, True, True)
+
+
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_a_recovery_does_not_reuse_the_number_of_a_context_that_has_only_a_final_watermark(store, history, is_indexed):
+    last = history.logs[1][-1]
+    history._add(1, RECORDS, pack_watermark(Watermark(7, 0, last.index, last.timestamp, last.timestamp)))
+    history.back_up(history.new_chain())
+    restorer(store, history).restore()
+    if not is_indexed:
+        assert store.drop_indexes(1, 100_000)
+
+    assert read_log_report(store, read_prepared(store)).last_context == 7

@@ -46,6 +46,8 @@ class RetentionEnforcer:
         self._state = state
         # A key is a partition and a policy with only one of its limits. So a changed policy begins a new step.
         self._steps: dict[tuple[int, Retention], _Step] = {}
+        self._situation: object = None  # The steps were last advanced in this situation, and are due at `_next_us`.
+        self._next_us = 0
         self._worked_us = self._awake_us = state.now_us
         self._offset_us = state.wall_us - state.now_us
         self._paused_until_us = 0  # `max_age` is paused until then, because the clock has jumped.
@@ -64,12 +66,11 @@ class RetentionEnforcer:
         for replica in replicas:
             replica.retention_time_us = time_us
         leaders = [replica for replica in replicas if replica.leading]
-        previous, self._steps = self._steps, {}
-        # The empty node ID stands for this node. `guard` returns False if it has quarantined the replica.
+        # The empty node ID stands for this node.
         if self._is_map_confirmed() and not state.clocks.ahead_us(""):
-            for replica in leaders:
-                if not replica.guard(self._expire, replica, cluster_map, previous):
-                    state.touch(replica)
+            self._advance_steps(leaders, cluster_map, time_us)
+        else:
+            self._steps, self._next_us = {}, 0
         if self._check_us <= state.now_us:
             self._check_us = state.now_us + STEP_US // 10
             self._end_deleted_contexts(leaders)
@@ -101,6 +102,20 @@ class RetentionEnforcer:
 
     # Watermarks.
 
+    def _advance_steps(self, leaders: list[DataPartition], cluster_map: ClusterMap, time_us: int) -> None:
+        """Go through all policies, but only if a step has ended or something has changed: there may be thousands."""
+        state = self._state
+        situation = cluster_map.index, bool(time_us), [(replica.partition, replica.led_term) for replica in leaders]
+        if situation == self._situation and state.now_us < self._next_us:
+            return
+        previous, self._steps = self._steps, {}
+        for replica in leaders:
+            # `guard` returns False if it has quarantined the replica.
+            if not replica.guard(self._expire, replica, cluster_map, previous):
+                state.touch(replica)
+        self._situation = situation
+        self._next_us = min((step.end_us for step in self._steps.values()), default=state.now_us + STEP_US)
+
     def _expire(
         self, replica: DataPartition, cluster_map: ClusterMap, previous: dict[tuple[int, Retention], _Step]
     ) -> None:
@@ -112,10 +127,12 @@ class RetentionEnforcer:
                 limits.append(Retention(context, max_age_us))
             for limit in limits:
                 step = previous.get((replica.partition, limit))
-                if step is None or (step.end_us <= state.now_us and self._log(replica, context, step.position)):
+                if step is None or step.end_us <= state.now_us:
                     due = due_position(replica.index, state.ranges, limit, replica.retention_time_us)
-                    step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)
-                    step = _Step(due, state.now_us + step_us - 2 * POLL_US)
+                    # An event must still be due now, because the clock may have been wrong when the step began.
+                    if step is None or self._log(replica, context, min(step.position, due)):
+                        step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)
+                        step = _Step(due, state.now_us + step_us - 2 * POLL_US)
                 self._steps[replica.partition, limit] = step
 
     def _log(self, replica: DataPartition, context: int, position: int) -> bool:

@@ -452,7 +452,8 @@ class DataPartition(Replica):
         selection = Selection.check(message.types, message.prefix)
         found = self.read_range(message.context, start, selection, limits, reverse=message.reverse)
         if found.is_blocked:
-            self._fail(client, message.request, Code.INVALID, upgrade_for_deletions(f"position {start}"))
+            text = upgrade_for_deletions(f"position {start if message.reverse else start + 1}")
+            self._fail(client, message.request, Code.INVALID, text)
             return
         more = found.through > 0 if message.reverse else found.through < position
         answer = AllIs(

@@ -18,6 +18,7 @@ from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.expiry import watermark_up_to
 from rewind_node.partition.uncommitted_state import UncommittedState
+from rewind_node.placement import controller
 
 DEFAULT = 1
 STEP_MS = 3_000
@@ -158,6 +159,21 @@ def a_jump_of_all_clocks_pauses_retention_by_age(script: Script) -> None:
     assert "retention by age is paused" in script.leader.state.warnings["retention"][0]
 
 
+def a_clock_that_is_corrected_within_a_step_expires_nothing(script: Script) -> None:
+    script.cluster.turns(2_000)
+    for host in script.cluster.hosts:
+        host.wall_ahead_us = 50_000_000  # This is too little to count as a jump.
+    script.cluster.turns(1_200)
+    script.ask_controller(SetRetention, "default", 30_000_000, 0)
+    script.cluster.turns(300)
+
+    for host in script.cluster.hosts:
+        host.wall_ahead_us = 0
+    script.cluster.turns(STEP_MS + 500)
+
+    assert script.expired == 0
+
+
 SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
     an_append_is_validated_against_an_uncommitted_watermark: (
         UncommittedState.add_watermark,
@@ -188,6 +204,11 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
         RetentionEnforcer.work,
         'if self._is_map_confirmed() and not state.clocks.ahead_us(""):',
         "if True:",
+    ),
+    a_clock_that_is_corrected_within_a_step_expires_nothing: (
+        RetentionEnforcer._expire,
+        "if step is None or self._log(replica, context, min(step.position, due)):",
+        "if step is None or self._log(replica, context, step.position):",
     ),
     a_jump_of_all_clocks_pauses_retention_by_age: (
         RetentionEnforcer._read_clock,
@@ -241,6 +262,27 @@ def test_deletions_and_retention_need_the_feature_level(make_cluster: Any) -> No
         True,
     )
     script.check_replicas(version=2)
+
+
+def test_events_from_before_a_rolling_upgrade_can_be_erased(make_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 1_000_000)
+    script = Script(make_cluster, feature_levels.MARKS)
+    cluster = script.cluster
+    script.client.append("cart", event(data=b"secret", number=3))
+    for host in cluster.hosts:
+        host.crash()
+        host.level = feature_levels.PROGRAM
+        host.start()
+        cluster.turns(1500)
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
+    script.leader = cluster.await_leader(1)
+    assert script.client.read("cart")[2] == "secret"
+
+    answer = script.answer(script.send(3, DeletionRequest(Tombstone.ERASED, versions=[3]), sequence=4))
+
+    assert answer[0] == Code.OK
+    for host in cluster.hosts:
+        assert script.client.read("cart", host=host, fresh=False, at_least=4)[2:] == ["", '{"versions":[3]}']
 
 
 def test_a_deletion_must_carry_its_own_tombstone(make_cluster: Any) -> None:

@@ -140,7 +140,7 @@ class Append(Call):
         return all(expected != ANY_VERSION for _, expected, _ in self.parts)
 
     def is_late(self, now_us: int) -> bool:
-        """Return whether too little time is left for an answer: less than `ANSWER_US` and a tenth of the timeout."""
+        """Return whether the time left for an answer is below both `ANSWER_US` and a tenth of the timeout."""
         return self.deadline_us - now_us < min(ANSWER_US, self.timeout_us // 10)
 
     def describe(self) -> str:
@@ -163,7 +163,7 @@ def results_of(
 ) -> list[AppendResult]:
     """Return the result of each part of a run, from a node's answer."""
     count = len(versions)
-    if type(position) is not list:  # a list is for deduplicated events, whose positions are arbitrary
+    if type(position) is not list:  # A deduplicated append gets a list, because its parts can be anywhere.
         offsets = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
         position, timestamp = map(add, repeat(position), offsets), map(add, repeat(timestamp), offsets)
     partitions, origins = repeat(partition, count), repeat(origin, count)

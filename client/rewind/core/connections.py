@@ -29,7 +29,7 @@ logger = logging.getLogger("rewind.client")
 
 
 class Work(Struct):
-    """The I/O that the shell must do, in this order.
+    """The I/O that the shell (the blocking or the asyncio store) must do, in this order.
 
     `sockets`: the addresses that need a socket, each with the socket's generation, or None for no change. The shell
     closes a socket whose generation differs or whose address is not listed. `batches` go to the consumers of their
@@ -221,7 +221,8 @@ class Connections:
     def rejection_by_all(self) -> tuple[type[RewindError], str] | None:
         """Return the error for all calls, if every address rejects this client and a retry would not help.
 
-        A cluster that has replaced this client's counts even while addresses are silent, because its lost nodes are.
+        A `ProtocolError` counts even while other addresses are silent. It is how a recovered or restored cluster
+        refuses the old cluster's clients, and the nodes that were lost will never answer.
         """
         failures = [each.handshake_failure for each in self if each.handshake_failure is not None]
         if len(failures) < len(self.by_address):

@@ -138,7 +138,10 @@ class Core:
             self._has_new_requests = True
 
     def withdraw(self, call: Call, now_us: int) -> None:
-        """Expire a call whose caller has given up waiting, so that it is not sent late and may be repeated."""
+        """Expire a call whose caller has given up waiting, so that it is not sent late.
+
+        An append that has succeeded meanwhile is remembered, so that the caller's retry is recognized.
+        """
         if call.result is None:
             call.deadline_us = self._deadline_us = self.wake_us = now_us
         elif isinstance(call, Append) and not call.idempotent:
@@ -155,7 +158,7 @@ class Core:
         return 0 < self._in_flight == len(self._work.completed)
 
     def missing(self) -> dict[tuple[int, int], int]:
-        """Return how many more appends would fill each lingering batch, by context and partition.
+        """Return how many more appends would fill each batch that waits to grow, by context and partition.
 
         A shell need not call `take` early for fewer appends. For a partition that is not listed, one is enough.
         """
@@ -278,7 +281,7 @@ class Core:
             self._map_wanted |= self._cuts.dispatch(now_us)
         self.subscriptions.dispatch(now_us)  # this may submit requests, so it comes before they are dispatched
         self._dispatch_requests(now_us)
-        unsent, self._work.completed = self._work.completed, []  # requests that their node is too old for
+        unsent, self._work.completed = self._work.completed, []  # These have failed because their node is too old.
         self._in_flight -= len(unsent)
         work.completed.extend(unsent)
         self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.subscriptions.lacks_replica

@@ -7,7 +7,7 @@ are searched and the append is tried again, until its deadline.
 The search covers only the events that are left, so a retry whose original was deleted or erased may be written again.
 
 The IDs that were read are cached, and the next search reads only new events. Contexts with retention have no cache,
-because a forgotten stream reuses its versions.
+because a stream whose events have all expired is *forgotten*, and starts again at version 1.
 Idempotent appends of one client to one stream run one after the other, because they would only refuse each other.
 """
 

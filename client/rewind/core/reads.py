@@ -45,7 +45,8 @@ CHUNK_BYTES_TARGET = 1024 * 1024
 class StreamRead:
     """One read of a stream. `next_request` and `accept` alternate until `next_request` returns None.
 
-    With `after` None it reads the events that are left. Otherwise it raises `EventsDeleted` at a missing event.
+    With `after` None it reads the events that are neither deleted nor expired. Otherwise it raises `EventsDeleted` at
+    a missing event.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class StreamRead:
                 self._after = chunk.first_version - 1
             is_missing = not self._reverse and self._after + 1 < chunk.first_version
         else:
-            # Once the last event has expired, the stream may have been forgotten, and the chunk may be its successor's.
+            # If the last event returned has expired, the chunk may be from a new stream that reuses the name.
             upcoming = self._last_version + (-1 if self._reverse else 1)
             is_missing = upcoming < chunk.first_version or self._last_position <= chunk.expired
         if is_missing and not (self._reverse and self._reads_what_is_left):
@@ -168,7 +169,8 @@ CHUNKS_AHEAD = 4  # this puts 4 MiB in flight, enough to keep all nodes of a typ
 class ContextRead:
     """One read of a context. Call `accept` in request order, and after each call `pop` until it returns None.
 
-    With `seek`, all partitions are asked where to start before any is read: a checkpoint has to name them all.
+    `seek` builds a request for a partition's start position. With it, all partitions are asked before any is read,
+    because a checkpoint has to name them all.
     """
 
     def __init__(

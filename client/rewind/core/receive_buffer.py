@@ -4,8 +4,8 @@ A range, or `Batch`, holds the events between two positions of one partition. A 
 position when the subscription asked it. Events up to the head are *past* events, and later ones are live.
 
 The core puts ranges in on its thread, the consumer pops events on its own, and the shell synchronizes them. A range
-without events only extends the previous one, so the subscription's windows bound the buffer however slow the consumer
-is.
+without events only extends the previous one. Each partition has a *window*, the bytes that its node may send before the
+consumer reports them as consumed, so the buffer is bounded however slow the consumer is.
 
 A consumer that stops at the first event with `caught_up` true must not wait for an event that may never come. So while
 the subscription catches up, the last buffered event is held back, because it may be the last past event. That is

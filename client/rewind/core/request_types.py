@@ -45,7 +45,7 @@ class ReadConsistency(Struct, frozen=True):
     """The consistency of a read: linearizable or not, and the position that its partition must have reached.
 
     `fresh`: the read is linearizable, so it goes to the leader. `at_least`: the position.
-    `begun`: the first answer has arrived, and later ones need not be newer than it.
+    `begun`: the read's first answer has arrived, so its further pages need no confirmation of leadership.
     """
 
     fresh: bool

@@ -141,7 +141,7 @@ class Subscriptions:
         self._unassigned = [feed for feed in self._unassigned if feed.subscription is not subscription]
 
     def consumed(self, batch: Batch, now_us: int) -> None:
-        """Free the window of a consumed range."""
+        """Record that a range was consumed, which frees flow-control credit (its feed's window) for the next."""
         batch.feed.consumed(batch)
         if (watermark := self._watermarks.get(batch.feed.subscription)) is not None:
             watermark.consumed(batch, now_us)

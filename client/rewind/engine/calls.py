@@ -213,7 +213,7 @@ class Calls:
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def old_tokens(self, timeout: float | None) -> OldTokens:
-        """Return the converter for one call's tokens. Without it, those of an ancestor cluster are refused."""
+        """Return the converter for one call's tokens that date from before a restore or recovery of the cluster."""
         return OldTokens(self.origin, self._routing.ancestors, self.partitions, self.timeout(timeout))
 
     def _read_consistency(self, partition: int, consistency: str, at_least: str | None) -> ReadConsistency:
@@ -295,7 +295,8 @@ class Calls:
     def _needs_cut(self, after: object, *, may_ask_leaders: bool = True) -> bool:
         """Return whether `ordered=True` needs a cut.
 
-        A single partition is in order anyway. If possible, it takes one to start exactly where `until` ends.
+        A single partition is in order anyway. A read after a time still takes a cut if it can, so that it starts
+        exactly where a read `until` that time ends.
         """
         has_level = self._routing.level >= feature_levels.V0_3
         return len(self.partitions) > 1 or (isinstance(after, datetime) and may_ask_leaders and has_level)

@@ -7,6 +7,8 @@ Other threads queue calls and wake it through a socket pair. It completes future
 call the store again, but cannot wait for it. Running the core in the calling thread would save a fifteenth of an
 append's time, but an exception from a signal handler could then interrupt the core halfway.
 
+Callers whose calls have completed are woken in a chain, each by the one before it; see `Relay`.
+
 Accepting a call and closing use the same lock, so every accepted call is queued before the thread's last check.
 """
 
@@ -73,7 +75,7 @@ class Engine:
         self._queue: deque[Call | Callable[[int], None]] = deque()
         self._is_woken = False
         # A copy of `Core.missing` for other threads, made before the last check of the queue. Callers wake the I/O
-        # thread only when enough appends are queued to fill a lingering batch.
+        # thread only when enough appends are queued to fill a batch that waits to grow.
         self._missing: dict[tuple[int, int], int] = {}
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)

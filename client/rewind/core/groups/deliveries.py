@@ -7,7 +7,7 @@ Application threads and the core's thread share this state under one lock; an ev
 round-robin, so that no partition starves another.
 
 An exception that ends the member parks an event only if it certainly came from that event. A batch fails as a whole, so
-its events become suspects, and the next owner delivers each of them alone.
+its events become *suspects*, and the next owner *isolates* them: it delivers each of them alone.
 """
 
 from collections.abc import Callable
@@ -61,7 +61,7 @@ class Deliveries:
         # The member sets this callback. It runs on the core's thread when a claim is due earlier than scheduled.
         self.on_due_earlier: Callable[[int], None] = lambda _: None
         self._schedule: dict[PartitionClaim, None] = {}  # the claims that may have an event to deliver, round-robin
-        self._isolating: PartitionClaim | None = None  # the claim that has isolated a suspect last
+        self._isolating: PartitionClaim | None = None  # While this claim isolates a suspect, no other delivers.
         self._delivery_count = 0
 
     # ── for the application ─────────────────────────────────────────────────────────────────────────────────────────
@@ -234,7 +234,7 @@ def _blame(failure: Failure, delivered: list[HeldEvent]) -> list[tuple[HeldEvent
     if first.batch_size:
         return [(held, Blame.SHARED) for held in (*involved, *batch)]
     if len(involved) > 1:
-        # Blame only these, because a loop that fills a batch would otherwise wait out the isolation of each event.
+        # Few are blamed, because a loop that collects its own batch would have to wait while each suspect is isolated.
         return [(held, Blame.SHARED) for held in involved if held.replayed or id(held.event) in variable_ids]
     # A loop variable refers to the newest event whichever has failed, so finding that one proves less.
     is_newest = all(held.number < first.number for held in batch)

@@ -118,7 +118,8 @@ class Reporting:
     def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Report:
         """Return the next report, which is then in flight.
 
-        It has the `backlogs` as they are now, so the cluster never has a range without the backlogs that it covers.
+        It has the current `backlogs` (see `rewind.core.groups.window`). Their unsettled events lie within settled
+        ranges, so the cluster must never get such a range without them.
         """
         assert self.in_flight is None
         self.in_flight = Report(

@@ -29,8 +29,10 @@ from rewind_cluster.util.formatting import partition_list
 
 # A read waits for a time up to this far beyond the cluster's, because the caller's clock may be a little ahead.
 AHEAD_MAX_US = 1_000_000
-# Polls are at least this far apart, because a cluster clock that was pushed ahead stands still.
-LAGGING_POLL_US = 50_000  # A follower of partition 0 may learn of a commit only with the next heartbeat.
+# A lagging partition is asked again after this time: a follower of partition 0 may learn of a commit only with the
+# next heartbeat.
+LAGGING_POLL_US = 50_000
+# Polls of the clocks are at least this far apart, because a cluster clock that was pushed ahead stands still.
 CLOCK_POLL_MIN_US = 10_000
 
 
@@ -38,7 +40,7 @@ CLOCK_POLL_MIN_US = 10_000
 class CutResult:
     """A cut at `timestamp`. All dictionaries are by partition.
 
-    `rows`: each has `timestamp` or more, so its position may lie beyond the cut.
+    `rows`: the leaders' answers. Each is resolved to `timestamp` or later, so its position may lie beyond the cut.
     `ends`: the position of the last event at or below `timestamp`, if the request had `find_ends`.
     `starts`: the position of the last event at or below the request's `after`, if it had one.
     """
@@ -196,7 +198,10 @@ class _PendingCut:
 
 
 class Cuts:
-    """The cuts and resolvers of a core. `begin` begins a request, and `done` gets each `CutRequest` that has ended."""
+    """The pending cuts of a core, and the resolvers that ask the leaders for them.
+
+    `begin` submits a request to the core, and `done` is called with each `CutRequest` that has ended.
+    """
 
     def __init__(
         self,

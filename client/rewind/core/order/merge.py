@@ -3,10 +3,10 @@
 The caller adds each partition's ranges in order, and raises the watermark: a timestamp up to which it has added all
 events of all partitions.
 
-The unit of the merge is a row, not an event, because the events of a row have adjacent timestamps, and rows of
-different partitions seldom overlap. A heap yields the rows by their first timestamps, and they are decoded a slice at a
-time. Only a slice with overlapping rows is sorted. Decoding all buffered events at once would halve the speed, because
-the garbage collector would scan them again and again.
+The unit of the merge is a *row*, a group of events that were stored together, because they have adjacent timestamps,
+and rows of different partitions seldom overlap. A heap yields the rows by their first timestamps, and they are decoded
+a slice at a time. Only a slice with overlapping rows is sorted. Decoding all buffered events at once would halve the
+speed, because the garbage collector would scan them again and again.
 
 A partition's checkpoint is the position just before its next undelivered event, so it covers filtered events too.
 """
@@ -28,7 +28,7 @@ SLICE_EVENTS = 200
 
 @dataclass(slots=True)
 class _Run:
-    """A row of `rows` that waits to be merged, or decoded events.
+    """Events of one partition that wait to be merged: an encoded row, or a list of decoded events.
 
     `first` and `last` are its sort keys: the timestamps of its first and last event, negated in a reverse merge.
     `position` is that of its first event. The last run of a range has the range's `on_merged`.

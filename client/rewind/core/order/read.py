@@ -1,5 +1,8 @@
 """`read_all` in one order: a cut fixes where each partition ends, and the partitions are merged up to there.
 
+A *cut* is a timestamp at or below which no partition stamps further events; see `rewind.core.order.cuts`. The merge
+delivers events up to its *watermark*, the timestamp up to which those of all partitions have arrived.
+
 Chunks are fetched in rounds. A round asks every partition whose buffer runs low, which always includes the one that the
 merge waits for. When it is complete, the watermark rises to the lowest partition's progress, and the next round is
 fetched while the events below it are consumed. So the read holds the chunks of about two rounds.
@@ -82,7 +85,7 @@ class OrderedRead:
         self._until = until
         self._merge = Merge(positions, reverse=reverse)
         self._partitions: dict[int, _Partition] = {}  # It is empty until the cut is known.
-        # These partitions are still to be asked. The first round after the seeks takes the cut.
+        # These partitions are still to be asked. `CONTROL` stands for the request for the cut, which follows any seeks.
         self._round = deque(positions if seek else [CONTROL])
         self._chunk_bytes = 0
         self._in_flight = 0

@@ -1,5 +1,8 @@
 """The resolved timestamps of one context: asking the partitions' leaders, and caching their answers.
 
+A *resolved timestamp* is a leader's promise that its partition stamps no further event at or below it. It arrives as a
+*row* (`CutRow`).
+
 All ordered readers of a context share a resolver, and one answer serves them all. A node has at most one request for a
 timestamp and one for "now" in flight. Partitions are assigned to nodes anew for each request, so a request that waits
 at a failed leader does not delay the question to its successor.
@@ -64,9 +67,11 @@ class Resolver:
         self._random = random
         self._submit = submit
         self._channels: dict[tuple[str, bool], _Channel] = {}  # A key is a node ID, and whether it asks for "now".
-        self._wanted: dict[int, int] = {}  # These partitions lack a row of this timestamp.
-        self._wanted_now: dict[int, int] = {}  # These lack a row from a request for "now" of this number or later.
-        self._answered_now: dict[int, int] = {}  # These have a row from the request for "now" of this number.
+        self._wanted: dict[int, int] = {}  # Each of these partitions still needs a row of at least this timestamp.
+        # Requests are numbered. By partition, these hold the lowest number of a request for "now" whose row would do,
+        # and the highest number that was answered.
+        self._wanted_now: dict[int, int] = {}
+        self._answered_now: dict[int, int] = {}
         self._next_number = 1
 
     def want(self, partition: int, timestamp: int) -> None:

@@ -1,5 +1,8 @@
 """The watermark of an ordered subscription: the timestamp up to which the events of all partitions have arrived.
 
+A *feed* is the subscription's cursor in one partition. A resolved timestamp, or *promise*, is a leader's assurance that
+all events of its partition beyond a position are stamped later than that timestamp.
+
 Each partition has a bound: the timestamp of the last event that its feed has covered, or a resolved timestamp whose
 position the feed has reached. The watermark is the lowest bound. While an event is above it, the other partitions are
 asked to resolve the latest timestamp received, so that one answer frees all waiting events. An idle subscription asks
@@ -37,7 +40,7 @@ class _Partition:
     feed: PartitionFeed
     bound: int = 0
     promises: deque[CutRow] = field(default_factory=deque)  # The feed has not reached their positions yet.
-    asking_since_us: int = 0  # A resolved timestamp has been wanted in vain since then; 0 if none is.
+    asking_since_us: int = 0  # It has waited for a resolved timestamp since this time; 0 if it does not wait.
 
     @property
     def promised(self) -> int:
@@ -90,7 +93,7 @@ class Watermark:
         self._resolver.due[self] = None
 
     def consumed(self, batch: Batch, now_us: int) -> None:
-        """Account for a consumed range. Until now its replica may have been waiting for the window."""
+        """Account for a consumed range, and restart the replica's time limit: flow control may have held it up."""
         self._unconsumed.pop(batch, None)
         self._partitions[batch.feed.partition].redeem(now_us)
 

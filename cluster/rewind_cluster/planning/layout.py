@@ -14,8 +14,8 @@ from rewind_cluster.planning.failure_domains import FailureDomains
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
 
-COPIES_IN_MAX = 1  # Concurrent copies to one node. A second would only delay both.
-COPIES_OUT_MAX = 2  # Concurrent copies from one node, which also reads for its followers and clients.
+COPIES_IN_MAX = 1  # A node receives this many replicas at once. A second would only delay both.
+COPIES_OUT_MAX = 2  # A node sends this many replicas at once, while it also reads for its followers and clients.
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,7 +55,10 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
 
 
 def _level_increase(situation: Situation, changes: Sequence[Change]) -> list[Change]:
-    """Return the feature level increase that the changes need, if they remove the dead nodes that block it."""
+    """Return the feature level increase that the changes need first, if any, or raise `InvalidArgumentError`.
+
+    An operation may raise the level only if it removes dead nodes, which would otherwise block the increase for ever.
+    """
     cluster_map = situation.map
     if cluster_map.level >= feature_levels.PLACES or holds_level(changes):
         return []
@@ -74,7 +77,7 @@ def _level_increase(situation: Situation, changes: Sequence[Change]) -> list[Cha
     if old:
         names = listed([node.name for node in old])
         raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first{or_remove}")
-    if not removed_ids:  # With nodes to remove, go on: otherwise a dead node would block the increase forever.
+    if not removed_ids:  # The operator must wait for the controller to raise the level.
         raise InvalidArgumentError(level_obstacle(cluster_map, feature_levels.PLACES))
     if cluster_map.settings.hold_level:
         raise InvalidArgumentError(LEVEL_HELD)
@@ -107,7 +110,7 @@ def _is_removed(layout: Layout, name: str) -> bool:
 
 
 def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
-    """Return earlier nodes of this name that lost their disk: disconnected, but not yet leaving. Remove them too."""
+    """Return earlier nodes of this name that lost their disk: they are disconnected, but not yet leaving."""
     named = _node(layout, name)
     earlier = takewhile(lambda node: node is not named, layout.nodes.values())
     namesakes = (node for node in earlier if node.name == name and layout.states[node.id] in _STAYING)
@@ -117,7 +120,7 @@ def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
 def _check_enough_nodes_remain(
     layout: Layout, leaving: Sequence[NodeInfo], replicas: int, alternative: str = ""
 ) -> None:
-    """Raise `InvalidArgumentError` if too few nodes would be left. `alternative`: an alternative to suggest."""
+    """Raise `InvalidArgumentError` if too few nodes would be left. `alternative` is further advice for its text."""
     left, names = _nodes_left(layout, leaving), listed([node.name for node in leaving])
     if not left:
         raise InvalidArgumentError(f"{names} cannot go: no other node would be left")

@@ -40,7 +40,7 @@ def plan(layout: Layout) -> Iterator[PlacementChange]:
 
 
 class _Planner:
-    """The planning rules. If a rule returns no changes, `_must_wait` says whether some are due but must wait."""
+    """The planning rules. A rule sets `_must_wait` if a change is due but must wait, which holds later rules back."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -74,7 +74,7 @@ class _Planner:
         return []
 
     def _remove_duplicate_names(self) -> list[Change]:
-        """Decommission a node that took an unresponsive one's name, if that returned before it was replaced."""
+        """Decommission a node that took an unresponsive one's name, if the original returned before its replacement."""
         layout = self._layout
         holders: dict[str, str] = {}
         for node in layout.nodes.values():  # The map lists nodes in the order in which they joined.

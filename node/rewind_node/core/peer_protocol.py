@@ -388,7 +388,7 @@ class PeerProtocol:
             self.clone_detector.refused(message)
 
     def _name_refused(self, reason: str) -> None:
-        """Exit after a grace period, because the name's holder may be this node before it lost its disk."""
+        """Exit, but only after a grace period: the name's holder may be this node's predecessor, whose disk is lost."""
         now_us = self._state.now_us
         if self._name_refused_since_us is None:
             self._name_refused_since_us = now_us

@@ -1,7 +1,7 @@
 """Defragmentation: the new database file, into which a node's rows are copied while it keeps serving.
 
 Deleted bytes remain in free pages, in the journal, and in the unused parts of live pages. LMDB's own compacting copy
-keeps some of the latter. A file that is written row by row never sees any of them.
+keeps some of the latter. A new file, the *draft*, that is written row by row never sees any of them.
 
 Each table is copied in key order, so the new file holds a prefix of it, and every write to that prefix is repeated
 there. A second pass compares the two files. Nothing here writes to the old file, so any failure only abandons the copy.
@@ -36,7 +36,7 @@ DRAFT_SUFFIX = ".defrag"  # The new file is in the folder `shard-0.defrag`, besi
 SLICE_BYTES = 256 * 1024  # This much is copied or compared at once, which takes about a millisecond.
 ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because even an empty one takes time.
 COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
-SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and those of its journal too.
+SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and delay its journal's syncs too.
 SPARE_PERCENT = 10  # The new file may need this much more than the live pages, because writes are repeated in it.
 RESERVES_KEPT = 2  # The file system keeps this many disk reserves free, so that the copy never stops appends.
 TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key.
@@ -229,7 +229,8 @@ class FileDefragmentation:
             self._growth_bytes += _cost(change[2]) if self._compared.get(table) != TABLE_END else 0
             self._count_written(draft, _cost(rows))
         else:
-            # A deletion has the same effect on a prefix, even if it is limited to a count. A row frees a page at most.
+            # A deletion is repeated unchanged: even if limited to a count, it has the same effect on the copied prefix.
+            # Each deleted row is counted as one page.
             self._count_written(draft, draft.apply(change) * 4096)
 
     def _count_written(self, draft: _Draft, size: int) -> None:

@@ -44,7 +44,7 @@ CHECKSUM = Struct(">I")
 HEAD_BYTES = HEAD.size + CHECKSUM.size
 RECORD_SECTORS_MAX = SECTOR_BYTES - HEAD_BYTES  # The bytes that tags have replaced must all fit into the first sector.
 PAYLOAD_BYTES_MAX = RECORD_SECTORS_MAX * (SECTOR_BYTES - 1) - HEAD_BYTES  # Larger commits bypass the journal.
-# Each needs two tag values, and 0 means an unwritten sector. After so many, the file is cleared.
+# Each generation needs two values of the tag byte, and 0 means an unwritten sector. After so many, the file is cleared.
 TAGGED_GENERATIONS = 127
 # The tags of a record's first sector and of its other sectors, by generation modulo `TAGGED_GENERATIONS`.
 TAGS = tuple((1 + 2 * number, 2 + 2 * number) for number in range(TAGGED_GENERATIONS))

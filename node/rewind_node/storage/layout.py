@@ -83,8 +83,8 @@ RUN_HEAD = Struct(">IQIQ")
 class ReplicaState(msgspec.Struct, frozen=True):
     """A replica's persistent Raft state. `vote` is a replica ID, 0 for none. Memberships are packed.
 
-    `compacted` is the index of the snapshot under which the log was last compacted: the log holds nothing that was
-    deleted before it. It never falls.
+    `compacted` is the index of the snapshot that the last log compaction used: the deletions before it have been
+    compacted out of the log. It never decreases.
     """
 
     replica: int
@@ -169,7 +169,10 @@ class MarkRow(NamedTuple):
 
 
 class SnapshotRow(NamedTuple):
-    """The part of a replica's applied state that concerns snapshots. Each field is a log index, or 0 for none."""
+    """The part of a replica's applied state that concerns snapshots; see `rewind_node.partition.snapshots`.
+
+    Each field but `pending` is a log index, or 0 for none.
+    """
 
     horizon: int = 0  # The highest horizon of an applied entry.
     first: int = 0  # The first entry of the newest snapshot that reaches the horizon.
@@ -177,7 +180,7 @@ class SnapshotRow(NamedTuple):
     verified: int = 0  # The last entry of the newest snapshot that did not differ from the replica's own state.
     last_gap: int = 0
     last_deletion: int = 0  # The newest entry with a deletion or a watermark.
-    pending: bytes = b""  # This is no index, but the packed `PendingDeletions`.
+    pending: bytes = b""  # This is the packed `PendingDeletions`.
 
 
 @cache  # This is called for each log write. The cache is bounded, because partition numbers have 16 bits.

@@ -50,7 +50,8 @@ from rewind_node.storage.lmdb_writer import Change, LmdbWriter, pack_changes
 from rewind_node.storage.tables import Pair
 
 MAP_BYTES = 1 << 30  # This costs only address space. A node with less data than half of it never remaps.
-FREED_PAGES_MAX = 256  # LMDB commits when deletions have freed more. A page lists 509, and other changes free some too.
+# LMDB commits when deletions have freed more pages. One page of its free list holds 509, and other changes free some.
+FREED_PAGES_MAX = 256
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
 VALUES_WRITTEN = ("append_again", "put")  # The kinds of change that can hold many or large values.
 OWN_PAGES = 3  # Pages that belong to no table of the store: LMDB's two meta pages, and that of the journal's table.

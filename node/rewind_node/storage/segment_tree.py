@@ -10,7 +10,7 @@ partition is loaded, and deleted in slices, like the inputs of a merge. Later se
 so the newest segment that contains a stream has its latest version.
 
 Under retention a segment is dropped whole once its last entry has expired, and merges drop the other rows of deleted
-events. A forgotten stream and its successor may both have rows here, but never in the same segment.
+events. An expired stream and a new one that reuses its name may both have rows here, but never in the same segment.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

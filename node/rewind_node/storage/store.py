@@ -7,7 +7,9 @@ Its rules:
 * The stream index is read and written by `segment_tree`. This module only deletes it, with the other indexes.
 * Everything that is read is verified: an entry by `Entry.decode` where it is used, any other value here.
 * Large entries are stored in pieces once `begin_pieces` was called; see `log_pieces`.
-* A gap is one row, under its last index. A lookup of any index that it covers finds it.
+* A *gap*, which replaces a range of compacted entries, is one row under its last index. A lookup of any index that it
+  covers finds it.
+* A *tombstone* here marks a replica that is deleted or being deleted; see `dropping`.
 * An iterator must be finished or dropped before the next write.
 """
 
@@ -163,7 +165,7 @@ class Store:
         return counted_end(self.engine, partition) != last_index and not self.engine.run(table, last, 1)
 
     def put_covered(self, partition: int, covered: int) -> None:
-        """Store how many indexes a log's gaps cover besides their own, after they were all counted."""
+        """Store the counted number of a log's indexes that have no row, because one gap replaces several entries."""
         put_covered(self.engine, partition, covered)
 
     def entry(self, partition: int, index: int) -> bytes:
@@ -257,7 +259,7 @@ class Store:
             self._set_counted_end(partition, counted_end(self.engine, partition) + covered)
 
     def _set_counted_end(self, partition: int, end: int) -> None:
-        """Store the number of covered indexes with which the log's rows add up to `end`."""
+        """Store how many indexes have no row because of gaps, given that the log ends at `end`."""
         put_covered(self.engine, partition, end - self.engine.count(layout.log_table(partition)))
 
     def _recount_after_truncation(self, partition: int, end: int) -> None:

@@ -9,7 +9,6 @@ the same entry.
 A *session* is like Kafka's producer ID: with an append's sequence number, it lets a leader deduplicate retries.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -29,7 +28,6 @@ RUN_INTEGER_FIELDS = 4  # A run begins with this many integer fields, before its
 VERSION_MAX = 1 << 63  # This is unreachable in practice, and leaves room for a run's later versions in 64 bits.
 _INTEGERS_ONLY = {int}
 _STRINGS_ONLY = {str}
-_HEX_ID = re.compile("[0-9a-f]{32}")
 REFUSAL_FIELDS = 6
 MARKING_FIELDS = 4
 NO_SESSION = 0  # A session's ID is the index of an entry, so it is never 0.
@@ -113,9 +111,10 @@ class Refusal(NamedTuple):
     """The session's append `sequence` was refused: `stream` had version `actual`, not `expected`.
 
     If `of_mark` (from feature level 4 on), `stream` names a tracking mark, which could not be advanced to `expected`
-    because it was at `actual`. `duplicate_id` is the hex ID of an event in the append that is already stored with other
-    content. Older nodes ignore it. If `is_deleted` (from feature level 5 on), the events after `expected` are deleted
-    or erased, and `actual` is the stream's first remaining version.
+    because it was at `actual`. If `is_deleted` (from feature level 5 on), the events after `expected` are deleted or
+    erased, and `actual` is the stream's first remaining version.
+
+    It must not quote an event's ID or data: sessions and snapshots keep refusals, even after that event is erased.
     """
 
     session: int
@@ -125,7 +124,6 @@ class Refusal(NamedTuple):
     expected: int
     actual: int
     of_mark: bool = False
-    duplicate_id: str = ""
     is_deleted: bool = False
 
 
@@ -236,9 +234,8 @@ def unpack_refusal(payload: Sequence[Any]) -> Refusal:
     """Return a refusal from its record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < REFUSAL_FIELDS:
         raise DamagedError(f"a refusal's record is no array of {REFUSAL_FIELDS} or more")
-    of_mark, duplicate_id, is_deleted, *_ = [*payload, None, None, None][REFUSAL_FIELDS:]
-    duplicate_id = duplicate_id if type(duplicate_id) is str and _HEX_ID.fullmatch(duplicate_id) else ""
-    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, duplicate_id, is_deleted is True))
+    of_mark, is_deleted, *_ = [*payload, None, None][REFUSAL_FIELDS:]
+    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, is_deleted is True))
     if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:6]))) != _INTEGERS_ONLY:
         raise DamagedError("a refusal's record holds other things than numbers and a stream")
     if min(refusal.session, refusal.sequence, refusal.low) < 0:

@@ -204,8 +204,8 @@ class EventIndex:
             self.sessions.opened(entry.index)
         elif record.kind == RecordKind.REFUSAL:
             refusal = unpack_refusal(record.payload)
-            session, sequence, low = refusal[:3]
-            answer = wrong_version(*refusal[3:], logged=True)
+            session, sequence, low, stream, expected, actual, of_mark, is_deleted = refusal
+            answer = wrong_version(stream, expected, actual, of_mark, is_deleted=is_deleted, logged=True)
             refused = SessionRun(session, sequence, 1, entry.index, record.offset, low, answer)
             applied.settled.append(self.sessions.settle(refused))
         elif record.kind == RecordKind.GROUP:

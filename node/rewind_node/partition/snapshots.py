@@ -13,9 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
-from rewind_cluster.client_messages import Code
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.records import RecordKind, iterate_body, pack_record, unpack_session
@@ -26,7 +24,6 @@ from rewind_node.storage.store import Store
 
 PART_BYTES = 1024 * 1024  # This is the usual limit of an entry, because replication moves whole entries.
 INCOMPLETE = "this replica is catching up on a compacted log; ask another node"
-_REFUSAL_FIELDS = 5  # A refusal's answer may have a sixth field, which replicas of older versions did not store.
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -41,17 +38,11 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
     def differences(self, other: "Snapshot") -> list[str]:
         """Return the names of the fields in which two snapshots differ."""
-        ours, theirs = (replace(each, sessions=list(map(_comparable, each.sessions))) for each in (self, other))
-        return [name for name in self.__struct_fields__ if _pack(getattr(ours, name)) != _pack(getattr(theirs, name))]
+        return [name for name in self.__struct_fields__ if _pack(getattr(self, name)) != _pack(getattr(other, name))]
 
 
 _pack = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Snapshot).decode
-
-
-def _comparable(run: SessionRun) -> SessionRun:
-    is_refusal = run.answer and run.answer[0] != Code.OK
-    return replace(run, answer=run.answer[:_REFUSAL_FIELDS]) if is_refusal else run
 
 
 def pack_snapshot(snapshot: Snapshot, first_index: int) -> Iterator[bytes]:

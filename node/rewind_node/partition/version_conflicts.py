@@ -10,7 +10,7 @@ A deletion of a version that its stream has not reached is refused in the same w
 
 If an earlier attempt of the request is unanswered, one attempt could be refused and another accepted. Such a refusal is
 first logged under the request's sequence number, so that no attempt can take effect. Retries that arrive in the
-meantime wait for the same answer.
+meantime wait for the same answer. A logged refusal names no ID, because it could outlast the erasure of that event.
 """
 
 from collections.abc import Mapping
@@ -71,7 +71,8 @@ class Conflict:
     @property
     def refusal(self) -> Refusal:
         """The record that refuses every attempt of the request."""
-        return Refusal(self.session, self.sequence, self.low, *self.mismatch)
+        stream, expected, actual, of_mark, _, is_deleted = self.mismatch
+        return Refusal(self.session, self.sequence, self.low, stream, expected, actual, of_mark, is_deleted)
 
     def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
         """Return the original result if the events are already stored and `marks` have advanced, else the refusal."""

@@ -57,7 +57,7 @@ def test_other_content_is_refused_while_the_first_append_is_uncommitted(cluster)
     assert [client.answer(partition, number)[0] for number in (1, 2, 3)] == [Code.OK, Code.WRONG_VERSION, Code.OK]
 
 
-def test_a_logged_refusal_names_the_id_at_the_next_leader_too(cluster):
+def test_a_logged_refusal_names_no_id_and_holds_at_the_next_leader_too(cluster):
     client, partition = cluster.client(), cluster.partition_of("s")
     client.append("s", packed(A), 0)
     refused = client.append("s", packed((1, "T", b"other")), 0, sequence=2, is_open=True)
@@ -66,4 +66,4 @@ def test_a_logged_refusal_names_the_id_at_the_next_leader_too(cluster):
 
     again = client.append("s", packed((1, "T", b"other")), 0, sequence=2, is_open=True)
 
-    assert refused == again == [Code.WRONG_VERSION, "s", 0, 1, True, UUID(int=1).hex]
+    assert refused == again == [Code.WRONG_VERSION, "s", 0, 1, True]

@@ -279,3 +279,15 @@ def test_a_context_holds_gone_before_at_its_deletion_until_its_final_watermark_i
     assert pending.after_gone(Gone(8, 800, "id")).pending_since("id") == 600
     assert pending.after_gone(Gone(200, 1190, "id")).pending_since("id") == 600 + CONTEXTS_MAX - 1
     assert pending.after_gone(Gone(999, 9990, "id")).pending_since("id") == 0
+
+
+def test_a_logged_refusal_does_not_keep_the_id_of_an_erased_event(script):
+    event_id = b"an-id-of-16bytes"
+    stored, other = (pack_events(Events(event_id, ["T"], [data], None)) for data in (b"secret-a", b"other"))
+    assert script.client.append("stream-a", stored, 0)[0] == Code.OK
+    assert script.client.append("stream-a", other, 0, is_open=True)[0] == Code.WRONG_VERSION
+    script.erase("secret-a")
+
+    script.until_gone()
+
+    assert script.holders(event_id.decode()) == script.holders(event_id.hex()) == []

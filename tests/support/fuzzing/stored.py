@@ -48,7 +48,7 @@ REFUSALS = st.builds(
     st.text(max_size=9),
     st.integers(-1, UINT_MAX),
     NUMBERS,
-    duplicate_id=st.just("") | st.uuids().map(lambda each: each.hex),
+    is_deleted=st.booleans(),
 )
 
 

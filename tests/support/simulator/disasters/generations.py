@@ -19,7 +19,7 @@ from simulator.clocks import EPOCH_US
 from simulator.disasters import backup_checks
 from simulator.disasters.backups import Backups
 from simulator.disasters.fork_checks import ForkChecks
-from simulator.disasters.logs import committed_logs, common_length, open_store, read_logs, repository_of
+from simulator.disasters.logs import Logs, committed_logs, common_length, open_store, read_logs, repository_of
 from simulator.disasters.plans import (
     BACKUP,
     CIRCUMSTANCES,
@@ -190,7 +190,7 @@ class Generation:
         committed = committed_logs(world)
         yield from backup_checks.check_backups(backups, history, committed)
         if origin:
-            yield from self._check_old_backup()
+            yield from self._check_old_backup(committed)
         if origin and not is_rolled_back:
             checks = ForkChecks(world, committed, self.past, self._operator.preparation)
             yield from checks.check()
@@ -203,15 +203,16 @@ class Generation:
         active = {node for node in first if cluster_map.state(node) is NodeState.ACTIVE}
         self.past.append(OldCluster(cluster_map.cluster_id, committed, self._commits, active, backups.repository.files))
 
-    def _check_old_backup(self) -> list[Finding]:
+    def _check_old_backup(self, committed: Logs) -> list[Finding]:
         """Check that the newest recovery point from before the disaster can still be restored.
 
-        After an unnoticed rollback two generations have one ID, and the point may be of either.
+        After an unnoticed rollback two generations have one ID, and the backup may follow either.
         """
         cluster_id, files = self.past[-1].cluster_id, self._backups.repository.files
         if not (until_us := backup_checks.newest_point_us(self._origin.files, cluster_id)):
             return []
-        histories = (old.committed for old in self.past if old.cluster_id == cluster_id)
+        histories = [old.committed for old in self.past if old.cluster_id == cluster_id]
+        histories += [committed] if self._cause == UNNOTICED_ROLLBACK else []
         results = (backup_checks.check_restore(self.world, files, cluster_id, until_us, logs) for logs in histories)
         return min(map(list, results), key=len)
 

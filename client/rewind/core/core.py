@@ -140,7 +140,7 @@ class Core:
     def withdraw(self, call: Call, now_us: int) -> None:
         """Expire a call whose caller has given up waiting, so that it is not sent late.
 
-        An append that has succeeded meanwhile is remembered, so that the caller's retry is recognized.
+        An append that has succeeded meanwhile is remembered, because its caller has got `OutcomeUnknown` and may retry.
         """
         if call.result is None:
             call.deadline_us = self._deadline_us = self.wake_us = now_us

@@ -178,6 +178,7 @@ class Calls:
         assert self._context is not None
         streams = [stream for stream, _, _ in append.parts]
         types = [kind for _, _, events in append.parts for kind in events.types]
+        # `brought` is the metadata of events that already carry a trace context. Not every `begin` accepts it.
         extra_arguments = {}
         if self._passes_brought:
             extra_arguments["brought"] = brought_by(

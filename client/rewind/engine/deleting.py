@@ -94,6 +94,7 @@ class StreamDeletion:
                 if isinstance(error, WrongExpectedVersion) and error.expected in (ANY, error.actual):
                     self._check_reached(error.actual)  # The version was as expected, but too low for the request.
                     return None
+                # If the version was chosen by `_prepare` and not by the caller, the loop tries again.
                 if expected == self._expected:
                     raise
             else:

@@ -31,7 +31,7 @@ T = TypeVar("T")
 class Header(msgspec.Struct, frozen=True, array_like=True):
     """The unencrypted part of a file. `events` and `entry_bytes` count the chain up to and including this file.
 
-    `since_us`: the logs up to here were compacted, so that they restore no earlier time. `gone_before_us`: the chain
+    `since_us`: the earliest time that can be restored, because the logs were compacted. `gone_before_us`: the chain
     has nothing that was deleted before this time. Each is 0 for none.
     """
 
@@ -63,8 +63,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
 class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     """The last entry of a log; the defaults describe an empty one.
 
-    `horizon` is the highest of any compacted entry. `since` is the timestamp of the entry at that index, once the log
-    has reached it.
+    `horizon` is the index of the newest snapshot that a compacted entry depends on. `since` is the timestamp of the
+    entry at that index, once the log has reached it.
     """
 
     index: Number = 0

@@ -43,8 +43,8 @@ class ChainWriter:
     """The writer of one chain's next files. After a failed write to the repository, it must not be used again.
 
     `ends` has the end of each log, indexed by partition. It, `events` and `entry_bytes` cover the whole chain, and
-    include entries that are in no file yet. `last` is the newest finished file. `gone_before_us` is the cluster's at
-    the start of the chain.
+    include entries that are in no file yet. `last` is the newest finished file. Data that was deleted before
+    `gone_before_us` had left all nodes' files when the chain began.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class ChainWriter:
         return NewFile(name, header, b"".join([packed_header, *parts]))
 
     def _take_blocks(self) -> tuple[tuple[Block, ...], list[bytes]]:
-        """Return the table's rows and the blocks, sorted by partition, so that a share needs few range requests."""
+        """Return the table's rows and the blocks, sorted by partition, so that a partition needs few range requests."""
         pairs, self._blocks = sorted(self._blocks, key=lambda pair: pair[0].partition), []
         offsets = accumulate((block.stored_bytes for block, _ in pairs), initial=0)
         rows = tuple(replace(block, offset=offset) for (block, _), offset in zip(pairs, offsets, strict=False))

@@ -6,7 +6,8 @@ roles are left to `Raft`.
 
 `messages` sends everything once per loop iteration: however many proposals and replies arrived, each follower gets at
 most one window of appends and one heartbeat. A learner that lacks committed entries *catches up* in small slices, which
-the driver can throttle. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4 and 10.
+the driver can throttle. A follower is *listening* while a reader on it waits for commits. For *deferred* followers, see
+`deferred_followers`. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4 and 10.
 """
 
 from operator import attrgetter

@@ -1,7 +1,8 @@
 """A partition's Raft log: all entries on disk, the newest cached in memory, and the terms of all in memory.
 
 The log starts at index 1 and covers every index up to its last. The driver may replace committed entries in the store
-with compacted ones, see `rewind_cluster.entry`; that changes neither terms nor digests. The invariants:
+with compacted ones, which changes neither terms nor digests. One such *gap* can cover many indexes; see
+`rewind_cluster.entry`, also for the *horizon*. The invariants:
 
 - Entries appended by this process stay in memory until they are both durable and committed.
 - An entry is appended only if its index, digest chain and timestamp continue the previous entry.
@@ -189,7 +190,7 @@ class RaftLog:
             self.first_cached = self._uncache(self.first_cached)
 
     def evict_through(self, index: int) -> None:
-        """Read the committed, stored entries up to `index` from the store from now on, because they get compacted."""
+        """Drop the committed, stored entries up to `index` from the cache, because compaction will rewrite them."""
         while self.first_cached <= index:
             self.first_cached = self._uncache(self.first_cached)
 

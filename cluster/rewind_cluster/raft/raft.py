@@ -10,7 +10,8 @@ Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 201
 - A follower adopts the leader's commit index only as far as its log is known to match the leader's (5.3).
 
 A corrupt entry quarantines the replica: it neither votes, campaigns nor acknowledges until it is released. The leader's
-state is in `Leadership`, and the follower's consistency check in `acceptance`.
+state is in `Leadership`, and the follower's consistency check in `acceptance`. The *driver* is the caller, which does
+the I/O.
 """
 
 from collections.abc import Callable

@@ -48,7 +48,7 @@ class _Partition:
         return max(self.bound, self.promises[-1].timestamp) if self.promises else self.bound
 
     def redeem(self, now_us: int) -> None:
-        """Use the promises whose positions have arrived. A replica must deliver the next in time, or it is left."""
+        """Use the promises whose positions have arrived. The feed leaves a replica that is late with the next."""
         while self.promises and self.promises[0].position <= self.feed.through:
             self.bound = max(self.bound, self.promises.popleft().timestamp)
         if self.promises:

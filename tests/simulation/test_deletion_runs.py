@@ -4,6 +4,8 @@ import os
 from collections import Counter
 
 import pytest
+from histories.gone_before import NOT_GONE
+from planted.gone import PLANTS
 from planted.plant import Change, Plant, planted
 from simulator.clients.deletion_runs import run_with_deletions
 
@@ -21,7 +23,7 @@ def test_histories_with_deletions_are_linearizable() -> None:
         counts += logged
 
         assert findings == [], f"run {number}"
-    assert min(counts["DELETION"], counts["WATERMARK"], counts["SNAPSHOT"]) > 0
+    assert min(counts["DELETION"], counts["WATERMARK"], counts["SNAPSHOT"], counts["GONE"]) > 0
 
 
 MUTATIONS = {
@@ -59,3 +61,10 @@ MUTATIONS = {
 def test_a_planted_bug_is_found(name: str) -> None:
     with planted(Plant(name, "", "", 0, (), (MUTATIONS[name],))):
         assert any(run_with_deletions(number)[0] for number in range(3))
+
+
+def test_data_that_counts_as_gone_without_a_defragmentation_is_found() -> None:
+    with planted(next(plant for plant in PLANTS if plant.name == "gone by compaction")):
+        findings, _ = run_with_deletions(1)
+
+    assert any(NOT_GONE in finding for finding in findings)

@@ -207,7 +207,11 @@ def deleting(store: Store) -> None:
     assert_type(store.truncate_stream("account-7", before=101), AppendResult | None)
     assert_type(store.erase("person-7", versions=[1, 3], expected=ANY), AppendResult | None)
     assert_type([event.erased for event in store.read("person-7", after=None)], list[bool])
-    assert_type(store.deletions().waiting, tuple[rewind.WaitingPartition, ...])
+    deletions = store.deletions()
+    assert_type((deletions.gone_before, deletions.as_of), tuple[datetime, datetime])
+    assert_type(deletions.waiting, tuple[rewind.WaitingPartition, ...])
+    for waiting in deletions.waiting:
+        assert_type((waiting.since, waiting.stage, waiting.nodes), tuple[datetime, str, tuple[str, ...]])
     clicks = store.set_retention("clicks", max_age=timedelta(days=30), max_events=None)
     assert_type((clicks.max_age, clicks.max_events), tuple[timedelta | None, int | None])
     store.erase("person-7", versions="all")  # type: ignore[arg-type]

@@ -152,6 +152,74 @@ def test_a_group_whose_backlog_expires_stops_or_skips_it(clicks: Clicks, skip_ex
         assert next(group).event.position == successor.position
 
 
+def forget(clicks: Clicks, stream: str) -> None:
+    clicks.store.set_retention(clicks.name, max_events=1)
+    until(lambda: clicks.store.version(stream) == 0)
+    clicks.store.set_retention(clicks.name)
+
+
+def acknowledged_until(group: Any, last: rewind.AppendResult) -> list[int]:
+    """Acknowledge deliveries up to an event, and return the positions of those of its stream."""
+    seen: list[int] = []
+    while last.position not in seen:
+        (delivery,) = group.poll(max_events=1, timeout=30)
+        delivery.ack()
+        seen += [delivery.event.position] if delivery.event.stream == "{t}stuck" else []
+    return seen
+
+
+@pytest.mark.parametrize("held_version", [1450, 1500])
+def test_a_backlog_that_was_read_to_its_end_does_not_swallow_the_streams_successor(
+    clicks: Clicks, held_version: int
+) -> None:
+    store = clicks.store
+    store.append("{t}stuck", [CLICK] * 1500)
+    store.append("{t}other", CLICK)
+    with store.group("stats") as group:
+        held, other = next(group), next(group)  # To get the second, the member makes a backlog of the first's queue.
+        other.ack()
+        while held.event.version < held_version:
+            held.ack()
+            held = next(group)
+        forget(clicks, "{t}stuck")
+        successor = store.append("{t}stuck", CLICK, NO_STREAM)
+        assert group.poll(timeout=0.5) == []  # The member receives the successor meanwhile.
+        held.ack()
+
+        assert len(acknowledged_until(group, successor)) == 1500 - held_version + 1
+
+
+def test_a_queue_with_a_forgotten_stream_and_its_successor_is_not_made_a_backlog(clicks: Clicks) -> None:
+    store = clicks.store
+    store.append("{t}stuck", [CLICK] * 2)
+    store.append("{t}other", CLICK)
+    with store.group("stats") as group:
+        held, other = next(group), next(group)
+        other.ack()
+        forget(clicks, "{t}stuck")
+        successor = store.append("{t}stuck", [CLICK] * 1100, NO_STREAM)
+        assert group.poll(timeout=0.5) == []  # The member fills its window meanwhile.
+        held.nack(retry_after=0.2)
+
+        assert len(acknowledged_until(group, successor)) == 2 + 1100
+
+
+def test_a_partly_read_backlog_does_not_continue_in_the_streams_successor(clicks: Clicks) -> None:
+    store = clicks.store
+    store.append("{t}stuck", [CLICK] * 1500)
+    store.append("{t}other", CLICK)
+    with store.group("stats", skip_expired=True) as group:
+        first, other = next(group), next(group)
+        other.ack()
+        first.ack()
+        held = next(group)
+        forget(clicks, "{t}stuck")
+        successor = store.append("{t}stuck", [CLICK] * 1500, NO_STREAM)
+        held.ack()
+
+        assert set(acknowledged_until(group, successor)) >= set(range(successor.position - 1499, successor.position))
+
+
 def test_a_stream_whose_events_have_all_expired_starts_again(clicks: Clicks) -> None:
     store, event = clicks.store, NewEvent("Clicked", b"first", id=uuid4())
     store.append("session", [CLICK, event])

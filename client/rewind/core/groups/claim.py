@@ -245,6 +245,13 @@ class PartitionClaim:
                 self._slow_us, self._settled_since = now_us + SLOW_US, 0
             return False
         event = next(self._events)
+        if (
+            event.stream in self.window.unread
+            and self.window.is_successor(event)
+            and event.position not in self._settled
+        ):
+            self._events = iter([event, *self._events])  # It waits until the backlog ends, which would swallow it.
+            return False
         self._events_left -= 1
         self._skip_through(event.position - 1)
         if event.stream in self.window.unread:

@@ -240,8 +240,9 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
 
 def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
     """Return the gap at the beginning of a backlog, if a chunk of its stream shows one."""
+    # If the position has expired, so have all versions before the backlog, and its first one too if that is exact.
     is_forgotten = backlog.position <= chunk.expired and (
-        chunk.version < backlog.last_version or (backlog.exact and chunk.first_version <= backlog.version)
+        chunk.version < backlog.last_version or chunk.first_version < backlog.version + backlog.exact
     )
     if is_forgotten:  # All events of the stream's successor, if it has one, follow the backlog's.
         return BacklogGap(Missing.EXPIRED, chunk.first_version, chunk.expired + 1, chunk.version)

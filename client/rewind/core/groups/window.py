@@ -9,6 +9,7 @@ retry, its data can be dropped too, and read again later.
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
+from itertools import pairwise
 from typing import Generic, TypeVar
 
 from rewind.events import Event
@@ -136,6 +137,9 @@ class Window(Generic[E]):
         known = self.unread.get(stream)
         if not evicted or (known is None and backlog_bytes([*self.unread, stream]) > BACKLOGS_BYTES_MAX):
             return []
+        # A backlog is one range of versions, so it cannot hold both a forgotten stream and its successor.
+        if any(earlier.event.version >= later.event.version for earlier, later in pairwise(events)):
+            return []
         first = evicted[0].event
         last_version = evicted[-1].event.version if known is None else known.last_version
         self.unread[stream] = Backlog(stream, first.version, last_version, first.position, exact=True)
@@ -143,6 +147,11 @@ class Window(Generic[E]):
         for held in evicted:
             self._forget(held)
         return events
+
+    def is_successor(self, event: Event) -> bool:
+        """Return whether an event reuses a version, because retention has forgotten the stream that has the backlog."""
+        backlog = self.unread[event.stream]
+        return event.position >= backlog.position + backlog.exact and event.version < backlog.version + backlog.exact
 
     def extend_backlog(self, event: Event) -> None:
         """Add an event to the backlog that its stream has."""

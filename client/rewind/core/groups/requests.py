@@ -1,4 +1,7 @@
-"""The identity of a group member, and its requests: heartbeat, claim, settle, read a parked event or a backlog."""
+"""The identity of a group member, and its requests: heartbeat, claim, settle, read a parked event or a backlog.
+
+A *backlog* is a range of one stream's versions that the member must read again; see `rewind.core.groups.window`.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -244,7 +247,7 @@ def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
     is_forgotten = backlog.position <= chunk.expired and (
         chunk.version < backlog.last_version or chunk.first_version < backlog.version + backlog.exact
     )
-    if is_forgotten:  # All events of the stream's successor, if it has one, follow the backlog's.
+    if is_forgotten:  # The whole stream has expired. A new stream of that name has only later positions.
         return BacklogGap(Missing.EXPIRED, chunk.first_version, chunk.expired + 1, chunk.version)
     if backlog.version >= chunk.first_version:
         return None

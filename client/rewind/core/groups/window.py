@@ -1,5 +1,7 @@
 """The unsettled events of one claimed partition, in a queue for each stream, within a fixed amount of memory.
 
+That memory is the *window*. An event is unsettled, or *open*, until it is acknowledged or parked (dead-lettered).
+
 A stream that makes no progress must not fill the window, or it would block the others (head-of-line blocking). So all
 but the first of its events can be evicted. The stream then has a *backlog*: a range of versions that is read from the
 log again when its turn has come. Later events of the stream only extend that range. While the first event waits for a
@@ -42,7 +44,7 @@ class Missing(Enum):
 class BacklogGap:
     """The missing beginning of a backlog. What is left begins with `version`, at `position` or later.
 
-    `last_version` is set if the stream was forgotten: it is then the version of the stream's successor, or 0.
+    `last_version` is set if the whole stream has expired. It is then the version of a new stream of that name, or 0.
     """
 
     cause: Missing
@@ -93,7 +95,7 @@ class Window(Generic[E]):
 
     @property
     def has_room(self) -> bool:
-        """Whether one more event of the partition may be begun."""
+        """Whether one more event of the partition may be added."""
         return len(self.open) + len(self.unread) < self._size and self._bytes < OPEN_BYTES_MAX
 
     @property

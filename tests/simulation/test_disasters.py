@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 from planted import disasters
-from planted.disaster_plans import PLANS
+from planted.disaster_plans import PLANS, SHOWN_BY
 from planted.hunt import hunt
 from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED
 from simulator.flavours import draw_plan
@@ -35,8 +35,11 @@ def test_a_stored_plan_takes_the_same_course_through_all_generations() -> None:
     assert again.trace_hash == first.trace_hash
 
 
-@pytest.mark.parametrize("plant", disasters.PLANTS, ids=lambda plant: plant.name)
-def test_a_planted_bug_is_found_by_its_plan_or_its_test(plant) -> None:
+# `test_planted_placement.py` looks for all bugs that have a plan.
+@pytest.mark.parametrize(
+    "plant", [each for each in disasters.PLANTS if each.name not in SHOWN_BY], ids=lambda each: each.name
+)
+def test_a_planted_bug_without_a_plan_is_found_by_its_test(plant) -> None:
     catch = hunt(plant, seeds_max=0)
 
     assert catch.good, catch

@@ -80,7 +80,7 @@ def bounded(name: str, items: Iterable[T]) -> tuple[T, ...]:
 
 
 def check_timeout(timeout: object) -> int:
-    """Return a timeout in seconds as microseconds."""
+    """Convert a timeout from seconds to microseconds."""
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
         raise InvalidArgument(f"timeout {shown(timeout)} is not a number of seconds")
     if not 0 < timeout <= TIMEOUT_MAX_S:
@@ -181,7 +181,7 @@ def check_max_attempts(max_attempts: object) -> int:
 
 
 def check_retry_after(retry_after: object) -> int:
-    """Return a delay in seconds as microseconds."""
+    """Convert a delay from seconds to microseconds."""
     if isinstance(retry_after, bool) or not isinstance(retry_after, int | float):
         raise InvalidArgument(f"retry_after {shown(retry_after)} is not a number of seconds")
     if not 0 <= retry_after <= RETRY_AFTER_MAX_S:

@@ -1,4 +1,4 @@
-"""The real runtime of a backup: requests go through a blocking store's engine, and repository calls run on threads."""
+"""A backup's `Runtime` with real I/O: requests use a blocking store's engine, and repository calls run on threads."""
 
 import os  # noqa: TID251 - this module is the real runtime
 import time  # noqa: TID251 - likewise

@@ -1,4 +1,4 @@
-"""The chart of a benchmark's results: latency by quantile, for each run and for all, and each run's rates."""
+"""The chart of a benchmark's results: latency by quantile (per run and overall), and each run's rates."""
 
 import math
 from collections.abc import Mapping, Sequence

@@ -145,7 +145,10 @@ def _count_events(files: Sequence[str]) -> int | None:
 
 
 def _count_lines(descriptor: int) -> int | None:
-    """Count the lines of a regular file that begin an object, and restore its offset. Return None for other files."""
+    """Count a file's events: the lines that start with `{`, except those that hold a mark.
+
+    Return None unless it is a regular file of JSON lines. The file's offset is left as it was.
+    """
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return None
     start = os.lseek(descriptor, 0, os.SEEK_CUR)

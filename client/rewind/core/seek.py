@@ -15,9 +15,10 @@ from rewind_cluster.ranges import FindTime, TimeIs
 
 
 class SeekResult(NamedTuple):
-    """The position after which to start in a partition, and its newest position, which may be lower.
+    """The start of a read in one partition.
 
-    `expired`: the partition's low watermark, if it was asked for.
+    `after`: the position after which to start. `newest`: the partition's newest position, which is below `after` if the
+    start has not been reached yet. `expired`: the partition's low watermark; a seek by time leaves it 0.
     """
 
     after: int
@@ -25,7 +26,7 @@ class SeekResult(NamedTuple):
     expired: int = 0
 
 
-# Builds a request from origin, partition, consistency and timeout. The request's result is a `SeekResult`.
+# Builds a request from origin (cluster and context), partition, consistency and timeout. Its result is a `SeekResult`.
 Seek = Callable[[Origin, int, ReadConsistency, int], Request]
 
 

@@ -29,7 +29,7 @@ STATUS_BY_ERROR: dict[type, HTTPStatus] = {
     errors.GroupBehind: HTTPStatus.SERVICE_UNAVAILABLE,
     errors.OutcomeUnknown: HTTPStatus.GATEWAY_TIMEOUT,
 }
-# The client's own advice is about Python objects, which a caller does not have.
+# This replaces the message of `OutcomeUnknown`, whose advice is about Python objects that an HTTP caller does not have.
 OUTCOME_UNKNOWN = (
     "the cluster did not answer in time, so the request may have taken effect or may yet; send the same body again, to "
     "any gateway: with expected, a mark or idempotent it takes effect once"

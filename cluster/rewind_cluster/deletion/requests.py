@@ -33,7 +33,7 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
     versions: Column[int] | None = None
 
     def check(self) -> None:
-        """Raise `InvalidArgumentError` unless the request is valid for a stream that is long enough."""
+        """Raise `InvalidArgumentError` if the request is invalid. It is not compared with the stream's version."""
         if not 1 <= self.before <= VERSION_MAX:
             raise InvalidArgumentError(f"before {self.before} is not a version: give 1 or more")
         if self.versions is None:
@@ -58,7 +58,7 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
         return max(1, self.before - 1, *(self.versions or ()))
 
     def record(self, stream: str, version: int) -> Deletion:
-        """Return the log record that carries out the request, whose tombstone has got `version`."""
+        """Return the log record that carries out the request. `version` is that of its tombstone."""
         if self.tombstone is Tombstone.DELETED:
             return Deletion(stream, version, version, is_whole=True)
         if self.tombstone is Tombstone.TRUNCATED:

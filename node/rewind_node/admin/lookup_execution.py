@@ -32,7 +32,7 @@ PREVIEW_BYTES = 160  # A list shows this much of each event's data: one line of 
 
 
 def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
-    """Return contexts with their partitions."""
+    """Return each context's name, and its first and last partition."""
     if state.map is None or (lookup.name is not None and lookup.name not in state.map.context_numbers):
         return _no_context(state, lookup.request, lookup.name)
     if state.me.id not in state.map.nodes:  # This node is still joining, so the list would lack contexts.
@@ -111,7 +111,10 @@ def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> list
 
 
 def _streams(replica: DataPartition, context: int, lookup: FindStreams, count: int) -> list[str]:
-    """Return `count` existing streams. The caller takes fewer for the end, so deleted ones are made up for."""
+    """Return the names of up to `count` existing streams.
+
+    The caller takes a shorter list for the end of the listing. So if deleted streams leave a page short, more are read.
+    """
     names, after = replica.stream_names(context, lookup.prefix, lookup.after or None, count, 1)
     for _ in range(PAGES_MAX):
         if len(names) >= count or not after:

@@ -51,7 +51,10 @@ GroupRequest = (
 
 
 class GroupProtocol:
-    """The dispatcher of consumer group requests. `fail` answers a request that is refused."""
+    """The dispatcher of consumer group requests.
+
+    `fail` sends a refusal. It takes the client, the request's number, the error's code and text, and the partition.
+    """
 
     def __init__(self, state: State, fail: Callable[[Client, int, Code, str, int], None]) -> None:
         self._state = state
@@ -83,7 +86,11 @@ class GroupProtocol:
             self._dispatch(client, message, replica, handler)
 
     def _allowed_partitions(self, message: GroupRequest, context: ContextInfo) -> Collection[int]:
-        """Return the partitions that a request may go to."""
+        """Return the partitions that a request may go to.
+
+        An ordered context has only one. Otherwise a member's heartbeat (`AttendGroup`) must go to the partition that
+        coordinates its group: the one that the group's name hashes to.
+        """
         assert self._state.map is not None
         if context.partition is not None:
             return (context.partition,)
@@ -113,7 +120,7 @@ class GroupProtocol:
                 self._read(client, message, replica, lambda: handler.list_parked(client, message))
 
     def _context_partitions(self, number: int) -> Collection[int]:
-        """Return the partitions that the members of a context's groups share."""
+        """Return a context's partitions, which each of its groups divides among its members."""
         assert self._state.map is not None
         partition = self._state.map.contexts[number].partition
         return self._state.map.partitions if partition is None else (partition,)

@@ -19,9 +19,10 @@ def resolve_offline(flags: Mapping[str, object], environment: Mapping[str, str])
 
 
 def check_owner(directory: Path) -> None:
-    """Raise `UsageError` if a data directory is another user's, whose node could not open the files written there.
+    """Raise `UsageError` if a data directory belongs to another user, whose node could not open the files we write.
 
-    A directory of root does not count by itself, because that is how Kubernetes provides a volume to any user.
+    If root owns the directory, only the `shard-*` entries in it are checked, because Kubernetes provides volumes that
+    belong to root whichever user runs the node.
     """
     owners = {}
     with suppress(FileNotFoundError, NotADirectoryError):

@@ -38,6 +38,7 @@ def attention(
     moves.
     """
     voting = {replica["node_id"] for row in partitions for replica in row["replicas"] if replica["voter"]}
+    # A leaving node no longer affects health once it has neither a replica nor a vote.
     needed = {
         row["id"]: row for row in nodes if row["duty"] != NodeState.LEAVING or row["replicas"] or row["id"] in voting
     }
@@ -175,7 +176,7 @@ def _name(row: NodeStatus) -> str:
 
 
 class DomainRisks(NamedTuple):
-    """Lines for the status: `attention` where the nodes allow a safe placement, `notes` where they do not."""
+    """Status lines about unsafe placements: `attention` if moving replicas can fix them, else `notes`."""
 
     attention: list[str]
     notes: list[str]
@@ -199,6 +200,7 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
         for domain, count in Counter(domains[node] for node in voters if node in domains).items():
             if count >= majority(len(voters)) > 1:
                 tolerated_losses = len(voters) - majority(len(voters))
+                # This many voters fit on the active nodes if no domain gets more than the partition can lose.
                 safe_capacity = sum(
                     size if each is None else min(size, tolerated_losses) for each, size in active.items()
                 )
@@ -218,7 +220,7 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
 def _spread_blocker(cluster_map: ClusterMap, partition: int) -> str:
     """Return why a partition is not spread although there are enough domains, "" if nothing prevents it.
 
-    Older leaders do not spread partition 0. An attention line would block the upgrade that fixes this.
+    Versions before 0.3.0 do not spread partition 0. An attention line would block the upgrade that fixes this.
     """
     if cluster_map.level < feature_levels.PLACES or (
         partition == CONTROL and cluster_map.possible_level() < feature_levels.V0_3

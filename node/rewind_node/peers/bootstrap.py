@@ -5,13 +5,14 @@ was started with the same seeds, partitions and replication factor. It makes the
 node that has stored a record passes it on and never accepts another. A node that the record does not name joins as new,
 which is safe because it has promised nothing.
 
-So two records need two bootstrapping nodes. The first seed is the same node as long as its data directory exists. If
-the directory is lost before another seed has the record, no node has the record. If it is lost later, that other seed
+So a second record could only come from a first seed that has lost its data directory. If the directory is lost before
+another seed has the record, no node has the record, and a new one does no harm. If it is lost later, that other seed
 is no longer empty, which prevents a second bootstrap.
 
 That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
 Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
-away for longer, `other_clusters` limits the harm, and `--bootstrap never` rules it out.
+away for longer, it creates a second cluster. The module `other_clusters` limits the harm of that, and
+`--bootstrap never` rules it out.
 
 If a seed is prepared for a recovery or a restore, the new cluster inherits the seeds' logs: see `lineage`.
 """
@@ -46,7 +47,7 @@ class Bootstrapper:
     def blockers(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
         """Return the reasons against a bootstrap now, each with whether it is a mistake that an operator must fix.
 
-        `own_addresses` are the seeds that lead to this node itself. `answers` are the other seeds' replies, by address.
+        `own_addresses` are the seed addresses of this node itself. `answers` are the other seeds' replies, by address.
         """
         blockers = self._seed_blockers(own_addresses, answers)
         seeds = self._prepared_seeds(answers)
@@ -111,8 +112,8 @@ class Bootstrapper:
     ) -> BootstrapRecord:
         """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
-        Every version takes the first nodes of the record as partition 0's voters, so the nodes are ordered such that
-        the first ones are in different failure domains. `clock` and `wall_us` are needed only for a lineage.
+        All Rewind versions take the record's first nodes as partition 0's voters, so the nodes are ordered such that
+        the first ones are in different failure domains. `clock` and `wall_us` are needed only if logs are inherited.
         """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
         by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))

@@ -1,7 +1,11 @@
-"""The compactor: it has leaders log snapshots, and runs the compactions of a node's replicas in slices.
+"""The compactor, which schedules the log compactions of a node's replicas.
 
-The throttle decides when a slice may run. A compaction also runs whenever it falls behind the growth of its log, or a
-context with retention would fill the disk under steady load.
+A compaction removes what was deleted before a snapshot, once an index checkpoint includes that snapshot. So the
+compactor asks leaders to log snapshots and replicas to write checkpoints, and then runs each compaction in short steps,
+called slices.
+
+The throttle decides when a slice may run. But a compaction that falls behind the growth of its log runs regardless.
+Otherwise a context with retention could fill the disk under steady load.
 """
 
 from dataclasses import dataclass
@@ -12,7 +16,8 @@ from rewind_node.partition.entry_compaction import CompactionError
 from rewind_node.state import State
 from rewind_node.storage.layout import LEVEL_5_RECORDS
 
-# A compaction reads at least this many bytes for each byte that its log grows. It reads an expired entry twice.
+# A compaction is behind unless it has read this many bytes for each byte that its log has grown meanwhile. The factor
+# allows for an expired entry being read twice.
 COMPACTION_GAIN = 4
 
 
@@ -54,13 +59,16 @@ class Compactor:
                     self._start(replica)
 
     def _start(self, replica: DataPartition) -> None:
-        self._state.store.begin_pieces(LEVEL_5_RECORDS)
+        self._state.store.begin_pieces(LEVEL_5_RECORDS)  # This raises the data format, which older versions refuse.
         compaction = Compaction(replica.store, replica.index, replica.compacted)
         replica.raft.log.evict_through(compaction.horizon)
         self._running[replica.partition] = _Running(replica, compaction, replica.logged_bytes)
 
     def work(self, *, wait: bool) -> bool:
-        """Do one slice, and return whether there was one. With `wait`, only a compaction that is behind gets it."""
+        """Run one slice of the next compaction, and return whether there was one.
+
+        `wait` means that the throttle allows no work now, so only a compaction that is behind may run.
+        """
         running = next((each for each in self._running.values() if not wait or each.is_behind), None)
         if running is None:
             return False

@@ -1,8 +1,14 @@
 """The progress of deletions: what each leader waits for, and when it logs that deleted data is gone.
 
-A leader logs `GONE` for a snapshot when its placement has converged, every member has defragmented since it compacted
-under that snapshot, and every other node has no remains of a replica. All reports must name the current placement. A
-node gets entries only under a placement that their sender knows, so no copy can have been made behind the reports.
+A `GONE` record names a snapshot in a partition's log, and states that nothing deleted before that snapshot is left in
+any node's files. Nodes report what their files hold (`FilesReport`), and the leader logs the record when:
+
+1. The partition's placement has converged: no replica is being moved.
+2. Every replica has compacted its log up to that snapshot, and its node has defragmented its database since.
+3. Every other node has no remains of a former replica.
+
+All reports must name the current placement. A node is sent entries only under a placement that the sender knows, so no
+node can have received a copy that the reports miss.
 """
 
 from collections import defaultdict
@@ -22,7 +28,8 @@ Files = Mapping[str, FilesReport]  # These are the reports on one partition, by 
 def pending_since(state: State, replica: DataPartition) -> int:
     """Return the timestamp of a partition's oldest deletion that is not gone, or 0 if there is none.
 
-    A context counts from its deletion in partition 0, which precedes its final watermark here.
+    A context is deleted in partition 0 first. Only later does this partition log the final low watermark that expires
+    all its events. The deletion counts as pending in between, too.
     """
     assert state.map is not None
     index = replica.index
@@ -53,12 +60,12 @@ def _reports(state: State) -> dict[str, DeletionsReport]:
 
 
 class DeletionProgress:
-    """The periodic work for deletions: this node's report, its defragmentations, and the `GONE` records it leads."""
+    """The periodic work for deletions: this node's report, its defragmentations, and logging `GONE` as a leader."""
 
     def __init__(self, state: State, defragmenter: Defragmenter) -> None:
         self._state = state
         self._defragmenter = defragmenter
-        self._logged: dict[int, tuple[int, int]] = {}  # This is the term and the snapshot of each last proposal.
+        self._logged: dict[int, tuple[int, int]] = {}  # By partition: term and snapshot of the last `GONE` proposed.
 
     def work(self, *, is_compacting: bool) -> None:
         """Update `state.deletions`, and act on the reports. Call it once before each periodic report."""
@@ -98,7 +105,7 @@ class DeletionProgress:
     def _obstacles(
         self, replica: DataPartition, files: Files, reports: Mapping[str, DeletionsReport]
     ) -> dict[Stage, list[str]]:
-        """Return the nodes that keep a partition's next `GONE` back, by the stage that they are in."""
+        """Return the nodes that a partition's next `GONE` waits for, by the stage that they are in."""
         state, raft = self._state, replica.raft
         assert state.map is not None
         placement = state.map.placement(replica.partition)

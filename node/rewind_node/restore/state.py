@@ -20,7 +20,10 @@ from rewind_node.storage.store import Store
 
 
 class Undone(msgspec.Struct, frozen=True):
-    """The later changes that a restore reverts: revoked users and tokens, and deletions of contexts and events."""
+    """Changes after the restored time, which the restore undoes: revocations of users and tokens, and deletions.
+
+    `deletions` counts those of contexts and of events.
+    """
 
     users: tuple[str, ...] = ()
     tokens: tuple[str, ...] = ()
@@ -28,13 +31,14 @@ class Undone(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, array_like=True):
-    """The totals of a directory's logs, stored with each commit.
+    """The progress of a restore. It is stored with each commit, so that a later run can resume or continue from it.
 
-    `finished_us` is the latest time that was completed, for the `finished_partitions`.
-
-    `waiting` has, by partition, the entries without records that follow the stored log. Without them, a later run would
-    have to search the backup as far back as an idle partition's last election. `since_us`: the logs have
-    compacted entries, and restore no earlier time.
+    - `events`, `entry_bytes`: the totals of the logs restored so far.
+    - `finished_us`: the time to which the last finished run restored the `finished_partitions`.
+    - `waiting`: by partition, the entries that were read but are not stored yet, because a restored log must end with
+      an entry of records (see `logs`). If they were not kept here, a later run would have to search the backup for
+      them, as far back as an idle partition's last election.
+    - `since_us`: the earliest time to which these logs can be restored, because they hold compacted entries.
     """
 
     events: int = 0
@@ -64,7 +68,7 @@ def last_timestamp(time_us: int) -> int:
 
 
 def read_progress(store: Store) -> Progress:
-    """Return the progress of an earlier run, or that of none."""
+    """Return the progress of an earlier run, or an empty `Progress` if there was none."""
     prepared = read_prepared(store)
     if prepared is None or prepared.restore is None:
         return Progress()

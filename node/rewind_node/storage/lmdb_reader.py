@@ -23,9 +23,10 @@ from rewind_node.storage.lmdb_pages import holds_all_pages
 from rewind_node.storage.tables import Pair
 
 TABLES_MAX = PARTITIONS_MAX + 17  # One log per partition and for partition 0, and up to 16 shared tables.
-# The errors that mean corruption. BadTxn: opening a cursor on a corrupt root page invalidates the transaction, which
-# the next call reports. CursorFull: a page points back to an ancestor, because no tree is that deep. Invalid, once the
-# file is open: a table's record is corrupt.
+# The errors that mean corruption. Three of them are not obvious:
+# - BadTxn: opening a cursor on a corrupt root page invalidates the transaction, which the next call reports.
+# - CursorFull: no valid tree is deep enough to fill a cursor's stack, so a page must point back to an ancestor.
+# - Invalid: once the file is open, it means that a table's record is corrupt.
 CORRUPTION_ERRORS = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,
@@ -34,7 +35,9 @@ CORRUPTION_ERRORS = (
     lmdb.InvalidError,
 )
 DATA_FILE = "data.mdb"
-LMDB_MAJOR = 0  # The binding also includes LMDB 1.0, whose larger page header would make each piece take two pages.
+# The binding also includes LMDB 1.0. With its larger page header, each piece of an entry (see `log_pieces`) would take
+# two pages.
+LMDB_MAJOR = 0
 JOURNAL_TABLE = "journal"  # The engine's own table. Its one row says which journal generation continues this data.
 JOURNAL_KEY = b"state"
 JOURNAL_STATE = Struct(">QI")
@@ -147,9 +150,13 @@ class LmdbReader:
         return pairs
 
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
-        """Return up to `count` pairs on each side of the position where a search for `key` ends."""
+        """Return up to `count` pairs on each side of the position where a search for `key` ends.
+
+        If a corrupt key has misdirected the search, it is among them: see `damaged_keys`.
+        """
         try:
-            # A new cursor, as in `scan`: a used one checks its own page first, so corruption can send it elsewhere.
+            # This takes a new cursor, as `scan` does. A cached one first searches the page that it is on, so in a
+            # corrupt table its search could end elsewhere.
             cursor = self._transaction.cursor(self._tables[table])
             before = 0
             found = cursor.prev() if cursor.set_range(key) else cursor.last()

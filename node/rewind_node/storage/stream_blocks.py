@@ -1,5 +1,8 @@
 """The format of a stream index segment (see `segment_tree`): blocks of rows sorted by stream, and a Bloom filter.
 
+A row locates one append to a stream in the log. All keys of a segment have the same prefix, and a *key suffix* is the
+rest of a key.
+
 A block is a value in table `streams`. It holds its row count, the key suffix of the next block, the rows (each a
 `ROW`), and their stream names, joined by 0x00. Its own key ends with its first row's stream and version, so one search
 finds the block for a row; the first block's suffix is empty. Because every block names the next, none can be lost
@@ -164,7 +167,7 @@ class StreamFilter:
         _set_bits(self.words, names)
 
     def pack(self, segment: bytes) -> Iterator[Pair]:
-        """Yield key and value of each piece."""
+        """Split the filter into pieces that each fit a page, and yield their keys and values."""
         data = _little_endian(self.words).tobytes()
         for number, start in enumerate(range(0, len(data), FILTER_PIECE_BYTES)):
             key = segment + number.to_bytes(4)
@@ -190,8 +193,8 @@ class StreamFilter:
 def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[tuple[int, int]]:
     """Return (filter index, stream index) for each filter that may hold a stream.
 
-    The checksum is mixed before it selects a word, because the streams of one partition share up to ten of its bits:
-    with 16 partitions they would use one word in seven of a filter of 3 * 2^18 + 1 words.
+    The checksum is mixed before it selects a word, because the streams of one partition share up to ten of its bits.
+    Unmixed, they could crowd into few words: with 16 partitions and a filter of 3 * 2^18 + 1 words, into a seventh.
     """
     probes = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]
     found = []

@@ -8,6 +8,8 @@ A `CutRequest` is submitted like any other request, but takes several rounds of 
 
 T never lies beyond the microsecond of the highest clock, so a caller cannot push the cluster's clocks ahead. A request
 for a later time waits for the clocks instead.
+
+A context's `Resolver` sends the questions of rounds 1 and 2, and caches each partition's answer, its *row* (`CutRow`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,10 +31,11 @@ from rewind_cluster.util.formatting import partition_list
 
 # A read waits for a time up to this far beyond the cluster's, because the caller's clock may be a little ahead.
 AHEAD_MAX_US = 1_000_000
-# A lagging partition is asked again after this time: a follower of partition 0 may learn of a commit only with the
-# next heartbeat.
+# A cut is taken again after this time if a leader's cluster map lags (see `CutRequest.lagging`). Its node follows
+# partition 0, and may learn of a commit there only with the next heartbeat.
 LAGGING_POLL_US = 50_000
-# Polls of the clocks are at least this far apart, because a cluster clock that was pushed ahead stands still.
+# Polls of the clocks are at least this far apart. A hybrid clock that is ahead of the wall clock stands still until
+# the wall clock catches up, so a time that is only just ahead of it may take long to arrive.
 CLOCK_POLL_MIN_US = 10_000
 
 
@@ -52,12 +55,16 @@ class CutResult:
 
 
 class CutRequest(Request):
-    """A request for a cut of some partitions. Its result is a `CutResult`. Context 0 means whole logs, by index.
+    """A request for a cut of some partitions. Its result is a `CutResult`.
 
-    `until`: the cut's timestamp. By default it is the highest clock of all leaders, with `whole_microsecond` the end of
-    that clock's microsecond. `after`: a timestamp that the cut must reach too, and whose positions are wanted.
-    `at_least`: positions that the partitions must have, which is checked together with `after` and `find_ends`.
-    `lagging` returns the partitions whose rows are not usable yet; if there are any, a new cut is taken.
+    - `origin`: the cluster and the context. With context 0 the cut covers whole logs, and positions are log indexes.
+    - `until`: the cut's timestamp. By default it is the highest clock of all leaders, which `whole_microsecond` rounds
+      up to the end of its microsecond.
+    - `find_ends`: also find each partition's position at the cut.
+    - `after`: also find each partition's position at this timestamp, which must therefore be resolved too.
+    - `at_least`: positions that the partitions must have reached. Only the searches for positions check them.
+    - `lagging`: a hook that returns the partitions whose rows the caller rejects; if there are any, a new cut is taken.
+      `deletions_request` uses it to reject leaders whose cluster map is out of date.
 
     It fails with `DeadlineExceeded` while a partition has no leader, and with `InvalidArgument` for a future time
     or below feature level `V0_3`.
@@ -105,8 +112,9 @@ class _PendingCut:
         self.not_before_us = 0  # If the clocks have not reached the requested time, they are read again then.
         self._cuts = cuts
         self._resolver = cuts.listen(request.origin.context, self)
-        self._lowest = max(request.until or 0, request.after or 0)
-        # The rows must reach the target. The clocks need not be read first for a time that a node has already shown.
+        self._lowest = max(request.until or 0, request.after or 0)  # The caller needs at least this time resolved.
+        # The target is the timestamp that all rows must reach. It is None until the leaders' clocks have been read,
+        # which is unnecessary if a node's clock is already known to have reached the requested time.
         self._target = self._lowest if request.until is not None and self._lowest <= seen else None
         self._ticket = 0  # It identifies the current round of reading the clocks.
         self._result: CutResult | None = None  # It is set while its positions are searched.
@@ -267,7 +275,7 @@ class Cuts:
         return any(resolver.lacks_leader for resolver in self.resolvers.values())
 
     def next_try_us(self, now_us: int) -> int | None:
-        """Return when `dispatch` is due though nothing happens."""
+        """Return when `dispatch` must be called next even if no message arrives."""
         if not self.resolvers:
             return None
         times_us = [cut.not_before_us for cut in self._pending]

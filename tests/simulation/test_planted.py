@@ -56,7 +56,7 @@ BEGIN_AT = {
     "checkpoint at the end of its range": 100_002,
     "checkpoint only at events": 100_019,
     "copy heard beside its original": 10_005,
-    "groups left out of checkpoints": 100_047,
+    "groups left out of checkpoints": 300_351,
     "half-copied replica in the clients' map": 100_001,
     "live voter demoted first": 100_001,
     "resumed one too early": 100_001,

@@ -35,6 +35,7 @@ HOSTS = ("a.example", "b.example", "c.example")
 CLONE = (f"--volume={ROOT}:/clone:ro", "--workingdir=/clone")
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
 BACKUPS = "/mnt/backups"
+BACKUP_AGE = "rewind_backup_age_seconds"
 CONSUMER = """
 import rewind
 with rewind.connect("rewind://b.example:7070?credentials=/root/cluster.key", timeout=60) as store:
@@ -124,7 +125,7 @@ def test_each_series_that_an_alert_looks_at_is_there(machines: Machines) -> None
     selectors = set(re.findall(r"\b(?:up|rewind_\w+)\b(?:{.*?})?", " ".join(alert_rules().values())))
 
     assert len(selectors) > 10
-    for selector in selectors:
+    for selector in selectors - {BACKUP_AGE}:  # That series appears with the first backup, and is checked there.
         machines.wait_answered(selector)
 
 
@@ -216,6 +217,7 @@ def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_
         f"strace --follow-forks --output=/tmp/trace {' '.join(words('ExecStart'))}",
     )
     chain = json.loads(operator.shell(f"/opt/rewind/bin/rewind --json backup list {BACKUPS}"))
+    machines.wait_answered(BACKUP_AGE)
     for node in machines.nodes.values():
         node.kill()
     for host, node in machines.nodes.items():

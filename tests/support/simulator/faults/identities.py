@@ -53,7 +53,7 @@ def borrow(it: ActiveFault) -> None:
     """Append to unused streams with the sequence numbers of a client's next appends."""
     client = it.random.choice(it.world.clients)
     epoch = it.random.randrange(1 << 20)
-    for (context, partition), writer in client.core._writers.by_place.items():
+    for (context, partition), writer in client.core._writers.by_partition.items():
         leader = it.world.leader(partition)
         if leader is None or writer.session is None:
             continue

@@ -31,7 +31,7 @@ MUTATIONS = {
         RangeReader._entries,
         """
         - runs, cost = self._runs(index.partition, context, row)
-        + if (index.partition, row.index) in self._recent:
+        + if (index.partition, row.index, row.first_position) in self._recent:
         +     yield self._runs(index.partition, context, row)
         +     first, expected = False, row.first_position - 1 if reverse else row.last_position + 1
         +     if expected <= expired:

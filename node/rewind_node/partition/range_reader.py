@@ -92,7 +92,7 @@ class RangeReader:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._recent: OrderedDict[tuple[int, int], tuple[int, Runs]] = OrderedDict()
+        self._recent: OrderedDict[tuple[int, int, int], tuple[int, Runs]] = OrderedDict()
         self._recent_bytes = 0
 
     def read(
@@ -167,7 +167,7 @@ class RangeReader:
             raise DamagedError(f"context {context} has a hole at position {expected} of partition {index.partition}")
 
     def _runs(self, partition: int, context: int, row: PositionRow) -> tuple[Runs, int]:
-        key = (partition, row.index)
+        key = (partition, row.index, row.first_position)  # Compaction merges rows, and keeps the last one's index.
         cached = self._recent.get(key)
         if cached is not None:
             self._recent.move_to_end(key)
@@ -179,7 +179,7 @@ class RangeReader:
             self._add_to_cache(key, len(data), runs)
         return runs, ENTRY_COST_BYTES + len(data)
 
-    def _add_to_cache(self, key: tuple[int, int], size: int, runs: Runs) -> None:
+    def _add_to_cache(self, key: tuple[int, int, int], size: int, runs: Runs) -> None:
         self._recent[key] = (size, runs)
         self._recent_bytes += size
         while self._recent_bytes > RECENT_BYTES_MAX:

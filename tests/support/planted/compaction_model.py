@@ -178,7 +178,7 @@ class View(NamedTuple):
     ranges: dict[tuple[int, bool], Any]
 
 
-def view(store: Store, index: EventIndex) -> View:
+def view(store: Store, index: EventIndex, reader: RangeReader) -> View:
     """Return what readers get from a replica, event by event, in both directions."""
     streams, ranges = {}, {}
     for context in CONTEXTS:
@@ -188,7 +188,7 @@ def view(store: Store, index: EventIndex) -> View:
             streams[context, stream] = chunk.version, chunk.first_version, events
         for reverse in (False, True):
             start = index.position(context) if reverse else index.deletions.watermark(context).position
-            found = RangeReader(store).read(index, context, start, Selection(), NO_LIMITS, reverse=reverse)
+            found = reader.read(index, context, start, Selection(), NO_LIMITS, reverse=reverse)
             rows = unpack_rows(pack_rows(found.rows), 1, index.position(context))
             events = sorted(each for row in rows for each in _events(row.events, row.position, row.timestamp))
             ranges[context, reverse] = found.through, found.deleted, events
@@ -212,6 +212,7 @@ class ModelReplica:
         self.store.create_partition(PARTITION)
         self.store.put_replica_state(PARTITION, ReplicaState(1, 0, 0, 0, MEMBERS.pack(), 0, b"", 0))
         self.store.commit()
+        self._reader = RangeReader(self.store)  # As in a node, its cache outlives compactions and repairs.
         self._load()
 
     def _load(self) -> None:
@@ -295,7 +296,8 @@ class ModelReplica:
         if self.index.snapshots.is_complete:
             for entry in self._author.entries[self._reference.applied : self.index.applied]:
                 self._reference.apply(entry)
-            assert view(self.store, self.index) == view(self._author.store, self._reference)
+            expected = view(self._author.store, self._reference, RangeReader(self._author.store))
+            assert view(self.store, self.index, self._reader) == expected
 
 
 class Model:

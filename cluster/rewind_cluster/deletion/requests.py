@@ -12,6 +12,7 @@ import msgspec
 from rewind_cluster.columns import Column
 from rewind_cluster.deletion.records import Deletion, VersionRanges
 from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.names import shown
 from rewind_cluster.records import VERSION_MAX
 
 ERASED_VERSIONS_MAX = 4096  # One request names at most so many versions, which keeps its tombstone below 100 KB.
@@ -35,7 +36,7 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
     def check(self) -> None:
         """Raise `InvalidArgumentError` if the request is invalid. It is not compared with the stream's version."""
         if not 1 <= self.before <= VERSION_MAX:
-            raise InvalidArgumentError(f"before {self.before} is not a version: give 1 or more")
+            raise InvalidArgumentError(f"before {shown(self.before)} is not a version: give 1 or more")
         if self.versions is None:
             return
         if not 1 <= len(self.versions) <= ERASED_VERSIONS_MAX:

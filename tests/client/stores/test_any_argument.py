@@ -34,6 +34,7 @@ EVENT = NewEvent("T", b"")
 BAD_ARGUMENT = (rewind.InvalidArgument, rewind.TooLarge)
 # The answers to valid arguments that do not fit the state, or to a timeout of a microsecond.
 NO_FAULT = (rewind.WrongExpectedVersion, rewind.StaleMark, rewind.ContextNotFound, rewind.CrossPartition)
+NO_FAULT += (rewind.EventsDeleted,)
 TOO_SOON = (rewind.DeadlineExceeded, rewind.Unavailable, rewind.OutcomeUnknown)
 
 
@@ -99,7 +100,11 @@ REQUIRED = {
     "appends": [("s", EVENT, rewind.ANY)],
     "name": Text("g"),
     "after": None,
+    "before": 1,
+    "versions": [1],
+    "context": Text("default"),  # Retention must not apply to the subject's own context.
 }
+DELETING = {"delete_stream", "truncate_stream", "erase"}
 CLOSING = {"close", "open_context"}
 Call = Callable[["Subject", Any], object]
 
@@ -149,6 +154,10 @@ async def awaited(result: Any) -> Any:
 def call_store(method: str, argument: str, subject: Subject, value: Any) -> object:
     parameters = inspect.signature(getattr(subject.shell.store, method)).parameters
     valid = {name: REQUIRED[name] for name, each in parameters.items() if each.default is each.empty}
+    if method in DELETING:
+        # Other calls need the history of "s", and the subject's groups would make a deletion wait.
+        valid |= {"stream": Text("doomed")} | ({} if method == "erase" else {"force": True})
+        subject.call("append", "doomed", EVENT)
     if method == "delete_group":
         valid["name"] = Text("gone")
         subject.call("reset_group", "gone", None)

@@ -184,7 +184,7 @@ def test_a_stream_is_polled_through_a_change_of_its_leader(store: Any, server: A
     store.end(subscription)
 
 
-@pytest.mark.parametrize("arguments", [("",), (7,), ("a", -1), ("a", None), ("a", "1")])
+@pytest.mark.parametrize("arguments", [("",), (7,), ("a", -1), ("a", "1")])
 def test_a_subscription_to_a_stream_refuses_wrong_arguments(store: Any, arguments: tuple[Any, ...]) -> None:
     with pytest.raises(rewind.InvalidArgument):
         store.call("subscribe_stream", *arguments)

@@ -19,6 +19,7 @@ from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.health.attention import attention
 from rewind_node.loop import turn
 from rewind_node.partition.replica import Replica
+from rewind_node.storage import lmdb_engine
 from rewind_node.storage.journal import Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
@@ -77,11 +78,11 @@ BUGS = (
             1,
             (
                 Change(
-                    LmdbEngine.open.__func__,  # type: ignore[attr-defined]
+                    lmdb_engine._open_for_writing,
                     """
-                    - path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=True, writemap=False
-                    + path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=False, writemap=False
-                    """,
+                    - return open_environment(path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=True, writemap=False)
+                    + return open_environment(path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=False, writemap=False)
+                    """,  # noqa: E501 - It quotes a line of the source.
                 ),
             ),
         ),

@@ -98,6 +98,8 @@ def _denied(user: User, what: str, flag: str) -> Denial:
 
 
 def _cut(user: User, cluster_map: ClusterMap, message: ranges.Cut) -> Denial | None:
+    # Two context numbers are special. `DELETIONS` asks for the progress of deletions, which every user may see.
+    # `WHOLE_LOG` asks for log indexes, as a backup does.
     if message.context == ranges.DELETIONS:
         return None
     check = _backup if message.context == ranges.WHOLE_LOG else _READ

@@ -1,6 +1,7 @@
-"""The JSON API for contexts, streams and events, assembled from lookups. `authorization` checks access.
+"""The JSON API for contexts, streams and events, assembled from lookups (read-only queries to the node).
 
 Names go in the query, never in the path, because a stream can be called `..` or `a//b`, which proxies normalize.
+The module `authorization` checks access.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Lookup execution: choosing the best node, and reading from its applied state.
+"""Execution of lookups (the dashboard's read-only queries): choosing the best node, and reading its applied state.
 
 No quorum is consulted, because operators need to see events most when the cluster is broken. Results are therefore
 committed, but can lack the latest appends.
@@ -39,6 +39,7 @@ def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
         return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT)
     names = state.map.context_numbers if lookup.name is None else [lookup.name]
     contexts = [_context(state.map, name) for name in names]
+    # An ordered context lives in one partition. Any other has `partition` 0, and spans all data partitions.
     last = len(state.map.partitions)
     return Found(lookup.request, [[each.name, each.partition or 1, each.partition or last] for each in contexts])
 

@@ -1,4 +1,7 @@
-"""The node's metrics in Prometheus format, from the last snapshot that the admin process has received."""
+"""The node's metrics in Prometheus format, from the last snapshot that the admin process has received.
+
+A *snapshot* here is the node's periodic message to that process, with its readiness, status and metrics.
+"""
 
 from collections.abc import Callable, Iterator
 from itertools import accumulate
@@ -49,6 +52,7 @@ def _definition(kind: str, name: str) -> Definition:
 def _numbers(
     family: type[CounterMetricFamily | GaugeMetricFamily], definition: Definition, value: float | list[Any]
 ) -> Metric:
+    # A metric with labels is a list of (labels, number) pairs.
     if not isinstance(value, list):
         return family(definition.name, definition.help, value)
     label_names = sorted({key for labels, _ in value for key in labels} or {definition.label})

@@ -42,6 +42,7 @@ class Throughput:
 
     @property
     def _end(self) -> int:
+        """The number of the first step that is too recent to be shown."""
         return (self._now_us - REPORT_DELAY_US) // STEP_US
 
     def _spread(self, events: int, from_us: int, to_us: int) -> None:

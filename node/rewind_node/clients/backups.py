@@ -1,4 +1,7 @@
-"""Requests of `rewind backup run`: reading logs, and reporting a recovery point."""
+"""Requests of `rewind backup run`: reading logs, and reporting a recovery point.
+
+A *recovery point* is a time up to which a backup has every event of every partition.
+"""
 
 from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import BackupNoted, Code, Failed, NoteBackup, ReadLog
@@ -16,7 +19,7 @@ class BackupRequests:
         self._throttle = throttle
 
     def read_log(self, client: Client, message: ReadLog) -> None:
-        """Queue a log read behind the throttle."""
+        """Queue a log read at the throttle, which limits the share of a busy node's time that backups take."""
         if self._check_level(client, message.request):
             self._throttle.queue_log_read(client, message)
 
@@ -34,6 +37,7 @@ class BackupRequests:
         assert cluster_map is not None
         obstacle = level_obstacle(cluster_map, feature_levels.V0_3)
         if obstacle:
-            # The client has had a cut, so this node's map only lags, and another node can answer.
+            # A backup begins with a `Cut` request, which needs this level too. So the cluster has the level, and only
+            # this node's map lags. `NOT_READY` sends the client to another node.
             self._state.outbox.send(client, Failed(request, Code.NOT_READY, obstacle, "", 0))
         return not obstacle

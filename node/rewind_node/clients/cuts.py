@@ -27,7 +27,7 @@ from rewind_node.placement.deletion_progress import waiting_report
 from rewind_node.state import State, is_map_current
 
 REQUESTS_MAX = 8192  # Each of the clients that a node admits may have two requests waiting.
-CLIENT_INTERVAL_US = 500  # Each client of a round delays the next by five times the cost of its request.
+CLIENT_INTERVAL_US = 500  # Each client of a round delays the next round by this: five times its request's cost.
 CLIENTS_COUNTED_MAX = 1000  # This keeps rounds at most half a second apart.
 
 
@@ -62,7 +62,7 @@ class Cuts:
         self._queued: dict[int, list[_Request]] = {}  # They wait for the next round, by partition.
         self._pending: dict[int, _Proposal] = {}  # Each partition has its newest unresolved proposal here.
         self._resolved: dict[int, tuple[int, int]] = {}  # Each partition has its last resolved (term, timestamp) here.
-        # The rounds of these partitions began before their timestamp was on this disk.
+        # These partitions began their rounds before the timestamp was on this node's disk.
         self._awaiting_disk: list[int] = []
         self._round_us = -FOREVER_US  # The last round began at this time.
         self._served: set[bytes] = set()  # The last round has served the clients with these routes.
@@ -89,7 +89,8 @@ class Cuts:
     def work(self) -> None:
         """Start a round if one is due. Call it after a turn's messages are handled, so that they share the round."""
         state = self._state
-        # A sole voter gets no heartbeat reply that would give it a turn after the commit.
+        # The timestamp is on disk now, so these replicas must check their rounds again. A heartbeat reply would make
+        # them do so, but a sole voter gets none.
         for replica in self._led(self._awaiting_disk):
             state.touch(replica)
         self._awaiting_disk.clear()
@@ -216,7 +217,11 @@ class Cuts:
 
 
 def _row(state: State, replica: Replica, context: int, timestamp: int) -> CutRow:
-    """Return a partition's row for a resolved timestamp, or raise `DamagedError`."""
+    """Return a partition's row for a resolved timestamp, or raise `DamagedError`.
+
+    Two context numbers are special: `WHOLE_LOG` asks for a log index instead of a position, and `DELETIONS` for the
+    map's index and the progress of deletions.
+    """
     if context == DELETIONS and isinstance(replica, DataPartition):
         assert state.map is not None
         return CutRow(replica.partition, state.map.index, timestamp, waiting_report(state, replica))

@@ -1,7 +1,7 @@
 """Operator commands, at the leader of partition 0: their effect is forecast first, and then they are started.
 
-A forecast can take many steps, of some milliseconds each with a thousand partitions. So each step is queued as an empty
-change of the map, and clients' appends run in between.
+A forecast can take many steps, and with a thousand partitions each takes some milliseconds. So the steps go one by one
+through partition 0's queue of map changes, and clients' appends run in between. Only the last step changes the map.
 """
 
 from collections.abc import Callable, Sequence

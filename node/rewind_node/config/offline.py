@@ -21,8 +21,8 @@ def resolve_offline(flags: Mapping[str, object], environment: Mapping[str, str])
 def check_owner(directory: Path) -> None:
     """Raise `UsageError` if a data directory belongs to another user, whose node could not open the files we write.
 
-    If root owns the directory, only the `shard-*` entries in it are checked, because Kubernetes provides volumes that
-    belong to root whichever user runs the node.
+    If root owns the directory, only its database folders (`shard-*`) are checked, because Kubernetes provides volumes
+    that belong to root whichever user runs the node.
     """
     owners = {}
     with suppress(FileNotFoundError, NotADirectoryError):

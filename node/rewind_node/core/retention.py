@@ -6,7 +6,8 @@ of ten seconds or more, a leader logs what was due a step ago. A reader that sta
 therefore has a step's head start, and an event expires at most two steps late.
 
 Expiry cannot be undone, so every doubt pauses it: a map that partition 0's leader has not confirmed lately, a clock
-that is ahead of the others, or a clock that has jumped forward. A deleted context gets its final watermark at once.
+that is ahead of the others, or a clock that has jumped forward. A deleted context does not wait for a step: its *final*
+watermark, which expires all its events, is logged at once.
 """
 
 from dataclasses import dataclass
@@ -46,13 +47,16 @@ class RetentionEnforcer:
         self._state = state
         # A key is a partition and a policy with only one of its limits. So a changed policy begins a new step.
         self._steps: dict[tuple[int, Retention], _Step] = {}
-        self._situation: object = None  # The steps were last advanced in this situation, and are due at `_next_us`.
+        # The situation is the map's index, whether the clock is trusted, and the partitions led with their terms.
+        # The steps are advanced again when it changes, or at `_next_us`, when the first of them ends.
+        self._situation: object = None
         self._next_us = 0
+        # These are the times of the last call of `work`, and of the first call after the process was last suspended.
         self._worked_us = self._awake_us = state.now_us
-        self._offset_us = state.wall_us - state.now_us
+        self._offset_us = state.wall_us - state.now_us  # A change of this difference reveals a clock jump.
         self._paused_until_us = 0  # `max_age` is paused until then, because the clock has jumped.
         self._jump_us = 0
-        self._check_us = 0
+        self._check_us = 0  # Deleted contexts and warnings are next checked at this time.
 
     def work(self) -> None:
         """Log the watermarks that are due; to be called every `POLL_US`."""

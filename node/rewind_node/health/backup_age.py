@@ -1,4 +1,7 @@
-"""The age of the last backup, in the status and as an attention line."""
+"""The age of the last backup, in the status and as an attention line (a health problem that the status lists).
+
+The age is that of the newest *recovery point*: a time up to which the backup has every event.
+"""
 
 from rewind_cluster.clock import microseconds
 from rewind_cluster.status import BackupStatus

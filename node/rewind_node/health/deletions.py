@@ -1,4 +1,7 @@
-"""Deleted data that is not gone yet, in the status and as attention lines."""
+"""Deleted data that may still be in nodes' files, in the status and as attention lines (health problems).
+
+A `Stage` is the step that a partition's deleted data waits for; see `rewind_node.placement.deletion_progress`.
+"""
 
 from collections import defaultdict
 

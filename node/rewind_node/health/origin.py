@@ -1,4 +1,8 @@
-"""The origin of a restored or recovered cluster, as the status shows it."""
+"""The origin of a restored or recovered cluster, as the status shows it.
+
+It comes from the *lineage* in the bootstrap record, which names the source cluster, the nodes that were lost, and each
+partition's *fork point*: the last log entry that the partition has inherited.
+"""
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import microseconds
@@ -24,5 +28,8 @@ def origin(bootstrap_record: BootstrapRecord | None) -> OriginStatus | None:
 
 
 def entry_time(timestamp: int) -> str | None:
-    """Return the time of a log's last entry. A log without records has none, because its entries are only counted."""
+    """Return the time of a log's last entry, or None if the log has no records.
+
+    An entry without records is stamped one above its predecessor, so the timestamps of such a log stay near 0.
+    """
     return shown_time(time_us) if (time_us := microseconds(timestamp)) else None

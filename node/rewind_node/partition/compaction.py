@@ -42,6 +42,8 @@ Steps = Iterator[int]  # Work in steps, each of which yields its cost in bytes. 
 def is_due(index: EventIndex, compacted: int) -> bool:
     """Return whether a replica is complete, and its checkpoint has a verified snapshot beyond `compacted`.
 
+    `compacted` is the last index of the previous pass's snapshot. See `snapshots` for *complete* and *horizon*.
+
     A pass that has failed its self-check is not repeated under the same snapshot.
     """
     snapshot, failure = index.snapshots.checkpointed, index.snapshots.failure
@@ -181,7 +183,8 @@ class Compaction:
             for index, deletion in deletions:
                 for first, last in ((1, deletion.first_version - 1), *deletion.erased):
                     yield from self._entries_of_versions(context, stream, first, last, index)
-        # The stream index omits the rows up to the applied watermark, which may be later than the snapshot.
+        # The stream index omits the rows up to the applied watermark, which may be later than the snapshot. So all
+        # entries up to that watermark are candidates too.
         for rows in self._position_rows(context, self._index.deletions.watermark(context).position):
             yield [row.index for row in rows]
 

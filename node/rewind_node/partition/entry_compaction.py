@@ -1,5 +1,8 @@
 """Compaction of single entries: removing deleted events, erasing others, and merging entries without events into gaps.
 
+An entry that has lost some of its events becomes a *partial entry*. A *gap* replaces adjacent entries that have none
+left. Both name their `horizon`: the index of the snapshot that makes up for what they lack (see `snapshots`).
+
 These functions are pure. `check_compacted` guards against their own bugs, which would destroy the same data on all
 replicas within seconds: it decodes a result, and compares it with the original and with the replica's applied state.
 """
@@ -87,6 +90,7 @@ def _pack_runs(run: RecordBatch, events: Events, offsets: Sequence[int]) -> Iter
     """Yield a record for each stretch of consecutive `offsets` of a run. Events of different parts stay apart."""
     names = _stream_versions(run)
     parts = [part for part, count in enumerate(run.counts or [1] * len(run.streams)) for _ in range(count)]
+    # Consecutive offsets differ from their places in the list by the same amount.
     for _, pairs in groupby(enumerate(offsets), key=lambda pair: pair[1] - pair[0]):
         stretch = [offset for _, offset in pairs]
         by_part = [list(group) for _, group in groupby(stretch, key=parts.__getitem__)]

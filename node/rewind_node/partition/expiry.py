@@ -1,5 +1,8 @@
 """Expiry: which of a context's events a retention policy makes due, and the watermark that removes them.
 
+An event is *due* once it exceeds the policy's age or count. It *expires* when the leader logs a (low) watermark: a
+record that removes the context's events up to a position.
+
 These functions only read a replica's applied state. `rewind_node.core.retention` decides when to log a watermark.
 """
 
@@ -32,7 +35,8 @@ def watermark_up_to(index: EventIndex, store: Store, context: int, position: int
             raise DamagedError(f"context {context} has a hole at position {position} of partition {index.partition}")
         if position == row.last_position:
             first_position, timestamp = store.entry_position_and_timestamp(index.partition, row.index)
-            # A row without a first position leads to a gap, whose timestamp stands for those of all its events.
+            # An entry's events have consecutive timestamps. But a gap (an entry that replaces compacted ones, and has
+            # first position 0) has one timestamp for all the events that it replaces.
             return Watermark(context, position, row.index, timestamp + (row.count - 1 if first_position else 0))
-        position = row.first_position - 1
+        position = row.first_position - 1  # The entry has later events too, so try the one before it.
     return None

@@ -1,6 +1,9 @@
 """The hiding of deleted and erased events from readers, in log entries that compaction has not rewritten yet.
 
 The result is what the compacted entry would give, so a reader cannot tell whether a replica has compacted its log.
+A *deleted* event is left out. An *erased* event keeps its place, but loses its ID, data and metadata.
+
+A *run* is a record batch: consecutive appends of one session. A *part* is the events of one append to one stream.
 """
 
 from collections.abc import Iterator, Mapping
@@ -18,7 +21,7 @@ _NONE = StreamDeletions()
 
 
 def hide_in_part(part: ChunkRow, deletions: StreamDeletions) -> ChunkRow:
-    """Return what readers see of one append to a stream. Its last event must not be deleted."""
+    """Return what readers see of a part. The caller leaves out parts whose events are all deleted."""
     skipped = max(0, deletions.first_version - part.first_version)
     if not skipped and not deletions.erased:
         return part

@@ -1,6 +1,11 @@
-"""The record `GONE`, and the applied state that says since when a partition has deletions that are not gone yet.
+"""Pending deletions: those whose data may still be in some node's files, and the log record `GONE` that ends them.
 
-The state is a function of the log, and is part of every snapshot, because compaction removes the records behind it.
+Deleted data is *gone* once all replicas have compacted their logs and all nodes have defragmented their databases. The
+leader then logs `GONE`. `PendingDeletions` is a function of the log. It is part of every snapshot, because compaction
+removes the records that it is computed from.
+
+A deleted context is special: partition 0 deletes it first, and a data partition later logs a *final watermark* that
+expires all its events. The deletion counts as pending from the earlier of those two times.
 """
 
 from collections.abc import Sequence
@@ -13,11 +18,12 @@ from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.wire import check_shape
 
-CONTEXTS_MAX = 128  # Further deleted contexts share the last item, which delays `gone_before` but bounds the state.
+# This bounds `PendingDeletions.contexts`. Further contexts are merged into its last item, so they count as gone later.
+CONTEXTS_MAX = 128
 
 
 class Gone(NamedTuple):
-    """The record that all which was deleted before a snapshot is in no file of any node of one cluster.
+    """The record `GONE`: nothing that was deleted before a snapshot is left in the files of one cluster's nodes.
 
     `snapshot` is the index of the snapshot's last entry, which is stamped `timestamp` or later.
     """
@@ -43,9 +49,11 @@ def unpack_gone(payload: Sequence[Any]) -> Gone:
 class PendingDeletions(msgspec.Struct, frozen=True, array_like=True):
     """A partition's deletions that no `GONE` covers. Each timestamp and index is 0 for none.
 
-    `first`: the timestamp of the earliest deletion ever. `since`: no pending one is stamped earlier. `last`: the index
-    of the newest. `snapshot` and `cluster_id` are those of the newest `GONE`. `contexts` has the index of each pending
-    final watermark, with the timestamp at which partition 0 deleted its context.
+    - `first`: the timestamp of the partition's earliest deletion, pending or not.
+    - `since`: a lower bound for the timestamps of the pending deletions.
+    - `last`: the log index of the newest deletion.
+    - `snapshot`, `cluster_id`: those of the newest `GONE`.
+    - `contexts`: for each pending final watermark, its log index and when partition 0 deleted its context.
     """
 
     first: int = 0
@@ -58,7 +66,8 @@ class PendingDeletions(msgspec.Struct, frozen=True, array_like=True):
     def pending_since(self, cluster_id: str) -> int:
         """Return the timestamp before which all deletions are gone from a cluster, or 0 if all are gone.
 
-        An ancestor's `GONE` does not count, because a restore may have brought the data back.
+        A `GONE` of an ancestor (a cluster that this one was restored or recovered from) does not count, because a
+        restore may have brought the data back.
         """
         if cluster_id != self.cluster_id:
             return self.first
@@ -80,7 +89,8 @@ class PendingDeletions(msgspec.Struct, frozen=True, array_like=True):
     def after_gone(self, gone: Gone) -> "PendingDeletions":
         """Return the state after a `GONE`."""
         is_inherited = gone.cluster_id != self.cluster_id
-        # An ancestor has dropped the items of contexts up to its snapshot, so an older one says too little.
+        # A `GONE` for an older snapshot is ignored even if the newer one is an ancestor's. `contexts` has lost its
+        # items up to the newer snapshot, so it could not show what is still pending.
         if gone.snapshot < self.snapshot or (gone.snapshot == self.snapshot and not is_inherited):
             return self
         since = 0 if self.last <= gone.snapshot else max(self.since, gone.timestamp)

@@ -89,7 +89,7 @@ class SnapshotState:
         self.row = self.checkpointed = store.snapshot_row(partition)
         self.pending = PendingDeletions.unpack(self.row.pending)
         self.is_complete = self.row.last >= self.row.horizon
-        self.failure: tuple[int, str] | None = None  # A failed compaction leaves its snapshot's index and the reason.
+        self.failure: tuple[int, str] | None = None  # After a failed compaction: its snapshot's index and the reason.
         self._owners: dict[int, str] | None = None  # These are read from the newest snapshot when first needed.
 
     @property
@@ -149,7 +149,8 @@ class SnapshotState:
     def owner(self, session: int) -> str | None:
         """Return the client ID of a session that the newest snapshot has, or None if the session is newer.
 
-        The entry that opened a newer session is never compacted at a complete replica.
+        A session's number is the index of the entry that opened it. For a newer session the caller can read that entry,
+        because a complete replica has not compacted it.
         """
         if session > self.row.last:
             return None

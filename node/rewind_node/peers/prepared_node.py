@@ -1,8 +1,9 @@
-"""The handshakes of a prepared node, and a cluster's answer to prepared nodes and to nodes of its ancestors.
+"""The handshakes after a recovery or a restore, which keep the old cluster and the new one apart.
 
 A node is *prepared* after `recover` or `restore`: its logs, from the *source* cluster, are to begin a new cluster. It
-enters only the cluster whose bootstrap record was made from those logs. A prepared node without logs may also join a
-cluster that descends from its source. If it finds any other running cluster, it acts as follows:
+describes them in a *log report*, and enters only the cluster whose bootstrap record was made from that report. The
+source is then an *ancestor* of the new cluster. A prepared node without logs may join any cluster that has its source
+as an ancestor. If a prepared node finds any other running cluster, it acts as follows:
 
 | the running cluster                                             | the prepared node                    |
 |-----------------------------------------------------------------|--------------------------------------|

@@ -49,6 +49,7 @@ class Compactor:
         for replica in self._state.replicas.values():
             if isinstance(replica, DataPartition) and replica.index.snapshots.row.last_deletion:
                 replica.index.streams.segments.compacted = replica.compacted
+                # Unlike `or`, the operator `|` makes both requests.
                 if replica.request_snapshot() | replica.request_checkpoint():
                     self._state.touch(replica)
                 if (

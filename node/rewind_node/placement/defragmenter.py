@@ -47,7 +47,7 @@ class Defragmenter:
     """The defragmentations of one node. The object is truthy while one runs, and `work` must then be called."""
 
     def __init__(self, state: State) -> None:
-        self.lacks_room = False
+        self.lacks_room = False  # This says that the last attempt failed for lack of disk space.
         self._state = state
         self._stored = Note()
         with suppress(DamagedError, msgspec.MsgspecError):  # Without the note, the node only defragments again.
@@ -57,7 +57,7 @@ class Defragmenter:
         self._failed_us: int | None = None
         # The next run waits until each partition here is compacted up to this snapshot index.
         self._awaited: dict[int, int] | None = None
-        # Each partition has its replica here, the index up to which that is compacted, and the timestamp there.
+        # By partition: the replica, the index up to which its log is compacted, and that entry's timestamp.
         self._compacted_times: dict[int, tuple[Replica, int, int]] = {}
 
     def __bool__(self) -> bool:
@@ -106,7 +106,7 @@ class Defragmenter:
         """Record the timestamp up to which each log is compacted, before the next compaction removes that entry."""
         for partition, replica in self._state.replicas.items():
             if replica.compacted and self._compacted_times.get(partition, ())[:2] != (replica, replica.compacted):
-                with suppress(DamagedError):  # The scrub finds it too.
+                with suppress(DamagedError):  # The background scrub of the log finds the damage too.
                     self._compacted_times[partition] = replica, replica.compacted, self._read_timestamp(replica)
 
     def _read_timestamp(self, replica: Replica) -> int:

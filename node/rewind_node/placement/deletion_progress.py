@@ -127,6 +127,7 @@ class DeletionProgress:
         return obstacles
 
     def _log_gone(self, replica: DataPartition, files: Files) -> None:
+        """Log `GONE` for the newest snapshot that all replicas' defragmentations cover, at most once per term."""
         state = self._state
         members = (files[member.node] for member in replica.raft.membership.members.values())
         snapshot, timestamp = min((row.defragged, row.timestamp) for row in members)

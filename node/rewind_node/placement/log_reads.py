@@ -1,6 +1,7 @@
-"""Log reads for backups: the queue of `ReadLog` requests, which the throttle serves one per slice.
+"""Log reads for backups: the queue of `ReadLog` requests.
 
-Any replica serves them, and only with entries that it knows to be committed.
+The throttle, which limits the share of a busy node's time that background work takes, serves one request at a time.
+Any replica serves them, but only with entries that it knows to be committed.
 """
 
 from typing import NamedTuple
@@ -66,7 +67,8 @@ class LogReads:
     def _can_answer(self, read: _Read) -> bool:
         """Return whether the first entry is committed here, or waiting for that is pointless.
 
-        The deadline ends only the wait for a lagging replica. Under a tight throttle every attempt would miss it.
+        A request's deadline ends only its wait for a lagging replica. A request that the throttle has delayed is still
+        served after its deadline, because under a tight throttle every retry would be late too.
         """
         state, message = self._state, read.message
         replica = state.replicas.get(message.partition)
@@ -76,7 +78,9 @@ class LogReads:
         state, message, commit = self._state, read.message, replica.raft.commit
         assert state.bootstrap_record is not None
         entries = replica.raft.log.slice(message.first, min(message.last, commit), RESPONSE_BYTES_MAX)
-        if entries[0].is_trimmed:  # A backup needs to know where the gap begins, to compare its history.
+        # `slice` cuts a gap (one entry that replaces several compacted ones) to begin at `first`. A backup needs the
+        # whole gap, to compare it with the history that it has.
+        if entries[0].is_trimmed:
             entries[0] = replica.raft.log.entry(message.first)
         bootstrap_record = state.bootstrap_record.pack() if message.partition == CONTROL else b""
         response = LogIs(message.request, entries[-1].index, bootstrap_record)

@@ -1,1 +1,1 @@
-"""Disaster recovery: the offline preparation of a data directory, and its logs' way into a new cluster."""
+"""Disaster recovery: preparing a stopped node's data directory, and taking its logs over into a new cluster."""

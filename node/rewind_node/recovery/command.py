@@ -1,4 +1,9 @@
-"""The command `rewind-node recover`: its options, and its description of a data directory."""
+"""The command `rewind-node recover`: its options, and its description of a data directory.
+
+With `--cluster` it *prepares* a stopped node's directory: it marks the logs there as those from which a new cluster is
+to be bootstrapped (see `preparation`). Without `--cluster` it only describes the directory. A *survivor* is a node of
+the old cluster that `--lost` does not name.
+"""
 
 import json
 import shlex
@@ -98,7 +103,7 @@ def _run(store: Store, options: NodeOptions, arguments: Arguments, recovery: Rec
         recovery = Recovery(recovery.lost, recovery.snapshot_time, recovery.accept_loss, damaged)
         prepared = preparation.plan_recovery(store, cluster_id, recovery)
     elif arguments.cluster is None and before is not None and recovery == Recovery():
-        prepared = before
+        prepared = before  # Without options, the command describes the existing preparation.
     report = read_log_report(store, prepared)
     if arguments.cluster is not None:
         preparation.prepare_recovery(store, cluster_id, recovery)
@@ -123,7 +128,7 @@ def _document(store: Store, options: NodeOptions, report: LogReport | None) -> d
     node_id = (store.node_value(NODE_ID_KEY) or b"").decode()
     nodes, lost, logs = (report.nodes, report.lost, report.logs) if report else ((), (), ())
     survivors = [node for node in nodes if node.id == node_id or (node.name not in lost and node.id not in lost)]
-    missing = []
+    missing = []  # These are the partitions of which no survivor is expected to have a usable log.
     if report and nodes and (cluster_map := old_cluster_map(store, report.logs)):
         others = {node.id for node in survivors} - {node_id}
         here = {log.partition for log in logs if log.voter}
@@ -221,7 +226,7 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
 
 
 def _retention_command(policy: dict[str, Any]) -> str:
-    """Return the command that sets a policy. Its age is rounded up if the command's six digits require that."""
+    """Return the command that sets a policy. It accepts six digits, so a longer age is rounded up to a larger unit."""
     age = "never"
     if age_us := (policy["max_age_seconds"] or 0) * 1_000_000:
         ages = [(-(-age_us // unit_us), unit, unit_us) for unit, unit_us in UNITS_US.items()]

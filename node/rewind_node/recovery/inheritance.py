@@ -1,7 +1,7 @@
 """Inheritance of logs: the replicas that a node has in a cluster that is bootstrapped over existing logs.
 
 Logs and indexes stay. Everything that tied them to the old cluster is replaced: replica ID, membership, term and vote.
-It all belongs to the commit that stores the bootstrap record, so a directory is in one cluster at any time.
+All of that happens in the commit that stores the bootstrap record, so a directory is in one cluster at any time.
 """
 
 from rewind_cluster.bootstrap import BootstrapRecord
@@ -18,7 +18,8 @@ from rewind_node.storage.store import ReplicaState, Store
 def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, report: LogReport | None) -> None:
     """Create the replicas that a bootstrap record with a lineage assigns to a node; the caller commits.
 
-    `report`: of this directory, if it is prepared. The deletion of logs that the new cluster cannot use is only begun.
+    `report` is None unless this directory is prepared. Of a data partition's log that the new cluster cannot use, only
+    the first slice is deleted here.
     """
     assert bootstrap_record.lineage is not None
     logs = {log.partition: log for log in report.logs} if report else {}
@@ -35,7 +36,8 @@ def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, 
                 _drop(store, partition, whole=partition == CONTROL)
             continue
         applied = 0
-        # The map is replayed from the applied entries of partition 0, so only the best log of it is of any use.
+        # A learner of partition 0 starts empty: the map is replayed from the applied entries, which must be those of
+        # the best log.
         if log is None or (partition == CONTROL and replica not in membership.voters):
             _create_empty(store, partition)
         else:
@@ -62,5 +64,6 @@ def _create_empty(store: Store, partition: int) -> None:
 
 
 def _drop(store: Store, partition: int, *, whole: bool) -> None:
+    """Delete a replica: all of it if `whole`, else only the first slice, which marks it as being deleted."""
     while not store.drop_partition(partition, SLICE_BYTES) and whole:
         pass

@@ -1,10 +1,14 @@
 """The log report of a prepared directory, read from its store: where each log ends, and what the old cluster was.
 
-Only the entries that are not applied yet are read, and the few that show where terms begin. Partition 0's log is read
-whole. A log in which that finds damage is verified from its start, and counts up to the damage.
+A directory is *prepared* after `recover` or `restore`. The bootstrap compares all seeds' reports to choose the logs
+that the new cluster continues (`rewind_node.peers.lineage`).
 
-A log that ends before its horizon counts as empty. It lacks the state and the tombstones of its compacted entries, and
-a replica that leads with it would wait for its snapshot for ever.
+Only the entries that are not applied yet are read, and the few that show where terms begin. Partition 0's log is read
+whole. If this reading finds damage, the log is verified from its start, and is reported as ending before the damage.
+
+A compacted entry names its *horizon*: the index of the snapshot that holds the state which compaction has removed. A
+log that ends before its horizon is *incomplete*, and counts as empty. It lacks the state and the tombstones of its
+compacted entries, and a replica that leads with it would wait for that snapshot for ever.
 """
 
 from collections.abc import Iterator
@@ -32,7 +36,8 @@ from rewind_node.storage.prepared import Prepared, Recovery, stored_bootstrap_re
 from rewind_node.storage.store import LogStore, ReplicaState, Store
 
 SLICE_BYTES = 4 * 1024 * 1024  # This many bytes of entries are in memory at once.
-# Every context with data is in one of these. So is a deleted one, whose final watermark would block its successor.
+# These tables show which context numbers are taken. A deleted context's number stays taken, because its final
+# watermark would block a new context with that number.
 CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS, layout.DELETIONS)
 
 
@@ -139,6 +144,7 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
                 if max(store.snapshot_row(partition).horizon, _horizon_after(log, state.applied)) > log.last_index:
                     return _Log(_incomplete_end(store, partition, max(state.term, log.last_term)), context)
                 return _Log(_end(partition, log, state.term, applied, voter=is_voter, damaged=False), context)
+    # The log or its replica state is damaged, so only the intact prefix of the log counts, and not as a voter's.
     if intact_index is None:
         intact_index = verify_log(store, partition)
     log = RaftLog(store.log_store(partition) if intact_index is None else _Prefix(store, partition, intact_index))

@@ -1,4 +1,9 @@
-"""Preparation of a stopped node's store for a recovery. It writes the row `prepared`, and changes no log."""
+"""Preparation of a stopped node's store for a recovery. It writes the row `prepared`, and changes no log.
+
+That row marks the logs as those from which a new cluster is to be bootstrapped (`rewind_node.storage.prepared`). When
+the node starts, it describes them to the other seeds in a *log report*. It may then enter only the cluster that was
+bootstrapped from a report with the same ID.
+"""
 
 from collections.abc import Callable
 
@@ -79,7 +84,8 @@ def report_at_start(store: Store, nonce: bytes) -> LogReport | None:
     """Return the log report of a node that starts, None if it is not prepared. Raises `UsageError`.
 
     The random `nonce` of the first such start becomes the report's ID. A copy of the directory from before that start
-    gets another ID, so it cannot enter the new cluster again. It may be a sole voter there, and would elect itself.
+    gets another ID, so it cannot enter the new cluster. Otherwise the copy could be a partition's sole first voter for
+    a second time, and would elect itself.
     """
     prepared = read_prepared(store)
     if prepared is None:

@@ -1,6 +1,10 @@
 """The catalog of a restore: which cluster, which time, and which chains lead there.
 
-The newest recovery point is the newest that any name mentions, reachable or not. So a missing or renamed file makes a
+A *chain* is a full backup and the incremental files that continue it; each file names its parent. A *recovery point* is
+a time up to which a backup has every event, and is part of the name of the file that completes it. A file is
+*reachable* if none of its ancestors is missing.
+
+The newest recovery point is the newest in any file's name, reachable or not. So a missing or renamed file makes a
 restore fail, and never makes it fall back to an earlier time unnoticed.
 """
 
@@ -57,7 +61,7 @@ class Catalog:
         return until_us or self.newest_us
 
     def check_descendants(self) -> None:
-        """Raise `UsageError` if a cluster that descends from this one has a newer backup."""
+        """Raise `UsageError` if a cluster that was restored or recovered from this one has a newer backup."""
         for chain in sorted(self._foreign_chains, key=lambda chain: chain.listed_until_us or 0, reverse=True):
             until_us = chain.listed_until_us or 0
             if until_us > self.newest_us and self.cluster_id in self._ancestors(chain):
@@ -67,7 +71,7 @@ class Catalog:
                 )
 
     def points_covering(self, until_us: int) -> list[tuple[Chain, FileName]]:
-        """Return the recovery points from which a time can be restored. The newest chain is first, as the shortest."""
+        """Return the recovery points from which a time can be restored, newest chain first: it has the fewest files."""
         return [(chain, point) for chain in reversed(self.chains) for point in chain.points_covering(until_us)]
 
     def listed_damage(self, until_us: int) -> list[DamagedFileError]:
@@ -114,5 +118,6 @@ def _choose_cluster(url: str, chains: list[Chain], wanted: str | None) -> str:
 
 
 def _written_time_us(error: RenamedFileError) -> int:
+    """Return the recovery point in a renamed file's original name, or 0."""
     name = FileName.parse(error.written_path)
     return name.time_us if name else 0

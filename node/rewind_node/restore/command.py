@@ -1,4 +1,8 @@
-"""The process of `rewind-node restore`: arguments, data directory, signals, exit codes, and the loop of a standby."""
+"""The process of `rewind-node restore`: arguments, data directory, signals, exit codes, and the loop of a standby.
+
+A *standby* is a restore with `--follow`. It keeps running, and applies each new *recovery point*: a time up to which
+the backup has every event.
+"""
 
 import os
 import re
@@ -36,7 +40,7 @@ if TYPE_CHECKING:
 READER_THREADS = 4
 POLL_INTERVAL_S = 0.5
 RETRY_INTERVAL_S = 5.0
-RELOAD_INTERVAL_S = 3600.0  # A standby then forgets the chains that have been pruned.
+RELOAD_INTERVAL_S = 3600.0  # A standby lists the whole repository this often, and so forgets pruned backups.
 TERMINATED = 128 + signal.SIGTERM  # A shell reports a terminated program with this code.
 _PARTITION_LIST = re.compile(r"\d{1,4}(,\d{1,4})*", re.ASCII)
 
@@ -146,6 +150,7 @@ def _parse_only(text: str | None) -> frozenset[int] | None:
 
 
 def _share_of(node: NodeOptions) -> Share | None:
+    """Return this seed's share of the partitions, or None if it restores them all."""
     if len(node.seeds) <= node.replication_factor or node.peer_advertise not in node.seeds:
         return None
     return Share(sorted(node.seeds).index(node.peer_advertise), len(node.seeds), node.replication_factor)
@@ -157,7 +162,7 @@ def _read_keys(path: Path | None) -> tuple[BackupKey, ...]:
 
 @contextmanager
 def _exit_codes() -> Iterator[None]:
-    """Give errors their exit codes. All other errors of backups get 7, as those of storage do."""
+    """Convert errors to those with the right exit code. Other backup errors exit with 7, as storage errors do."""
     try:
         yield
     except (InvalidArgumentError, MissingExtraError, WrongKeyError) as error:

@@ -1,8 +1,11 @@
 """The logs of a restore: entries are stored and applied as a follower would, and committed in slices.
 
-A stored log always ends with an entry of records. Other entries are stamped one above their predecessor, whenever they
-were written, so a log that ended with one would depend on how far the backup had got. They wait in `Progress` until an
-entry of records follows. Every commit leaves a state from which a later run resumes.
+All seeds that are restored to one time must get equal logs, so a stored log always ends with an entry of kind
+`RECORDS`. Only that kind is stamped with the time of its writing. Any other entry, such as a membership change, is
+stamped one above its predecessor, so it may be later than the restored time without showing it. Such entries *wait* in
+`Progress` until an entry of records follows them.
+
+A *run* is one execution of a restore. Every commit leaves a state from which a later run resumes.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -23,12 +26,12 @@ from rewind_node.storage.store import ReplicaState, Store
 COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and one fsync for so much costs little.
 SLICE_BYTES = 4 * 1024 * 1024
 DROPPED_ROWS = 100_000  # An index is deleted in commits of this size.
-COMPACTED_ROWS = 4096  # Each run ends with this much extra compaction, because a standby adds a segment every second.
+COMPACTED_ROWS = 4096  # A run ends by merging this many index rows, because a standby adds a segment every second.
 
 
 @dataclass(slots=True)
 class _Log:
-    """One partition. `end` includes the waiting entries. Partition 0 has no index.
+    """One partition's log. `end` includes the waiting entries. `index` is None for partition 0, which has no events.
 
     `rows` counts the index rows in memory since the last checkpoint, and one more for each entry.
     """
@@ -72,6 +75,7 @@ class RestoredLogs:
             log.end = log.end.after(new)
         except DamagedError as error:
             raise HistoryError(f"in partition {partition}, {error}") from None
+        # The first `count` new entries end with the last entry of records. They are stored, and the rest wait.
         count = next((place for place in range(len(new), 0, -1) if new[place - 1].kind is RECORDS), 0)
         waiting = self._progress.waiting
         stored = [*map(Entry.decode, waiting.pop(partition, ())), *new[:count]] if count else []
@@ -140,7 +144,8 @@ class RestoredLogs:
         log.rows += rows
         self._rows += rows
         index.checkpoint_and_compact()
-        # One limit for all partitions bounds memory however many there are, and the largest makes the best segment.
+        # All partitions share one limit, which bounds memory however many there are. The index with the most rows is
+        # written first, because it makes the largest segment.
         while self._rows > CHECKPOINT_ROWS:
             self._checkpoint(max(self._logs.values(), key=lambda other: other.rows))
 

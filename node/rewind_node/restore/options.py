@@ -13,14 +13,21 @@ from rewind_node.storage.store import Store
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The partitions of one of `seeds` nodes, the one at `place` in their sorted list."""
+    """One seed's share of the partitions, if there are more seeds than replicas of a partition.
+
+    `seeds` is the number of seeds, and `place` is this node's index in their sorted list.
+    """
 
     place: int
     seeds: int
     replication_factor: int
 
     def includes(self, partition: int) -> bool:
-        """Return whether this node takes a data partition. Each starts at the node after the previous one's last."""
+        """Return whether this node restores a data partition.
+
+        Replicas are assigned round-robin: with three replicas, partition 1 goes to the seeds 0 to 2, partition 2 to
+        the next three, and so on. An even number of replicas is rounded down.
+        """
         replicas = odd(min(self.replication_factor, self.seeds))
         return (self.place - (partition - 1) * replicas) % self.seeds < replicas
 
@@ -42,6 +49,7 @@ class RestoreOptions:
                 raise UsageError(f"--only: there is no partition {max(self.only)}; the backup has 0 to {count}")
             return {CONTROL, *self.only}
         prepared = read_prepared(store)
-        # In a recovery the other seeds are not restored, so no node would take the rest.
+        # After `rewind-node recover`, this node stands in for a lost one. The other seeds keep their logs and restore
+        # nothing, so this node ignores its share and takes all partitions.
         share = None if prepared and prepared.recovery else self.share
         return {CONTROL, *(number for number in range(1, count + 1) if share is None or share.includes(number))}

@@ -16,7 +16,7 @@ PROGRESS_INTERVAL_S = 5.0
 
 
 class Output:
-    """An `Observer` that logs progress, and the printer of results."""
+    """The restorer's `Observer`, which logs its progress. It also prints the results."""
 
     def __init__(self, *, as_json: bool, follows: bool) -> None:
         self._as_json = as_json
@@ -27,7 +27,7 @@ class Output:
         self._has_result = False
 
     def started(self, cluster_id: str, until_us: int, partitions: Sequence[int], entry_bytes: int) -> None:
-        """Log the time and size of the restore; for a standby, only of the first."""
+        """Log the time and size of the restore; a standby (`--follow`) logs only those of its first restore."""
         self._done_bytes, self._total_bytes = 0, entry_bytes
         self._copy_began_s = self._logged_s = time.monotonic()
         if not self._has_result:

@@ -2,6 +2,9 @@
 
 Each log is taken up to its last entry of records that begins at or before the time of the restore. So all seeds that
 are restored to one time have equal logs, whichever chain they use and however far the backup has got meanwhile.
+
+See `catalog` for *chain* and *recovery point*, and `logs` for *entry of records*. A name that ends in `_us` is a time
+in microseconds; `until` is the last hybrid logical clock timestamp of the microsecond `until_us`.
 """
 
 from collections.abc import Callable, Sequence
@@ -99,7 +102,7 @@ class Restorer:
         self._room_bytes = room_bytes
         self._executor = executor
         self._progress = read_progress(store)
-        self._row: Restore | None = None
+        self._row: Restore | None = None  # Each commit stores this in the row `prepared`. The first copy sets it.
         self._logs: RestoredLogs | None = None
 
     def restore(self, until_us: int | None = None) -> Restored:
@@ -118,6 +121,7 @@ class Restorer:
                 self._observer.warned(f"{failures[-1]}; trying {point.path} and its ancestors instead")
             try:
                 source = self._source(chain, point)
+                # Before `since_us` this chain's logs are incomplete, because they hold compacted entries.
                 if source.last_file.header.since_us > until_us:
                     compacted_until.append(source.last_file.header.since_us)
                     continue
@@ -200,7 +204,7 @@ class Restorer:
         return restored
 
     def _find_undone(self, until_us: int) -> Undone:
-        """Compare partition 0 with the rest of the backup, and count its deletions, as far as that is intact."""
+        """Return the revocations and deletions after `until_us`, from as much of the later backup as is intact."""
         newest_us = compared_us = self.catalog.newest_us
         if until_us == newest_us:
             return Undone()
@@ -260,7 +264,7 @@ class Restorer:
         )
 
     def _failure(self, failures: Sequence[BackupError], until_us: int) -> BackupError:
-        """Return the error to report. Another key or program comes first, because that loses nothing."""
+        """Return the error to report. A wrong key or a newer format precedes damage: fixing those loses no data."""
         if other := next((error for error in failures if not isinstance(error, DamagedFileError)), None):
             return other
         damage = [error for error in failures if isinstance(error, DamagedFileError)]

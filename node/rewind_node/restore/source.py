@@ -1,4 +1,8 @@
-"""The source of a restore: the blocks that some logs still need from the files that lead to one recovery point."""
+"""The source of a restore: it reads, from a backup's files, the entries that the restored logs still lack.
+
+A backup file consists of *blocks*, each with consecutive entries of one partition, and a *table* that lists them. Each
+incremental file names its parent. A source is one such file and its ancestors, back to the start of the full backup.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -30,7 +34,7 @@ class Plan(NamedTuple):
 
 
 class Source:
-    """One path through a chain. With an `executor`, its threads read ahead."""
+    """The file `point` of a chain of backups, and its ancestors. With an `executor`, its threads read ahead."""
 
     def __init__(
         self,
@@ -110,7 +114,7 @@ class Source:
         return self.last_file if name == self.last_file.name else self._open(name)
 
     def _map(self, function: Callable[[A], B], items: Iterable[A], ahead_max: int) -> Iterator[B]:
-        """Yield the results in order. The read-ahead grows with each, because a standby needs only the first few."""
+        """Yield the results in order. The read-ahead starts small, because a standby often needs only a few."""
         if self._executor is None:
             yield from map(function, items)
             return
@@ -133,6 +137,7 @@ def _needed_blocks(file: BackupFile, ends: Mapping[int, LogEnd], until: int) -> 
 
 def _continues(file: BackupFile, ends: Mapping[int, LogEnd]) -> bool:
     """Return whether logs with these ends have all the entries of a file's ancestors."""
+    # This is each log's last index before the file: before its first block there, or else its unchanged end.
     before = {partition: end.index for partition, end in enumerate(file.table.ends)}
     before |= {block.partition: block.first_index - 1 for block in reversed(file.table.blocks)}
     return all(before.get(partition, 0) <= end.index for partition, end in ends.items())

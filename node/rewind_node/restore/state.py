@@ -1,6 +1,7 @@
 """The state of a restore in its data directory, and the check that a directory may be restored into.
 
-This module needs none of the libraries for backups, so that an init container with nothing to do never loads them.
+This module imports none of the libraries that backups need. A Kubernetes init container repeats its restore at each
+start of the pod, and so finds out without loading them that there is nothing to do.
 """
 
 from contextlib import suppress
@@ -38,6 +39,7 @@ class Progress(msgspec.Struct, array_like=True):
     - `waiting`: by partition, the entries that were read but are not stored yet, because a restored log must end with
       an entry of records (see `logs`). If they were not kept here, a later run would have to search the backup for
       them, as far back as an idle partition's last election.
+    - `undone`: the later changes that the last finished run has undone.
     - `since_us`: the earliest time to which these logs can be restored, because they hold compacted entries.
     """
 
@@ -140,6 +142,7 @@ def _occupied(store: Store, contents: str) -> ForeignClusterError:
 def _count_events(store: Store, partition: int) -> int:
     """Return the number of events in a log, from each context's last position and the entries not applied yet."""
     heads: dict[int, int] = {}
+    # Each step finds the last row of one context, from the highest context number down.
     start, before = layout.partition_range(partition)
     while (row := store.engine.floor(layout.POSITIONS, before)) and start <= row[0] < before:
         _, context = layout.CONTEXT_KEY.unpack_from(row[0])

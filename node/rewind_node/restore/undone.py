@@ -1,4 +1,7 @@
-"""The changes in partition 0 that a restore to an earlier time reverts, and that an operator may have to repeat."""
+"""The changes in partition 0 that a restore to an earlier time reverts, and that an operator may have to repeat.
+
+They are the later revocations of users' keys and permissions and of HTTP tokens, and the later deletions of contexts.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -15,7 +18,7 @@ class UndoneChanges:
 
     def __init__(self, restored: Iterable[Entry]) -> None:
         self._access = Access()
-        self._last_context = 1
+        self._last_context = 1  # Contexts with higher numbers were created later, so the restore brings none back.
         self._users: set[str] = set()
         self._tokens: set[str] = set()
         self._deleted: set[int] = set()
@@ -48,6 +51,7 @@ def changes_in(entry: Entry) -> Iterator[Change]:
 
 
 def _has_less(later: User, restored: User | None) -> bool:
+    """Return whether a user has later lost a key or a permission that the restore gives back."""
     if restored is None:
         return False
     lost_keys = {key.file.key for key in restored.keys} - {key.file.key for key in later.keys}

@@ -2,7 +2,8 @@
 
 `rewind-node recover` and `rewind-node restore` write it. While it exists the directory counts as having no cluster,
 even if it still has the old one's bootstrap record. The commit that stores the new bootstrap record deletes it.
-Nothing here commits.
+The *source cluster* is the one that the logs come from. The caller commits the writes; see `put_restore` for the one
+exception.
 """
 
 from collections.abc import Sequence
@@ -18,7 +19,7 @@ from rewind_node.storage.layout import LEVEL_5_RECORDS, NODE
 from rewind_node.storage.store import Store
 
 PREPARED_KEY = "prepared"
-BOOTSTRAP_RECORD_KEY = "founding"
+BOOTSTRAP_RECORD_KEY = "founding"  # Released versions store the bootstrap record under this name.
 NODE_ID_KEY = "node-id"
 
 
@@ -48,7 +49,7 @@ class Recovery(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of the row. A directory has both parts if it was restored to stand in for a lost node."""
+    """The contents of the row. It has both `restore` and `recovery` if a restored node stands in for a lost one."""
 
     source_cluster: Text
     restore: Restore | None = None
@@ -94,6 +95,6 @@ def stored_bootstrap_record(store: Store) -> BootstrapRecord | None:
 
 
 def stored_ancestors(store: Store) -> Sequence[Ancestor]:
-    """Return the ancestors of the cluster that a directory belongs to; none if it belongs to no cluster."""
+    """Return the clusters that a directory's cluster was restored or recovered from; none if it has no cluster."""
     bootstrap_record = stored_bootstrap_record(store)
     return bootstrap_record.ancestors if bootstrap_record else ()

@@ -1,7 +1,8 @@
 """The stored clock: an upper bound of a node's hybrid logical clock, from which the node resumes after a restart.
 
-The bound is renewed in commits that happen anyway. Only a resolved timestamp forces a commit, because that promise must
-survive a crash even if the node has nothing else to write.
+The bound is renewed in commits that happen anyway. Only a *resolved timestamp* forces a commit. That is a leader's
+promise to stamp no further event at or below a timestamp, and it must survive a crash even if the node has nothing else
+to write.
 """
 
 from rewind_cluster.clock import COUNTER_BITS
@@ -10,11 +11,12 @@ from rewind_node.storage import layout
 from rewind_node.storage.store import Store
 
 CLOCK_KEY = "clock"
-MARGIN = 200_000 << COUNTER_BITS  # This is less than any restart takes, and saves a write in most commits.
+# The bound is set 200 ms ahead of the clock, so most commits need not write it. Any restart takes longer than that.
+MARGIN = 200_000 << COUNTER_BITS
 
 
 class StoredClock:
-    """The bound on disk, and the highest timestamp that it must reach."""
+    """The bound on disk (`durable`), and the highest timestamp that it must reach (`required`)."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -24,11 +26,11 @@ class StoredClock:
         self.required = 0  # This is the highest resolved timestamp that the node proposes or confirms.
 
     def require(self, timestamp: int) -> None:
-        """Have this turn commit, unless the bound on disk reaches `timestamp` already."""
+        """Make this iteration of the node's loop commit, unless the bound on disk reaches `timestamp` already."""
         self.required = max(self.required, timestamp)
 
     def renew(self, latest: int) -> None:
-        """Add a new bound to the next commit if `latest` has used half the margin, so that few commits are forced."""
+        """Add a new bound to the next commit once the clock (`latest`) is within half the margin of the old one."""
         if latest + MARGIN // 2 > self._written:
             self._written = latest + MARGIN
             self._store.put_node_value(CLOCK_KEY, layout.U64.pack(self._written))
@@ -46,6 +48,7 @@ def _load(store: Store) -> int | None:
         return None
     if stored is not None:
         return int(layout.U64.unpack(stored)[0])
-    # A row whose key is corrupt looks missing, but fails its checksum under the new key.
+    # The row also looks missing if its key is corrupt. Then some row of this table fails its checksum, which covers
+    # the key.
     rows = store.engine.scan(layout.NODE, b"", layout.CONTEXT_KEYS_END)
     return 0 if all(layout.has_valid_checksum(key, value) for key, value in rows) else None

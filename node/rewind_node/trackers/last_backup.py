@@ -1,7 +1,9 @@
 """The newest recovery point that a backup has reported, from which the status derives the backup's age.
 
+A *recovery point* is a time up to which a backup has every event of every partition.
+
 It is kept in each node's own table, not in a log, so that a backup of an idle cluster does not make the logs grow.
-Nodes also learn it from each other's reports, which covers those that were down, and those with a new disk.
+Nodes also learn it from each other's reports, so a node that was down or has a new disk catches up.
 """
 
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, microseconds
@@ -26,7 +28,8 @@ class LastBackup:
     def timestamp(self, wall_us: int) -> int:
         """Return the timestamp, or 0 if there is none.
 
-        One that was stored while the clock was far ahead counts as none, or it would hide failing backups for as long.
+        A timestamp far in the future, stored while the clock was wrong, counts as none. Otherwise it would hide failing
+        backups until that time had come.
         """
         return self._timestamp if microseconds(self._timestamp) <= wall_us + CLOCK_AHEAD_MAX_US else 0
 

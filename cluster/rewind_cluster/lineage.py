@@ -16,7 +16,7 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTEXT_NUMBER_MAX, PARTITIONS_MAX
 from rewind_cluster.wire import ENCODER, Number, Text
 
-ANCESTORS_MAX = 8  # Each adds a number per partition to the bootstrap record, which every hello carries.
+ANCESTORS_MAX = 8  # Each adds a number per partition to the bootstrap record, which every peer handshake carries.
 TERMS_REPORTED_MAX = 16  # The logs of a partition differ only within their last few terms.
 REASONS_MAX = 8  # A report needs no more reasons to wait, because any one holds up the bootstrap.
 TERM_MAX = 1 << 62  # The new cluster's terms go on from the reported ones, and must fit 64 bits.
@@ -27,8 +27,9 @@ T = TypeVar("T")
 class Ancestor(msgspec.Struct, frozen=True, array_like=True):
     """A cluster whose entries this one has inherited.
 
-    `until`: the timestamp to which its backup was restored, 0 if none was. `limits`: by partition, the checkpoint
-    limit, which is the timestamp up to which the inherited entries are known to be the ones that it had committed.
+    `until`: the timestamp to which its backup was restored, 0 if none was.
+    `limits`: by partition, the timestamp up to which the inherited entries are known to be the ones that the ancestor
+    had committed. Its readers' checkpoints stay valid up to this *checkpoint limit*.
     `recovered`: it was replaced by a recovery, so its remaining nodes must not go on.
     """
 
@@ -59,9 +60,11 @@ class ForkPoint(msgspec.Struct, frozen=True, array_like=True):
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """The part of a bootstrap record that describes the inherited logs, with a fork point for each partition.
 
-    `time`: the timestamp above which the new cluster's clocks start. `last_context`: the highest context number in any
-    log. `lost`: the names of the source cluster's nodes that a recovery went on without. `reported`: the `logs_digest`
-    of each of the bootstrap record's nodes. `created_us`: the first seed's wall clock at the bootstrap.
+    `time`: the timestamp above which the new cluster's clocks start.
+    `last_context`: the highest context number in any log.
+    `lost`: the names of the source cluster's nodes that a recovery went on without.
+    `reported`: the `logs_digest` of each of the bootstrap record's nodes.
+    `created_us`: the first seed's wall clock at the bootstrap.
     `ends_retention`: the inherited retention policies do not apply.
     """
 
@@ -121,10 +124,11 @@ class OldNode(msgspec.Struct, frozen=True, array_like=True):
 class LogReport(msgspec.Struct, frozen=True, array_like=True):
     """A prepared node's description of its logs, of their cluster, and of the command that prepared it.
 
-    `partitions`, `replication_factor` and `nodes` are 0 or empty if the directory does not know them. `until`: the
-    timestamp to which it was restored, or 0. `recovers`: `rewind-node recover` was run, with the three options that
-    follow. `reasons`: why the node holds up the bootstrap at the moment. `report_id`: random bytes that tell the
-    directory from its earlier copies.
+    `partitions`, `replication_factor` and `nodes` are 0 or empty if the node's data directory does not record them.
+    `until`: the timestamp to which the node was restored, or 0.
+    `recovers`: `rewind-node recover` was run; `lost`, `snapshot_time` and `accept_loss` are its options.
+    `reasons`: why the node holds up the bootstrap at the moment.
+    `report_id`: random bytes that distinguish the data directory from its earlier copies.
     """
 
     source_cluster: Text
@@ -141,7 +145,7 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
     accept_loss: tuple[Number, ...]
     reasons: Annotated[tuple[Text, ...], Meta(max_length=REASONS_MAX)] = ()
     report_id: bytes = b""
-    no_retention: bool = False  # It was restored with that option.
+    no_retention: bool = False  # The node was restored with `--no-retention`.
 
     @property
     def has_logs(self) -> bool:
@@ -158,7 +162,7 @@ def logs_digest(report: LogReport | None) -> bytes:
 
 
 def unpack_report(packed: bytes) -> LogReport | None:
-    """Return the log report of a hello, None for no bytes, or raise `ProtocolError`."""
+    """Return the log report in a peer's handshake, None for no bytes, or raise `ProtocolError`."""
     if not packed:
         return None
     report = decode("a log report", packed, LogReport)

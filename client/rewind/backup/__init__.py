@@ -1,6 +1,9 @@
 """The logic of `rewind backup`. It is not public API, and needs the extra `backup`.
 
-Only `threaded` does I/O or reads a clock. All else is written as the steps of `runtime`, which a simulator can drive.
+A *chain* is a full backup and its increments. A *cut* is a time up to which all logs are final. Once the logs are
+stored up to a cut, that time is a *recovery point*.
+
+Only `threaded` does I/O or reads a clock. The other modules use generators (see `runtime`) that a simulator can drive.
 
 | module | job |
 |---|---|

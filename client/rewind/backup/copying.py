@@ -1,5 +1,6 @@
 """Copying: reading the logs up to a cut, and writing them as the next files of one chain.
 
+A *cut* is a time up to which all logs are final, and a *chain* is a full backup with its increments.
 Memory is bounded by the reads in flight, the file that is being filled, and the file that is being written.
 Methods that return `Steps` are coroutines: they yield each future that they wait for, see `rewind.backup.runtime`.
 """
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 class Copier:
     """The copier into one chain. After an error it must not be used again.
 
-    `base` is the file that it continues, and `written` has the files that it has added.
+    `base` is the chain's last file before the copy, and `written` has the files that were added since.
     """
 
     def __init__(self, runtime: Runtime, source: Source, repository: Repository, writer: ChainWriter) -> None:
@@ -106,6 +107,7 @@ class Copier:
 
     def _write_file(self, until_us: int | None) -> Steps[None]:
         """Start to write the next file, but only once its parent is stored, so that a crash leaves no hole."""
+        # Every file holds the bootstrap record, which arrives only with entries of partition 0.
         if self._bootstrap_record is None:
             self._bootstrap_record = (yield from wait(self._source.read_log(CONTROL, 1, 1))).bootstrap_record
         yield from self._finish_write()

@@ -4,11 +4,12 @@ A cluster whose disks were all rolled back keeps its ID, and reuses log indexes.
 the lost events, so nothing may be added to it or deleted from it. Each entry's digest covers all earlier ones, so it is
 enough to compare the backup's last entry of each log.
 
-If compaction has put that entry inside a gap, its digest is lost. The gap must then have the entry's term, and the
-entry before the gap must not be stamped later than it. A rolled-back cluster elects anew, and stamps new entries
-later.
+Compaction may have replaced that entry and its neighbours by one *gap* entry, which loses its digest. The gap must then
+have the term of the backup's entry, and the entry before the gap must not have a later timestamp than the backup's.
+This detects a rollback, because a rolled-back cluster holds new elections and gives new entries later timestamps.
 
-The cut must be taken *after* the listing, or a concurrent run's newer file would look like a rollback.
+The *cut* (the cluster's time, and the end of each log) must be taken after the repository was listed. Otherwise a
+concurrent run's newer file would look like a rollback.
 """
 
 from collections.abc import Sequence
@@ -42,7 +43,7 @@ class RolledBackError(BackupError):
 def open_newest_file(
     runtime: Runtime, repository: Repository, chain: Chain, keys: Sequence[BackupKey]
 ) -> Steps[BackupFile | None]:
-    """Open a chain's newest file whose table is intact, even behind a hole. Raises `WrongKeyError`."""
+    """Open a chain's newest file whose table is intact, even if an earlier file is missing. Raises `WrongKeyError`."""
     for name in sorted(chain.sizes, reverse=True):
         try:
             return (yield from wait(runtime.call(partial(_open, repository, name, chain.sizes[name], keys))))

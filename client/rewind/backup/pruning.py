@@ -1,12 +1,13 @@
 """Pruning: deleting the chains that a newer one has replaced for at least `--keep`.
 
+A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events.
 These rules keep the last good copy, also while other runs work in the same repository:
 
-1. The chains come from a listing taken *before* the cut of the recovery point that this run has just reported. That
-   point is therefore later than any in the chains that it deletes.
+1. A run lists the chains *before* it chooses its own recovery point. That point is therefore later than any in the
+   chains that the run deletes.
 2. Only chains older than the *successor* are deleted. That is the newest chain which is complete, old enough and not
-   known to be damaged, and it must have passed a verification within the last day, and still open.
-3. A chain is deleted only if the cluster's logs continue it.
+   known to be damaged. It must have passed a verification within the last day, and its files must still be readable.
+3. A chain is deleted only if the cluster's logs continue it, because after a rollback it may hold lost events.
 4. Files are deleted newest first, so what a crash leaves is a valid, shorter chain.
 """
 
@@ -54,7 +55,7 @@ class Pruner:
         """Delete the chains that are older than a verified successor, and return their names."""
         older = chains[: chains.index(successor)]
         continued = list(chains[len(older) :])
-        for chain in reversed(older):  # A newer chain may be the evidence for an older one.
+        for chain in reversed(older):  # Without its key, a chain is checked by means of a newer one.
             with self._warning_if_kept(chain):
                 yield from self._check_history(chain, continued, cut)
                 continued.append(chain)
@@ -85,7 +86,8 @@ class Pruner:
         try:
             file = yield from open_newest_file(self._runtime, self._repository, chain, self._keys)
         except WrongKeyError:
-            # A run that wrote one recovery point to both chains had both secrets, and has compared the logs.
+            # The chain cannot be read, but it passes if it has the first recovery point of a chain in `continued`.
+            # The run that wrote this point to both chains had both secrets, and compared the logs then.
             times_us = {name.time_us for name in chain.sizes} - {0}
             if not any(each.first_point_us in times_us for each in continued):
                 raise

@@ -1,9 +1,12 @@
 """A backup run: an increment of the newest chain, after a full backup if one is due, and then pruning.
 
+A *chain* is a full backup with its increments. It is *complete* once the full backup has finished. A *cut* is a time up
+to which all logs are final. Once the logs are stored up to a cut, that time is a *recovery point*.
+
 An increment (1) lists the repository, (2) takes a cut, (3) checks that the logs continue the backup, (4) copies up to
 the cut, (5) lists again and reports the recovery point only if its chain is still the newest complete one, and (6)
 prunes. There are no locks. Concurrent runs make branches of a chain, each a valid backup, and step 5 keeps a run from
-reporting a point in a chain that another run is pruning.
+reporting a point in a chain that another run is pruning. Steps 1 to 3 together are the *survey*.
 
 Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
@@ -185,7 +188,7 @@ class Backup:
     def _next_full_us(self, survey: _Survey) -> int:
         """Return when the current chain is old enough to be replaced.
 
-        Its age counts from its first recovery point, or a full backup that takes long would be followed by the next.
+        Its age counts from its first recovery point. Otherwise a slow full backup would be followed by the next one.
         """
         newest = next(chain for chain in reversed(survey.chains) if chain.first_point_us)
         return (newest.first_point_us or 0) + self._policy.full_every_us
@@ -209,6 +212,7 @@ class Backup:
         copier = Copier(self._runtime, self._source, self._repository, writer)
         yield from copier.copy(cut, self._during_long_work)
         # The previous chain gets the new one's first recovery point too, so that it ends where the new one begins.
+        # Each copy may move on to a later cut, so the new chain catches up once more at the end.
         cut = yield from self._source.cut()
         yield from self._check_history(writer, cut)
         cut = yield from copier.copy(cut, self._show_progress)
@@ -262,7 +266,7 @@ class Backup:
     def _increment(self, cut: LogCut) -> Steps[RecoveryPoint | None]:
         """Continue the current chain to a cut. Return the recovery point, or None if it must not be reported.
 
-        That is when the chain is no longer the newest complete one, lacks a file of this run, or is marked as damaged.
+        It is None if the chain is no longer the newest complete one, lacks a file of this run, or is marked as damaged.
         """
         copier, cut = yield from self._copy_increment(cut)
         writer, base = copier.writer, copier.base
@@ -275,7 +279,7 @@ class Backup:
         if not newest or newest.name != writer.chain or own - newest.sizes.keys() or markers.is_marked_damaged(newest):
             return None
         if newest is not chains[-1] or newest.sizes.keys() - own:
-            self._listing_us = 0  # Another run works here too.
+            self._listing_us = 0  # Another run writes to this repository, so the next increment needs a survey.
         self._current = writer
         return RecoveryPoint(
             writer.cluster_id, writer.chain, cut.time_us, copier.events, copier.entry_bytes, copier.stored_bytes
@@ -316,7 +320,7 @@ class Backup:
             self._listener.warn(f"nothing is pruned, because chain {chain.name} cannot be verified: {error}")
             return False
         if verdict is None or not verdict.problems:
-            return verdict is not None
+            return verdict is not None  # Without a verdict, another run has pruned the chain meanwhile.
         if chain.name == point.chain:
             self._current = None
             raise BackupError(f"{verdict.problems[0]}; nothing is pruned, and the next run starts a new chain")

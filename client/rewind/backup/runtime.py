@@ -35,7 +35,7 @@ class Runtime(Protocol):
 
 
 class Progress(NamedTuple):
-    """The state of long work. `done` and `total` have any one unit; `size` is the number of bytes so far."""
+    """The state of long work. `done` and `total` count entries or bytes; `size` is the number of bytes so far."""
 
     action: str
     done: int
@@ -43,7 +43,7 @@ class Progress(NamedTuple):
     size: int
 
 
-OnProgress = Callable[[Progress], Steps[None]]  # It may do other work in between.
+OnProgress = Callable[[Progress], Steps[None]]  # It is a generator, so it can do I/O, such as a backup increment.
 
 
 def wait(future: Future[T]) -> Steps[T]:

@@ -1,4 +1,8 @@
-"""The cluster as the source of a backup: cuts of all logs, log reads, and the report of a recovery point."""
+"""The cluster as the source of a backup: cuts of all logs, log reads, and the report of a recovery point.
+
+A *cut* is a time up to which all logs are final. Once the logs are stored up to a cut, that time is a *recovery point*.
+Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
+"""
 
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -32,7 +36,7 @@ class LogCut(NamedTuple):
 
     @property
     def timestamp(self) -> int:
-        """The last timestamp that the cut covers."""
+        """The last hybrid timestamp that the cut covers: `time_us` with the highest logical counter."""
         return ((self.time_us + 1) << COUNTER_BITS) - 1
 
 
@@ -76,7 +80,8 @@ class Source:
     def read_log(self, partition: int, first: int, last: int) -> Future[LogChunk]:
         """Start a read of committed entries, which returns those from `first` on that fit into one response.
 
-        Gaps are returned whole, so the first may begin before `first`, and the last may end after `last`.
+        A *gap* is one entry that replaces several compacted ones. It is returned whole, so the result may begin before
+        `first` and end after `last`.
         """
 
         def accept(message: LogIs, frames: Sequence[Frame]) -> LogChunk:
@@ -100,7 +105,7 @@ class Source:
     def report(self, time_us: int) -> Steps[bool]:
         """Report a recovery point to all nodes, and return whether one has stored it.
 
-        Only the leaders are waited for, because another node may be down. That one learns it from the others.
+        Only the leaders are waited for, because any other node may be down. It later learns the point from its peers.
         """
         routing = self._core.routing
         leaders = {routing.leader(partition).node_id for partition in (CONTROL, *routing.partitions)}

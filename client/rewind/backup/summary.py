@@ -1,4 +1,7 @@
-"""The summary of a chain, for `rewind backup list`. It needs no key, and usually reads one header."""
+"""The summary of a chain (a full backup with its increments), for `rewind backup list`.
+
+It needs no key, and usually reads the header of only one file.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -13,8 +16,9 @@ from rewind_cluster.backups.repository import Repository
 
 
 class Summary(NamedTuple):
-    """A chain, and the header of its newest recovery point or else of another file; None if all are damaged.
+    """A row of the list.
 
+    `header`: that of the file with the newest recovery point, or else of another file; None if all are damaged.
     `ok`: no damage is known. Only a verification proves that there is none.
     """
 

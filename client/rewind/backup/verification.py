@@ -1,4 +1,8 @@
-"""Verification: reading every byte of a chain, and leaving the result in its folder."""
+"""Verification: reading every byte of a chain, and leaving the result in its folder as a *marker* file.
+
+A *chain* is a full backup with its increments. Each file continues its *parent*, and a missing parent is a *hole*.
+Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -115,6 +119,7 @@ class Verifier:
         if name.parent == NO_PARENT or parent_ends is not None:
             file.verify(parent_ends)
         else:
+            # An earlier file is damaged or missing, so only this file's own blocks can be checked.
             for _ in file.read_blocks(file.table.blocks):
                 pass
         return file

@@ -130,7 +130,7 @@ class _BackupStore(Store):
 
 
 def run_once(options: Options, repository: Repository, policy: Policy, *, full: bool) -> None:
-    """Reach one recovery point."""
+    """Back up once, up to a new recovery point."""
     with _BackupStore(options.target) as store, store.backup(repository, policy, Printer(options)) as backup:
         drive(backup.run(full=full))
 
@@ -145,7 +145,7 @@ def _terminate(*_: object) -> NoReturn:
 
 
 def run_repeatedly(options: Options, repository: Repository, policy: Policy, every_us: int, *, full: bool) -> None:
-    """Reach a recovery point at each interval until SIGTERM. `full` applies until the first one."""
+    """Back up at each interval until SIGTERM. `full` applies until the first run has succeeded."""
     printer = Printer(options)
     previous_handler = signal.signal(signal.SIGTERM, _terminate)
     try:

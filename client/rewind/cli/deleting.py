@@ -98,6 +98,7 @@ class _CountingStore(Store):
 
     def count_expiring(self, max_age: timedelta | None, max_events: int | None) -> int:
         """Return how many positions a policy would expire now, beyond those that have expired already."""
+        # Any seek also returns a partition's newest and last expired position. `due` is the last position to expire.
         extents = self._ask(partial(seek_position, 0))
         due = {number: extent.newest - max_events if max_events else 0 for number, extent in extents.items()}
         if max_age is not None:

@@ -35,7 +35,7 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
         raise click.UsageError("--before is no ISO time such as 2026-05-01T12:00:00Z") from None
     with options.cluster() as store:
         found = store.deletions()
-        # The cluster's clock defines the present, because this machine's may be behind that of a deletion.
+        # The cluster's clock defines the present, because this machine's may be behind a recent deletion's time.
         limit = limit or found.as_of
         if wait:
             found = _wait(store, found, limit)
@@ -48,7 +48,7 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
 
 
 def _wait(store: Store, found: Deletions, limit: datetime) -> Deletions:
-    """Ask until all before `limit` is gone, through outages too. Each new reason to wait is printed to stderr."""
+    """Poll until all data deleted before `limit` is gone, even during outages. Print new reasons to wait to stderr."""
     printed: set[str] = set()
     while found.gone_before < limit:
         lines = _reasons([each for each in found.waiting if each.since < limit])

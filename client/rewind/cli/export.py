@@ -23,7 +23,7 @@ from rewind_cluster.util.formatting import partition_list
 from rewind_cluster.util.terminal import escape_error
 
 CHECKED_STREAMS_MAX = 100_000  # An export by prefix checks this many streams for missing events, in some 15 MB.
-TIMESTAMP_DIGITS = range(18, 21)  # of a timestamp since 1971; an ISO date without dashes has eight
+TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; an ISO date without dashes has eight.
 
 
 @click.command()
@@ -80,7 +80,8 @@ def _parse_until(given: str) -> datetime | int:
 
 def _export_now(store: Store, stream: str | None, prefix: str) -> None:
     is_whole = stream is None and not prefix
-    marks = _marks(store) if is_whole else {}  # read first: a mark ahead of the events would skip work
+    # Marks are read first, because a mark that is ahead of the exported events would make its consumer skip work.
+    marks = _marks(store) if is_whole else {}
     _write_events(_events(store, stream, prefix), stream, prefix)
     _write_marks(marks)
     if is_whole and _marks(store) != marks:
@@ -109,7 +110,7 @@ def _export_until(store: Store, stream: str | None, prefix: str, until: datetime
 
 
 def _stream_until(store: Store, stream: str, until: datetime | int) -> Iterator[Event]:
-    list(store.read_all(until=until, limit=0))  # takes the cut, so that no event up to `until` is still in flight
+    list(store.read_all(until=until, limit=0))  # This empty read waits until no event up to `until` is still in flight.
     last = arguments.check_until(until)
     return takewhile(lambda event: event.timestamp <= last, store.read(stream, after=None))
 

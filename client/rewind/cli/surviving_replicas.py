@@ -1,7 +1,7 @@
 """Reads without any leader, to get data out of a cluster that has lost its majority: `--consistency any`.
 
 The reachable replicas may differ by much, because one can have been down for days. So all of them are asked, and each
-partition is read from the one that has the most.
+partition is read from the one that has the most events. *Marks* are the named numbers that appends can advance.
 """
 
 from collections.abc import Iterator, Mapping
@@ -78,7 +78,7 @@ class SurvivingReplicas(Store):
         return {each.partition: each for each in sorted(found, key=lambda it: (it.position, sum(it.marks.values())))}
 
     def events_of(self, replica: Replica, event_filter: Filter) -> Iterator[Event]:
-        """Yield the events that a replica has left. Raises `DeadlineExceeded` if it stops answering."""
+        """Yield a replica's undeleted events. Raises `DeadlineExceeded` if it stops answering."""
         through = 0
         while through < replica.position:
             request = request_types.read_range(
@@ -112,7 +112,7 @@ class SurvivingReplicas(Store):
             asked |= new
             requests = {(node_id, CONTROL): request_types.get_map(self.node_timeout_us) for node_id in new}
             for request in requests.values():
-                request.accept = lambda message, _: message.index  # a prefetched request must have a result
+                request.accept = lambda message, _: message.index  # `_ask` needs a result; any value will do.
             reachable |= {node_id for node_id, _ in self._ask(requests)}
         return reachable
 
@@ -130,7 +130,7 @@ class SurvivingReplicas(Store):
 
 
 def surviving_replicas(options: Options) -> SurvivingReplicas:
-    """Return a store, to be entered. It waits for each node as long as `--timeout` says, if that is given."""
+    """Return a store for a `with` block. If `--timeout` is given, that is how long it waits for each node."""
     store = SurvivingReplicas(options.target)
     if options.timeout_s is not None:
         store.node_timeout_us = options.target.timeout_us

@@ -1,7 +1,7 @@
 """Readers that retention has overtaken: the error that they get, or the warning if they skip expired events.
 
 A reader is overtaken in a partition if its position is below the partition's low watermark, which is the position of
-the last expired event. Nodes report the watermark with each range, and never refuse a reader because of it.
+the last expired event. Nodes send the watermark along with events, and leave it to the client to raise the error.
 """
 
 import logging
@@ -16,7 +16,7 @@ logger = logging.getLogger("rewind.client")
 def check_overtaken(
     origin: Origin, positions: Mapping[int, int], watermarks: Mapping[int, int], *, skip_expired: bool
 ) -> None:
-    """Raise `EventsDeleted` if a reader at `positions` is below one of the `watermarks`, or else log a warning."""
+    """Raise `EventsDeleted` if a reader at `positions` is below a watermark. With `skip_expired`, only warn."""
     passed = {number: expired for number, expired in watermarks.items() if positions[number] < expired}
     if not passed:
         return
@@ -36,7 +36,7 @@ def check_overtaken(
 def with_consumer_checkpoint(error: RewindError, checkpoint: str) -> RewindError:
     """Return the error that ends a subscription whose consumer is at `checkpoint`.
 
-    A feed knows only its own partition, so the checkpoint of its `EventsDeleted` lacks the others.
+    An `EventsDeleted` comes from one partition's cursor, so its checkpoint is completed here with the other partitions.
     """
     if not isinstance(error, EventsDeleted) or error.checkpoint is None:
         return error

@@ -1,8 +1,9 @@
 """The calls that delete events, the same for the blocking and the asyncio store.
 
-`delete_stream`, `truncate_stream` and `erase` each append a tombstone with a deletion request. Unless they are forced,
-the first two wait beforehand until the consumer groups have settled the events. A deletion is a generator of steps: it
-yields each call to make, and is sent its result or thrown its error. All steps share one deadline.
+`delete_stream`, `truncate_stream` and `erase` each append a tombstone event with a deletion request. Unless they are
+forced, the first two wait beforehand until the consumer groups have *settled* (acknowledged or parked) the events.
+A deletion is a generator of steps: it yields each call to make, and is sent its result or thrown its error. All steps
+share one deadline.
 """
 
 from collections.abc import Awaitable, Callable, Generator, Iterable

@@ -1,7 +1,8 @@
 """Old tokens and checkpoints: those of a cluster that this one was restored or recovered from.
 
-Positions are inherited unchanged, so an old token means the same events here, up to each partition's checkpoint limit.
-Beyond it the old cluster may have had events that were lost, and whose positions now belong to others.
+A token or checkpoint is a string with a cluster's ID and a position for each partition. This cluster has inherited the
+positions of such an *ancestor* unchanged, so an old token means the same events here, but only up to each partition's
+*checkpoint limit*. Beyond it the ancestor may have had events that were lost, and whose positions now belong to others.
 """
 
 from collections.abc import Collection, Iterable
@@ -27,8 +28,8 @@ class _OldToken(NamedTuple):
 class OldTokens:
     """The old tokens among one call's arguments.
 
-    Build the call from what `convert` returns. Before it sends or reveals anything, pass the results of `requests` to
-    `verify`. The object is true until that has succeeded, and false from the start if there is no old token.
+    Build the call from what `convert` returns. Before the call sends or returns anything, execute `requests` and pass
+    their results to `verify`. The object is truthy while it has old tokens that are not verified yet.
     """
 
     def __init__(

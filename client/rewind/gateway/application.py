@@ -35,7 +35,10 @@ T = TypeVar("T")
 
 
 class Application:
-    """The routes of a gateway. `checks_host`: serve only requests for `localhost` or an IP address."""
+    """The routes of a gateway. `checks_host`: serve only requests for `localhost` or an IP address.
+
+    Quotas bound the requests in progress, the bytes of their bodies, and the bytes of large responses (*pages*).
+    """
 
     def __init__(
         self, target: Target, stores: Stores, limits: Limits, stopping: asyncio.Event, *, checks_host: bool
@@ -104,7 +107,7 @@ class Application:
             query = Query(request.scope["query_string"], ("context", *route.parameters))
             body = await self._body(request, take) if route.method == "POST" else bytearray()
             answer = await self._in_context(caller, query, lambda store: route.answer(store, query, body))
-            body = bytearray()  # The quota is given back now, so the memory must not wait for a slow caller.
+            body = bytearray()  # Free the body along with its quota, because sending the response may take long.
         await self._send_json(send, answer)
 
     async def _subscribe(self, request: Request, send: Send) -> None:
@@ -115,7 +118,7 @@ class Application:
             await self._in_context(caller, query, lambda store: self._subscribers.serve(store, query, request, send))
 
     async def _in_context(self, caller: Caller, query: Query, call: Callable[[AsyncStore], Awaitable[T]]) -> T:
-        """Make a call in the request's context. If that was deleted, its name may belong to a new one by now."""
+        """Make a call in the request's context. If that was deleted, retry once: a new one may have its name."""
         context = query.text("context", self._target.context)
         store = await caller.store(context)
         try:

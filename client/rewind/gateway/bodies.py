@@ -15,7 +15,7 @@ from rewind.events import ANY, NewEvent
 from rewind.packing import PackedMetadata, pack_metadata
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
-# Valid metadata or marks take less as compact JSON, even if each character is written as an escape of six bytes.
+# Valid metadata or marks are smaller than this as compact JSON, even if each character is a six-byte escape.
 OBJECT_BYTES_MAX = 512 * 1024
 ABSENT = Raw()
 

@@ -67,7 +67,7 @@ class Connection(H11Protocol):
         return len(self.conn.trailing_data[0])
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
-        """Start the time for the first request."""
+        """Start the timeout for the first request."""
         super().connection_made(transport)
         self._enter(_Phase.RECEIVING, self._limits.request_s)
 
@@ -76,14 +76,14 @@ class Connection(H11Protocol):
         if self._phase is _Phase.REFUSED:
             return
         if self.is_busy and self.conn.their_state is h11.DONE and self._pipelined_bytes > self._limits.head_bytes:
-            # Uvicorn reads on with each POST, however many requests wait behind it. HTTP lets a server close instead.
+            # Uvicorn would buffer pipelined requests without limit. So drop them, and close after this response.
             self.cycle.keep_alive = False
             return
         super().data_received(data)
         self._update_phase()
 
     def on_response_complete(self) -> None:
-        """Start the time for the next request."""
+        """Start the timeout for the next request."""
         super().on_response_complete()
         self._update_phase()
 
@@ -107,13 +107,13 @@ class Connection(H11Protocol):
         return None if seconds is None else self.loop.call_later(seconds, self.transport.abort)
 
     def pause_writing(self) -> None:
-        """Start the time for the caller to read what is buffered."""
+        """Start the timeout within which the caller must read what is buffered."""
         super().pause_writing()
         limit_s = self._limits.stalled_subscriber_s if self._is_subscription else self._limits.request_s
         self._stall_timer = self._abort_after(limit_s, self._stall_timer)
 
     def resume_writing(self) -> None:
-        """Stop the time that `pause_writing` has started."""
+        """Cancel the timeout that `pause_writing` has started."""
         super().resume_writing()
         self._stall_timer = self._abort_after(None, self._stall_timer)
 

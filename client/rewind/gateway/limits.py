@@ -1,4 +1,8 @@
-"""The limits of a gateway, and the counters that enforce those on memory."""
+"""The limits of an HTTP gateway, and the counters that enforce those on memory.
+
+Each caller sends its user's secret *key*, with which the gateway opens a *store*, a client of the cluster. A *page* is
+one response with events, and a *chunk* is one reply of a node.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -20,7 +24,7 @@ class Limits:
     connections: int = 1024
     requests: int = 1024  # A request goes on when its caller hangs up, so the connections do not limit these.
     requests_unchecked: int = 512  # These wait for the nodes to accept their key, so anybody can send them.
-    headers: int = 100  # A header of a few bytes takes hundreds in memory, until the connection's next request.
+    headers: int = 100  # Even a tiny header takes hundreds of bytes of memory, until the connection's next request.
     head_bytes: int = 64 * KIB  # A checkpoint of 1,024 partitions fits twice: in the query and in `Last-Event-ID`.
     body_bytes: int = 12 * MIB  # The largest append, of 8 MiB, fits in base64.
     all_bodies_bytes: int = 128 * MIB
@@ -28,7 +32,7 @@ class Limits:
     stream_reads: int = 64  # Each holds up to two chunks of 1 MiB, and its page.
     context_reads: int = 8  # Each holds up to 16 MiB of chunks, and its page.
     page_bytes: int = MIB
-    page_s: float = 5
+    page_s: float = 5  # After this time a page is sent although it is not full.
     message_bytes: int = 32 * KIB  # Some libraries for Server-Sent Events are slow with long lines.
     heartbeat_s: float = 10
     request_s: float = 30  # A caller has this long to send a request, and again to take a page.

@@ -1,8 +1,8 @@
 """`rewind group push`: a member of a consumer group that posts each event to a service.
 
-Only a failure that the event itself has caused counts as an attempt, because otherwise an outage would park every
-event. When a service crashes, all requests in flight break off, and nothing says which of them was the cause. So each
-of those events becomes a *suspect*, and is sent again while no other is in flight.
+Only a failure that the event itself has caused counts as an attempt, because otherwise an outage would *park*
+(dead-letter) every event. When a service crashes, all requests in flight break off, and nothing says which of them was
+the cause. So each of those events becomes a *suspect*, and is sent again while no other is in flight.
 """
 
 import logging
@@ -35,7 +35,7 @@ class PushOptions:
     at_once: int
     base64: bool
     retry_after_s: float = 1.0  # The delay after the first failed attempt. It doubles with each further one.
-    silence_s: float = 30.0
+    silence_s: float = 30.0  # A request counts as broken off if the service sends nothing for this long.
     outage_s: float = 10.0  # After this long the member warns, and leaves the group if nobody listens.
 
 
@@ -158,7 +158,7 @@ class _Member:
         return answer
 
     def _settle(self, delivery: Delivery, answer: Answer, *, is_alone: bool) -> bool:
-        """Settle a delivery if the answer is about the event, and return whether it was."""
+        """Acknowledge, park or nack a delivery. Return False instead if the failure is not the event's fault."""
         status = answer.status
         if isinstance(status, int) and HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             delivery.ack()

@@ -96,8 +96,9 @@ class _Page:
     async def fill(self, reader: AsyncIterator[Event], has_advanced: Callable[[], bool] = bool) -> bool:
         """Take events from a reader, and return whether there may be a next page.
 
-        The page also ends when its time is up, but only if the next one would start further on. Otherwise an outage
-        would look like an endless series of empty pages, instead of an error.
+        The page also ends when its time is up, but only if it has events or `has_advanced` says that the reader has
+        passed filtered ones (the default says no). Otherwise an outage would look like an endless series of empty
+        pages, instead of an error. A reverse read has no next page, and so no time limit.
         """
         while True:
             with suppress(TimeoutError):

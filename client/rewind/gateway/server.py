@@ -27,7 +27,7 @@ from rewind_cluster.access.tls import Certificate
 ACCEPT_RETRY_S = 0.05  # The pause while all connections are busy, or the system has no descriptor left.
 TICK_S = 1.0
 LAST_ANSWERS_S = 0.25  # At shutdown, this much of the timeout is kept for answering the requests that it cuts short.
-DESCRIPTORS_WANTED = 65_536  # A key takes six descriptors for each node, and a connection takes one.
+DESCRIPTORS_WANTED = 65_536  # Each caller's key takes six descriptors per node, and an HTTP connection takes one.
 
 
 class Gateway:
@@ -98,11 +98,13 @@ class Gateway:
         if len(self._connections) + len(self._handshakes) < self._limits.connections:
             return True
         waiting = [each for each in self._connections if not each.is_busy]
+        # A TLS handshake can stall, so the oldest is cancelled if they outnumber the waiting connections.
         if self._certificate is not None and len(self._handshakes) > len(waiting):
             oldest = next(iter(self._handshakes))
             del self._handshakes[oldest]
             oldest.cancel()
             return True
+        # Without TLS, a "handshake" only sets the connection up and ends at once, so it is waited for.
         if not waiting or (self._certificate is None and self._handshakes):
             return False
         stalest = min(waiting, key=lambda each: each.phase_began_s)

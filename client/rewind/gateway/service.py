@@ -52,7 +52,7 @@ class Service:
 
 
 def parse_service(url: str, authorization: str) -> Service:
-    """Return the service at a URL. Raises `InvalidArgument`, whose text quotes neither argument, for their secrets."""
+    """Return the service at a URL. Raises `InvalidArgument`, which quotes neither argument: both may be secret."""
     try:
         parts = urlsplit(url)
         host, port = (parts.hostname or "").encode("idna").decode(), parts.port

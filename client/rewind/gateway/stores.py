@@ -1,5 +1,6 @@
 """The gateway's connections to the cluster: its own, and those that it opens with each caller's key.
 
+A *caller* is an HTTP client, identified by the secret key of its user, which it sends with each request.
 The nodes authenticate and authorize each caller, so the gateway has no rights that a caller could misuse. Its own
 connection only shows whether the cluster answers, and learns the cluster's nodes and public keys for the others.
 """
@@ -29,8 +30,9 @@ from rewind_cluster.access.users import ClientFile
 
 PING_INTERVAL_S = 1.0
 PING_TIMEOUT_US = 2_000_000
-# The client gives up on a key when all nodes have refused it. A node that is down never does, so an unknown key would
-# occupy one of the few slots for opening until the timeout. One refusal suffices if no node accepts within this time.
+# The client library gives up on a key only when all nodes have refused it. While a node is down, an unknown key would
+# therefore hold one of the few `stores_opening` slots until the timeout. So one refusal suffices here, if no node
+# accepts the key within this time.
 REFUSAL_GRACE_S = 1.0
 UNKNOWN_KEY = "the cluster does not know this key: its user was removed or renewed, or is of another cluster"
 
@@ -38,17 +40,17 @@ logger = logging.getLogger("rewind.gateway")
 
 
 class _CallerKeychain(Keychain):
-    """The keys of a caller, who has no credentials file for errors to speak of."""
+    """The keys of a caller, who has no credentials file, so error messages must not mention one."""
 
     def __init__(self, credentials: Credentials | None, gateway_keychain: Keychain) -> None:
         super().__init__(credentials)
         self._gateway_keychain = gateway_keychain
-        self.credentials_info = None  # The nodes would take it for the contents of the user's own file.
+        self.credentials_info = None  # The nodes would mistake this for a description of the user's own file.
         self.is_refused = False
 
     @property
     def cluster_keys(self) -> tuple[str, ...]:
-        """The keys that the gateway trusts now. Nodes announce a rotation only to clients that describe their file."""
+        """The gateway's trusted keys. Without `credentials_info`, a caller's connection learns of no key rotation."""
         return self._gateway_keychain.cluster_keys
 
     def explain(self, address: str, failure: HandshakeFailure) -> str:
@@ -104,7 +106,7 @@ class Caller:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Keep the connections open during a request. One that is denied does not prolong their life."""
+        """Keep the connections open during a request. A denied request does not restart their idle timeout."""
         self.request_count += 1
         used_s = None
         try:

@@ -1,8 +1,9 @@
 """`/v1/subscribe`: a subscription as Server-Sent Events.
 
-Each message is a page with the checkpoint behind it as its ID, so a caller that reconnects with `Last-Event-ID` gets
-each event once. The first message is sent at once, because a caller that starts at `now` has no ID to resume with
-before it. Heartbeats are empty pages and not comments, because `EventSource` does not show comments.
+Each message is a *page*, a JSON object with a list of events. Its ID is the checkpoint after those events, so a caller
+that reconnects with `Last-Event-ID` gets each event once. The first message is sent at once, because a caller that
+starts at `now` has no ID to resume with before it.
+Heartbeats are empty pages and not comments, because `EventSource` does not show comments.
 """
 
 import asyncio
@@ -53,7 +54,8 @@ class Subscribers:
         )
         with self._quota.share() as take:
             take(1)
-            # A subscription begins without asking a node. This read lets a missing permission or context be a status.
+            # A subscription begins without asking a node. So read from an arbitrary stream first: a missing permission
+            # or context then fails while an HTTP error status can still be sent.
             await anext(store.read(PATH, limit=1, reverse=True, consistency="any"), None)
             async with subscription:
                 await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
@@ -86,7 +88,8 @@ class Subscribers:
             wait_s = min(2 * wait_s, left_s)
         events = [event_json(first[0], base64=base64)]
         size = len(events[0])
-        # A timeout of 0 interrupts only a call that has to wait. An error is raised again by the next poll.
+        # Add the events that are already buffered: a timeout of 0 interrupts only a call that has to wait.
+        # An error can be ignored here, because the next poll raises it again.
         with suppress(TimeoutError, RewindError):
             async with asyncio.timeout(0):
                 while size < self._limits.message_bytes:

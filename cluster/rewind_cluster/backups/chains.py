@@ -1,5 +1,8 @@
 """Chains, as a listing shows them: a full backup and its increments, with any branches and holes.
 
+Each file's name has the ID of its *parent*, the file that it continues, and the newest *recovery point* so far: a time
+up to which the backup has all events. A missing parent is a *hole*.
+
 A chain is a tree, because concurrent runs may continue the same file. Each path from a first file is a valid backup.
 """
 
@@ -16,8 +19,9 @@ from rewind_cluster.backups.repository import StoredFile
 class Chain:
     """One chain's folder.
 
-    `sizes` has its backup files, and `others` the remaining files. `reachable` has those backup files whose ancestors
-    are all listed, sorted by name. `listed_until_us` is the newest recovery point in any name, also behind a hole.
+    `sizes` has the size of each backup file, and `others` has the remaining files. `reachable` has those backup files
+    whose ancestors are all listed, sorted by name. `listed_until_us` is the newest recovery point in any name, even in
+    that of an unreachable file.
     """
 
     def __init__(self, cluster_id: str, name: str, files: Iterable[StoredFile]) -> None:
@@ -28,7 +32,7 @@ class Chain:
         self.reachable: list[FileName] = []
         self.listed_until_us: int | None = None
         self._by_id: dict[str, FileName] = {}
-        self._orphans: list[FileName] = []
+        self._orphans: list[FileName] = []  # These files are unreachable, until a later listing fills their hole.
         self.add(files)
 
     def add(self, files: Iterable[StoredFile]) -> None:

@@ -1,4 +1,4 @@
-"""The uncompressed form of a block: whole log entries, one after the other."""
+"""The uncompressed form of a block, the unit of compression in a backup file: whole log entries, concatenated."""
 
 from collections.abc import Iterable
 from struct import Struct
@@ -7,7 +7,7 @@ from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body
 
-_BODY_LENGTH = Struct(">36xI")
+_BODY_LENGTH = Struct(">36xI")  # An entry's header has the length of its body at byte 36.
 _TOMBSTONE_TYPES = (b"$deleted", b"$truncated", b"$erased")
 
 
@@ -25,7 +25,10 @@ def split_entries(data: bytes) -> list[Entry]:
 
 
 def count_deletions(entries: Iterable[Entry]) -> int:
-    """Return the number of `DELETION` records. Each follows its tombstone, so entries without one are not decoded."""
+    """Return the number of `DELETION` records.
+
+    Each follows a tombstone event in the same entry. So only entries that contain a tombstone's type are decoded.
+    """
     likely = (entry for entry in entries if b"$" in entry.data and any(map(entry.data.__contains__, _TOMBSTONE_TYPES)))
     records = (record for entry in likely if entry.event_count for record in iterate_body(entry.body))
     return sum(record.kind == RecordKind.DELETION for record in records)

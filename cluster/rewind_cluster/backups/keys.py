@@ -14,7 +14,7 @@ from rewind_cluster.access.keys import (
 )
 from rewind_cluster.errors import InvalidArgumentError
 
-VARIABLE = "REWIND_BACKUP_KEY"  # This variable replaces --backup-key.
+VARIABLE = "REWIND_BACKUP_KEY"  # This environment variable can be set instead of --backup-key.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,11 @@
-"""The header and the table of a backup file, and their encoding. `cluster/BACKUP_FORMAT.md` has the bytes."""
+"""The header and the table of a backup file, and their encoding. `cluster/BACKUP_FORMAT.md` has the bytes.
+
+A file consists of a header, a table of contents, and *blocks* of compressed log entries. It belongs to a *chain*, a
+full backup with its increments. A *recovery point* is a time up to which a chain has all events.
+
+Logs may be compacted. A *gap* is one entry that replaces several removed ones. A compacted entry can be restored only
+together with a later *snapshot* in the log, which has the state that the removed records had built.
+"""
 
 from struct import Struct
 from typing import Annotated, TypeVar
@@ -31,7 +38,7 @@ T = TypeVar("T")
 class Header(msgspec.Struct, frozen=True, array_like=True):
     """The unencrypted part of a file. `events` and `entry_bytes` count the chain up to and including this file.
 
-    `since_us`: the earliest time that can be restored, because the logs were compacted. `gone_before_us`: the chain
+    `since_us`: if the logs were compacted, the earliest time to which they can be restored. `gone_before_us`: the chain
     has nothing that was deleted before this time. Each is 0 for none.
     """
 
@@ -79,7 +86,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
         return self.horizon <= self.index and self.since <= timestamp
 
     def continuation(self, entries: list[Entry]) -> list[Entry]:
-        """Return those of some consecutive entries that lie beyond this end. A gap that covers it is trimmed.
+        """Return the given consecutive entries that lie beyond this end. A gap that spans the end is trimmed.
 
         Raises `DamagedError` if that gap has another term, because it then belongs to another history.
         """

@@ -1,6 +1,8 @@
 """File names in a repository: `CLUSTER/CHAIN/TIME-NUMBER-ID-PARENT`.
 
-Each name contains its parent's ID, so a listing alone shows a chain, its branches and its holes. Names sort by time.
+A *chain* is a full backup with its increments. Each name has the ID of its *parent*, the file that it continues, so a
+listing alone shows a chain's branches and missing files. Names sort by `TIME`, the newest *recovery point* so far: a
+time up to which the chain has all events.
 """
 
 import re

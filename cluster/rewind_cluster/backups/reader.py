@@ -1,4 +1,8 @@
-"""The reader of backup files. It fetches only the byte ranges that it needs, and verifies all that it returns."""
+"""The reader of backup files. It fetches only the byte ranges that it needs, and verifies all that it returns.
+
+A file consists of a header, a table of contents, and *blocks* of compressed log entries. It continues its *parent*, the
+previous file of its *chain* (a full backup with its increments).
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -25,7 +29,7 @@ def read_header(repository: Repository, name: FileName, size: int | None = None)
 
 
 def renamed_files(repository: Repository, chain: Chain) -> list[RenamedFileError]:
-    """Return an error for each renamed file that could hide the end of a chain, which leaves no hole in a listing."""
+    """Return an error for each renamed file that may be a chain's last. No child names it, so a listing misses it."""
     paths = [file.path for file in chain.others if file.size] + ([chain.head.path] if chain.head else [])
     found = []
     for path in paths:

@@ -1,4 +1,4 @@
-"""Sealing of a file's table and blocks: AES-256-GCM with a key, a checksum without one.
+"""Sealing of a backup file's *parts*, its table and its blocks: AES-256-GCM with a key, a checksum without one.
 
 Either way a part gets 16 more bytes, and is bound to its offset and to the header, which contains the file's path. So
 no part can be moved within a file or between files unnoticed.

@@ -1,4 +1,7 @@
-"""The writer of a chain: it collects entries in memory and turns them into files, which the caller stores."""
+"""The writer of a chain: it collects entries in memory and turns them into files, which the caller stores.
+
+A *chain* is a full backup with its increments. `rewind_cluster.backups.layout` defines the parts of a file.
+"""
 
 from itertools import accumulate
 from typing import NamedTuple
@@ -42,7 +45,7 @@ class NewFile(NamedTuple):
 class ChainWriter:
     """The writer of one chain's next files. After a failed write to the repository, it must not be used again.
 
-    `ends` has the end of each log, indexed by partition. It, `events` and `entry_bytes` cover the whole chain, and
+    `ends` has the end of each log, by partition. `ends`, `events` and `entry_bytes` cover the whole chain, and
     include entries that are in no file yet. `last` is the newest finished file. Data that was deleted before
     `gone_before_us` had left all nodes' files when the chain began.
     """
@@ -95,6 +98,7 @@ class ChainWriter:
             return
         end = self.ends[partition]
         if entries[0].first_index <= end.index < entries[0].index:
+            # Compaction has merged entries that the chain has with newer ones, into one gap. Keep only its new part.
             entries = end.continuation(entries)
             data = b"".join(entry.data for entry in entries)
         self.ends[partition] = end.after(entries)

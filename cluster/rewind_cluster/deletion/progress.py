@@ -1,4 +1,8 @@
-"""The progress of deletions towards `gone_before`, as nodes report it to each other and to clients."""
+"""The progress of removing deleted data from the disks, as nodes report it to each other and to clients.
+
+A partition's leader logs a *snapshot*. Each replica then *compacts* its log, which removes what was deleted before the
+snapshot. Finally each node *defragments*: it rewrites its database file, whose free pages may still hold the data.
+"""
 
 from enum import StrEnum
 
@@ -30,11 +34,14 @@ class WaitingReport(Struct, array_like=True, frozen=True):
 
 
 class FilesReport(Struct, array_like=True, frozen=True):
-    """A node's report of what its files hold of one partition, under the newest `placement` that it knows.
+    """A node's report of what its files hold of one partition.
 
-    With a `replica`: its log has nothing that was deleted before the snapshot at index `compacted`, and the node's
-    files nothing that was deleted before the one at `defragged`, which is stamped `timestamp` or later. With `replica`
-    0: the node serves none, and `is_clean` says that its files have no remains of one either.
+    - `placement`: the partition's newest replica assignment that the node knows.
+    - `replica`: the ID of the node's replica, or 0 if it serves none.
+    - `compacted`: the replica's log has nothing that was deleted before the snapshot at this index.
+    - `defragged`: the node's files have nothing that was deleted before the snapshot at this index.
+    - `timestamp`: the snapshot at `defragged` has this timestamp or a later one.
+    - `is_clean`: the node serves no replica, and its files have no remains of one either.
     """
 
     partition: Number
@@ -47,9 +54,10 @@ class FilesReport(Struct, array_like=True, frozen=True):
 
 
 class DeletionsReport(Struct, array_like=True, frozen=True):
-    """The part of a node's status that concerns deletions. `files` has only partitions that a leader reports waiting.
+    """The part of a node's status that concerns deletions.
 
-    `lacks_room`: its last attempt to defragment has failed for lack of disk space.
+    `files` covers only the partitions for which some leader has sent a `WaitingReport`.
+    `lacks_room`: the node's last attempt to defragment has failed for lack of disk space.
     """
 
     waiting: tuple[WaitingReport, ...] = ()

@@ -17,11 +17,11 @@ VersionRanges = Sequence[tuple[int, int]]  # Each range is (first, last). They a
 class Deletion(NamedTuple):
     """The deletion or erasure of events of one stream, in the context of the record's entry.
 
-    The record follows the run with its tombstone, which has version `version`. The events below `first_version` are
-    deleted (1 deletes none), and those in `erased` lose their content. `is_whole` means that the stream itself is
-    deleted, so that listings omit it while the tombstone is its last event.
+    The record follows its *tombstone*, the event at `version` that shows the deletion to readers. The events below
+    `first_version` are deleted (1 deletes none), and those in `erased` lose their content. `is_whole` means that the
+    stream itself is deleted, so that listings omit it while the tombstone is its last event.
 
-    A deletion acts only on entries up to its own, because a stream that retention has forgotten reuses its versions.
+    A deletion acts only on entries up to its own, because a stream whose events have all expired reuses its versions.
     """
 
     stream: str

@@ -5,8 +5,8 @@ disk, network and CPU, at the leader and on shared machines. So they are deferre
 with the next heartbeat. The term "thrifty" is from Moraru, Andersen and Kaminsky, "There Is More Consensus in
 Egalitarian Parliaments" (2013).
 
-The choice is renewed with each heartbeat: the next entry goes to all, and the first to reply are used until the next
-heartbeat. A slow or failed follower delays one entry by `REPLY_TIMEOUT_US`; then the leader sends to all. The cost:
+The choice is renewed with each heartbeat: the next entry goes to all followers, and the first to reply are chosen. If a
+chosen one is slow or fails, it delays one entry by `REPLY_TIMEOUT_US`; then the leader sends to all. The cost:
 only a replica with the newest entries can be elected, so an election after the leader's death may take milliseconds
 longer.
 

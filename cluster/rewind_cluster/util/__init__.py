@@ -1,1 +1,1 @@
-"""General helpers that nodes and clients share: formatting, escaping for terminals, and DNS resolution."""
+"""General helpers that nodes and clients share: formatting, escaping for terminals, file checks, and DNS resolution."""

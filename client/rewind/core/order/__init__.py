@@ -7,6 +7,8 @@ partition.
 
     resolver   asks the leaders for resolved timestamps
     cuts       the request for a whole cut
+    start      the position at which an ordered subscription starts
+    deletions  the cut that shows up to which time deleted data is gone
     merge      sorts the partitions' events, and tracks the consumer's checkpoint
     read       `read_all` up to a cut
     watermark  the core's side of an ordered subscription: up to which timestamp its events are complete

@@ -1,12 +1,14 @@
 """The receive buffer of an ordered subscription: it holds events back until the watermark has passed them.
 
+The *watermark* is the timestamp up to which the events of all partitions have arrived.
+
 Each partition's feed delivers *ranges* of consecutive events, and has a flow-control *window*: a limit on the bytes
 that its node may send ahead. A range counts against the window until all its events are merged, and events are merged
 only as fast as the consumer takes them. So the windows bound the buffer. They cannot block the merge: the partition
 that it waits for has nothing buffered, so its window is free.
 
-`caught_up` must turn true with the last event at or below the cut taken at the start. Until the watermark has reached
-that cut, any event may turn out to be the last, so the newest merged event is held back.
+The *start cut* is the cluster's time when the subscription began. `caught_up` must turn true with the last event at or
+below it. Until the watermark has reached it, any event may turn out to be the last, so the newest one is held back.
 """
 
 from collections.abc import Callable, Mapping

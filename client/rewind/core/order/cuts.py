@@ -31,8 +31,8 @@ from rewind_cluster.util.formatting import partition_list
 
 # A read waits for a time up to this far beyond the cluster's, because the caller's clock may be a little ahead.
 AHEAD_MAX_US = 1_000_000
-# A cut is taken again after this time if a leader's cluster map lags (see `CutRequest.lagging`). Its node follows
-# partition 0, and may learn of a commit there only with the next heartbeat.
+# A cut is taken again after this time if a leader's cluster map lags (see `CutRequest.lagging`). As a follower of
+# partition 0, that node may learn of a change to the map only with the next heartbeat.
 LAGGING_POLL_US = 50_000
 # Polls of the clocks are at least this far apart. A hybrid clock that is ahead of the wall clock stands still until
 # the wall clock catches up, so a time that is only just ahead of it may take long to arrive.
@@ -108,7 +108,7 @@ class _PendingCut:
 
     def __init__(self, request: CutRequest, cuts: "Cuts", seen: int) -> None:
         self.request = request
-        self.missing: list[int] = list(request.partitions)  # It waits for these partitions.
+        self.missing: list[int] = list(request.partitions)  # The cut still waits for these partitions.
         self.not_before_us = 0  # If the clocks have not reached the requested time, they are read again then.
         self._cuts = cuts
         self._resolver = cuts.listen(request.origin.context, self)
@@ -117,7 +117,7 @@ class _PendingCut:
         # which is unnecessary if a node's clock is already known to have reached the requested time.
         self._target = self._lowest if request.until is not None and self._lowest <= seen else None
         self._ticket = 0  # It identifies the current round of reading the clocks.
-        self._result: CutResult | None = None  # It is set while its positions are searched.
+        self._result: CutResult | None = None  # It is set once the timestamp is final, before round 3.
 
     def advance(self, now_us: int) -> None:
         """Take the next step, if the rows for it have arrived."""
@@ -169,6 +169,7 @@ class _PendingCut:
         for timestamp, found in searches:
             for partition, row in result.rows.items():
                 found[partition] = 0
+                # A partition without events needs no search.
                 if at_least := max(row.position, request.at_least.get(partition, 0)):
                     view = ReadConsistency(fresh=True, at_least=at_least, begun=True)
                     search = seek_time(timestamp, request.origin, partition, view, max(1, request.deadline_us - now_us))

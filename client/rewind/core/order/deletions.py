@@ -1,4 +1,9 @@
-"""The request for `gone_before`. It is a cut, so that no later deletion can be stamped below its answer."""
+"""The request for `gone_before`: the time before which all deleted data has left the files of all nodes.
+
+It is a *cut* (see `rewind.core.order.cuts`): every leader promises to stamp nothing more at or below one timestamp, so
+no later deletion can fall before the answer. With the special context `DELETIONS`, each leader's answer (`CutRow`) has
+the version of its cluster map as `position`, and its oldest deletion that is not gone as `waiting`.
+"""
 
 from collections.abc import Mapping, Sequence
 

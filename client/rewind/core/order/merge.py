@@ -1,12 +1,12 @@
 """The merge of a context's partitions into one order, and the checkpoint of its consumer.
 
-The caller adds each partition's ranges in order, and raises the watermark: a timestamp up to which it has added all
-events of all partitions.
+The caller adds each partition's events in *ranges* of consecutive positions, and raises the *watermark*: a timestamp up
+to which it has added all events of all partitions.
 
-The unit of the merge is a *row*, a group of events that were stored together, because they have adjacent timestamps,
-and rows of different partitions seldom overlap. A heap yields the rows by their first timestamps, and they are decoded
-a slice at a time. Only a slice with overlapping rows is sorted. Decoding all buffered events at once would halve the
-speed, because the garbage collector would scan them again and again.
+A *row* is a group of events that were stored together. They have adjacent timestamps, so rows of different partitions
+seldom overlap, and the merge can move whole rows. A heap yields the rows by their first timestamps. They are decoded
+into *slices* of about `SLICE_EVENTS`, and only a slice with overlapping rows is sorted. Decoding all buffered events at
+once would halve the speed, because the garbage collector would scan them again and again.
 
 A partition's checkpoint is the position just before its next undelivered event, so it covers filtered events too.
 """
@@ -66,7 +66,7 @@ class Merge:
         self._count_before = 0  # So many events were delivered before the current slice.
         self._slice: list[Event] = []
         self._iterator = iter(self._slice)  # Its length tells how many were delivered, at no cost per event.
-        self._output: Iterator[Event] = self._iterator
+        self._output: Iterator[Event] = self._iterator  # This is `_iterator`, cut short by `limit` or `hold_last`.
         self._undelivered: dict[int, list[int]] | None = None
         self._counted = 0  # So many of the slice's events were delivered when `_undelivered` was last updated.
 
@@ -148,6 +148,7 @@ class Merge:
             return False
         self._count_before += self._delivered
         events = list(self._iterator)  # At most an event that was held back remains.
+        # `last` is the highest sort key so far. A full slice still takes the rows that begin at or before it.
         overlaps, last = False, None
         while self._has_head_up_to(self._watermark) and (len(events) < SLICE_EVENTS or self._has_head_up_to(last)):
             overlaps = overlaps or self._has_head_up_to(last)

@@ -51,7 +51,8 @@ class OrderedRead:
     """One read of a context up to a cut. It is driven like a `ContextRead`.
 
     `positions`: after which to start, unless `after` gives a timestamp. `at_least`: positions that must exist.
-    `until`: the cut's timestamp, by default now. `seek`: in a context with retention, it finds the positions first.
+    `until`: the cut's timestamp, by default now. `seek`: in a context with retention, it makes the requests that find
+    each partition's start position before the cut is taken.
     """
 
     def __init__(
@@ -143,7 +144,7 @@ class OrderedRead:
         )
 
     def accept(self, partition: int, chunk: ContextRange | CutResult | SeekResult) -> None:
-        """Accept a chunk. An error leaves the read unchanged: call `put_back`, or accept another."""
+        """Accept a chunk. An error leaves the read unchanged, so the caller must accept another or call `put_back`."""
         if isinstance(chunk, SeekResult):
             self._record_start(partition, chunk)
         elif isinstance(chunk, CutResult):
@@ -207,6 +208,7 @@ class OrderedRead:
         }
         bounds = [each.bound for each in unfinished.values()]
         self._merge.set_watermark(max(bounds, default=0) if self._reverse else min(bounds, default=TIMESTAMP_MAX))
+        # Events beyond the watermark stay buffered. They do not count towards `limit` yet, but use up the byte budget.
         waiting = {number: self._merge.beyond_watermark(number) for number in self._partitions}
         if self._limit is not None:
             self._missing = self._limit - (self._received - sum(waiting.values()))

@@ -3,9 +3,9 @@
 A *resolved timestamp* is a leader's promise that its partition stamps no further event at or below it. It arrives as a
 *row* (`CutRow`).
 
-All ordered readers of a context share a resolver, and one answer serves them all. A node has at most one request for a
-timestamp and one for "now" in flight. Partitions are assigned to nodes anew for each request, so a request that waits
-at a failed leader does not delay the question to its successor.
+All ordered readers of a context share a resolver, and one answer serves them all. A request asks a node to resolve
+either a given timestamp or "now", its current time. At most one of each kind is in flight to a node. Leaders are looked
+up anew for each request, so a request that waits at a failed leader does not delay the question to its successor.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.ranges import Cut, CutIs, CutRow
 
-# This limits one request to one node, which is repeated for as long as a caller waits.
+# This is the timeout of a single request. Requests are repeated for as long as a caller waits.
 REQUEST_TIMEOUT_US = WARN_AFTER_US
 NOW_CLOCK = 0  # A `Cut` with this `clock` asks for the node's current time.
 
@@ -68,8 +68,8 @@ class Resolver:
         self._submit = submit
         self._channels: dict[tuple[str, bool], _Channel] = {}  # A key is a node ID, and whether it asks for "now".
         self._wanted: dict[int, int] = {}  # Each of these partitions still needs a row of at least this timestamp.
-        # Requests are numbered. By partition, these hold the lowest number of a request for "now" whose row would do,
-        # and the highest number that was answered.
+        # Requests are numbered, because "now" must be asked after the caller's call. By partition, `_wanted_now` has
+        # the lowest number that is recent enough, and `_answered_now` the highest number that was answered.
         self._wanted_now: dict[int, int] = {}
         self._answered_now: dict[int, int] = {}
         self._next_number = 1

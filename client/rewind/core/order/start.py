@@ -1,7 +1,8 @@
 """The start position of an ordered subscription.
 
-`NOW` and a time start at a cut. Positions that were taken at different moments, or while an earlier append was still in
-flight, would not be a point in the one order.
+A subscription from `NOW` or from a time starts at a *cut*: a timestamp at or below which no partition stamps further
+events. Positions that were taken at different moments, or while an earlier append was still in flight, would not be a
+single point in the order of all partitions' events.
 """
 
 from collections.abc import Mapping
@@ -49,6 +50,7 @@ class OrderedStartPosition(StartPosition):
             return super().requests()
         is_now = self._starts_at_cut and self._after is None
         cut = CutRequest(self._origin, tuple(self._positions), self.timeout_us, after=self._after, find_ends=is_now)
+        # The cut belongs to no single partition, so it is listed under `CONTROL`.
         return [(CONTROL, cut), *([] if self._starts_at_cut else super().requests())]
 
     def accept(self, partition: int, newest: Any) -> None:
@@ -63,6 +65,7 @@ class OrderedStartPosition(StartPosition):
         """Return the subscription. A single partition needs no merge."""
         subscription = super().subscription()
         if len(self._positions) > 1:
-            # A shared feed reports no timestamps for the events that a subscription's filter removes.
+            # It must not share a partition's cursor (feed) with other subscriptions. A shared one reports no timestamps
+            # for the events that this subscription's filter removes, and the merge needs those to advance.
             subscription.ordered, subscription.start_cut, subscription.may_share = True, self._cut, False
         return subscription

@@ -8,8 +8,8 @@ position the feed has reached. The watermark is the lowest bound. While an event
 asked to resolve the latest timestamp received, so that one answer frees all waiting events. An idle subscription asks
 for nothing.
 
-A cut at the start tells the subscription where the past ends. It is repeated until it succeeds, so a subscription that
-begins while a partition has no leader waits like one that has begun before.
+The *start cut* is a timestamp that all leaders resolve when the subscription begins; the subscription has caught up
+when it gets there. The request is repeated until it succeeds, so a partition without a leader only delays the start.
 """
 
 import logging
@@ -48,7 +48,10 @@ class _Partition:
         return max(self.bound, self.promises[-1].timestamp) if self.promises else self.bound
 
     def redeem(self, now_us: int) -> None:
-        """Use the promises whose positions have arrived. The feed leaves a replica that is late with the next."""
+        """Raise the bound by the promises whose positions the feed has reached.
+
+        The feed is told the next promised position, so that it switches replicas if that does not arrive in time.
+        """
         while self.promises and self.promises[0].position <= self.feed.through:
             self.bound = max(self.bound, self.promises.popleft().timestamp)
         if self.promises:
@@ -56,7 +59,7 @@ class _Partition:
 
 
 class Watermark:
-    """The watermark of one subscription. It reaches the consumer in batches without events."""
+    """The watermark of one subscription. It is passed to the consumer as a `Batch` without events."""
 
     def __init__(
         self, subscription: SubscriptionState, feeds: Sequence[PartitionFeed], cuts: Cuts, host: FeedHost
@@ -71,7 +74,7 @@ class Watermark:
         self._is_cutting = False
         self._latest = subscription.start_cut or 0  # The watermark has to reach this timestamp.
         self._delivered: tuple[int, int | None] = (0, None)  # The consumer has this watermark and start cut.
-        self._unconsumed: dict[Batch, None] = {}
+        self._unconsumed: dict[Batch, None] = {}  # These are kept only to count the waiting events for a warning.
         self._next_warning_us = 0
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from msgspec.structs import astuple, fields
 
+from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, WaitingReport
 from rewind_cluster.peer_messages import ActivityReport, GroupReport, MembersReport, ReplicaReport
 from rewind_cluster.ranges import CutRow
 
@@ -151,12 +152,19 @@ REPLICA_REPORTS = st.builds(
     in_sync=st.none() | WORD_LISTS,
     match_replicas=st.none() | st.lists(NUMBERS, max_size=3),
 )
+DELETIONS_REPORTS = st.builds(
+    DeletionsReport,
+    waiting=st.lists(st.builds(WaitingReport, NUMBERS, NUMBERS, WORDS, WORD_LISTS.map(tuple)), max_size=3).map(tuple),
+    files=st.lists(st.builds(FilesReport, *[NUMBERS] * 6, st.booleans()), max_size=3).map(tuple),
+    lacks_room=st.booleans(),
+)
 FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field type
     int: NUMBERS,
     str: st.text(max_size=20),
     bool: st.booleans(),
     bytes: st.binary(max_size=20),
     list[int]: st.lists(NUMBERS, max_size=3),
+    tuple[int, ...]: st.lists(NUMBERS, max_size=3).map(tuple),
     Sequence[int]: st.lists(NUMBERS, max_size=3),
     Sequence[CutRow]: st.lists(st.builds(CutRow, NUMBERS, NUMBERS, NUMBERS), max_size=3),
     list[Any]: st.lists(VALUES, max_size=4),
@@ -176,6 +184,7 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     | st.builds(
         ActivityReport, NUMBERS, NUMBERS, st.dictionaries(WORDS, NUMBERS, max_size=3), NUMBERS, NUMBERS, NUMBERS
     ),
+    DeletionsReport | None: st.none() | DELETIONS_REPORTS,
 }
 
 

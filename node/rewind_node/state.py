@@ -1,4 +1,7 @@
-"""A node's shared state. Code that only needs this data takes `State`, and does not depend on `Node`."""
+"""A node's shared state. Code that only needs this data takes `State`, and does not depend on `Node`.
+
+A *turn* is one iteration of the node's loop.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -107,7 +110,10 @@ class State:
         return replica
 
     def observe_client(self, timestamp: int) -> None:
-        """Advance the clock to a client's, within a limit that counts from the agreed time if this node is behind."""
+        """Advance the hybrid logical clock to a client's timestamp, but only a limited way beyond the present.
+
+        The present is this node's wall clock or, if that is behind, the median of all nodes' clocks.
+        """
         if timestamp > self.clock.latest:
             self.clock.observe_client(timestamp, max(self.wall_us, self.clocks.agreed_us(self.now_us)))
 

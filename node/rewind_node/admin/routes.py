@@ -1,5 +1,8 @@
 """The HTTP routes. All are read-only, so request forgery achieves nothing.
 
+They are served from the latest *snapshot*, the state that the node's loop periodically sends to this process. Streams
+and events come from *lookups*, which are queries to the node.
+
 GET /livez           200 while the node's loop runs: its last snapshot is younger than 5 s
 GET /readyz          200 while the node is ready; else 503 with the reasons, one per line
 GET /metrics         for Prometheus

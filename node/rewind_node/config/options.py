@@ -64,7 +64,7 @@ class NodeOptions:
     http_cert: Path | None = None
     http_key: Path | None = None
     metrics_open: bool = False
-    original: bool = False
+    original: bool = False  # The node runs although its data directory was reported as a copy of another.
 
     def __post_init__(self) -> None:
         for listened, advertised in LISTENED_AND_ADVERTISED:
@@ -397,8 +397,8 @@ class HttpOptions:
     """
 
     is_secure: bool = False  # the node requires credentials from every client
-    beyond_loopback: bool = False
-    clients_beyond_loopback: bool = False
+    beyond_loopback: bool = False  # Other machines can reach the HTTP port.
+    clients_beyond_loopback: bool = False  # Other machines can reach the client port.
     metrics_open: bool = False
     tls: tuple[str, str] | None = None  # the files of the certificate and of its key
     json_log_node: str | None = None  # the node's name, if its log is JSON

@@ -25,7 +25,7 @@ class KeyReloader:
     def __init__(self, state: State, clients: ClientProtocol) -> None:
         self._state = state
         self._clients = clients
-        self._access_index = 0
+        self._access_index = 0  # Changes of users are applied to the connections up to this index of partition 0.
         self._keys = state.keyring.keys
         self._report_us = 0
         self._handshake_failures: list[str] = []
@@ -52,6 +52,7 @@ class KeyReloader:
             return
         if keyring.keys != self._keys:
             state.log.info("the key file has changed", secrets=len(keyring.keys), audit=True)
+        # The node's stored stage follows the map, unless the map has not said yet whether the cluster is secure (None).
         if access.secure or (access.secure is False and keyring.stage is Stage.SECURE):
             keyring.set_stage(state.store, Stage.SECURE if access.secure else Stage.OPEN)
         self._clients.administration.answer_self_revocation()

@@ -9,7 +9,9 @@ from rewind_node.connections.peers import PeerReport
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
 
-REPORTED_MAX = 4096  # rows per report: all groups of forty full partitions, at most a fifth of a header
+# A report has at most this many rows. That is enough for forty partitions with the most groups allowed, and takes at
+# most a fifth of the size limit of a message header.
+REPORTED_MAX = 4096
 
 
 def measure_groups(state: State) -> None:
@@ -47,6 +49,7 @@ def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupSummary
         known += report.groups
         members |= {(each.context, each.group): each.members for each in report.members}
     rows: dict[tuple[int, str], GroupSummary] = {}
+    # A leader's report comes later in `known`, and so replaces the local follower's row for the same partition.
     for each in {(each.partition, each.context, each.group): each for each in known}.values():
         key = each.context, each.group
         row = rows.setdefault(

@@ -1,8 +1,8 @@
 """Readiness of this node, as reported by `/readyz`.
 
 A node is ready when it holds every replica that it is meant to have or to take over, and the leaders have confirmed
-that these have caught up. Orchestrators stop the next node on this signal. It therefore never rests on the absence of
-bad news, and it does not fail because another node is down.
+that these have caught up. Orchestrators stop the next node on this signal. So readiness needs the leaders' explicit
+confirmations (`rewind_node.trackers.in_sync`), which expire. But it does not fail because another node is down.
 """
 
 from rewind_cluster.control_records import NodeState
@@ -51,6 +51,7 @@ def renew_without_quorum(state: State) -> None:
     one. A cluster of two is exempt: each partition has one voter, so none can advance without its replica here.
     """
     reports = state.peers.current_reports(state.now_us)
+    # Do nothing if this node reaches no majority. The second comparison exempts clusters of one or two nodes.
     if state.map is None or len(reports) + 1 < majority(len(state.map.nodes)) < len(state.map.nodes):
         return
     # A node that hangs counts as down only once its report has expired, and a confirmation may expire before that.

@@ -29,7 +29,7 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
 
     `index` is that of the last user record that the node has applied. `listening` is the key of its ports, `in_file`
     are those in its key file, and `locked` says whether its client port is encrypted. `keyless` counts the clients
-    without a known key.
+    without a known key, and `keyless_named` has the program and host of a few of them.
     """
 
     index: int

@@ -4,7 +4,10 @@
 |---|---|---|---|
 | no key | open | open | plain |
 | a key and `insecure` | open | open; encrypted once the cluster is secure | both ways; then encrypted only |
-| a key | encrypted | encrypted | the same; encrypted only if it has never been insecure |
+| a key | encrypted | encrypted | as in the row above, but encrypted only if it has never run `insecure` |
+
+A cluster is *secure* once partition 0 has recorded that all nodes encrypt their ports. Until then a node may dial
+"both ways": it tries plain and encrypted connections.
 
 The cluster's security stage is persisted in the store, because ports are bound before the map is read. An attacker on
 the network therefore cannot downgrade a node to plain connections by withholding the map.

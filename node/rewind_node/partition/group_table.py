@@ -21,8 +21,8 @@ Heads = Callable[[int], int]  # context → its newest position
 class Outcome(NamedTuple):
     """The result of an operation.
 
-    `unparked` are the positions that could not be parked, for `SettledIs`. `concerned` is the number of groups or
-    events affected, for `GroupDone`.
+    `unparked` are the positions that could not be parked (dead-lettered), for the reply `SettledIs`. `concerned` is the
+    number of groups or events affected, for the reply `GroupDone`.
     """
 
     code: Code = Code.OK

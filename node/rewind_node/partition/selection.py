@@ -1,5 +1,8 @@
 """Event filters for reads by position: by event type and by stream name prefix.
 
+A *run* is a record batch: consecutive appends of one session, stored as columns. A *part* of it is the events of one
+append to one stream. A *row* (`EventRow`) is a run, or some of its events, as a reader receives it.
+
 A run that matches entirely is sent as it is stored. From other runs the matching events are cut out of the columns.
 `data` is never parsed, and a run without matches is not unpacked beyond its types.
 """

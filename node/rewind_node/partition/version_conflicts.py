@@ -1,5 +1,8 @@
 """Version conflicts and stale marks: linearizable refusals, and deduplication by event ID.
 
+A *mark* is a named number that an append advances together with its events. It is *stale* if the append's value is not
+above the stored one. An append with a stale mark is refused like one with a wrong expected version.
+
 A leader that finds an unexpected version may have validated against log entries that will never be committed, or may
 have been deposed without knowing it. So a refusal waits until the entry that decided it has been committed and applied,
 and a read-index round begun after the request has succeeded. If the events after `expected` then have the request's
@@ -54,7 +57,7 @@ class Conflict:
     context: int
     session: int
     sequence: int
-    low: int  # This is the session's low-water mark, as the request gave it.
+    low: int  # The request's low-water mark: the client has the answers to all lower sequence numbers.
     open: bool  # an earlier attempt is in doubt, so the refusal must be logged
     parts: list[Part]
     mismatch: Mismatch

@@ -34,7 +34,10 @@ class Joining:
         return any(node.id == self._state.me.id for node in bootstrap_record.nodes)
 
     def is_invited(self, bootstrap_record: BootstrapRecord, hello: PeerHello) -> bool:
-        """Return whether a cluster that dials this node expects it as a member. Before 0.3.0 that is assumed."""
+        """Return whether a cluster that dials this node expects it as a member.
+
+        A node older than 0.3.0 sends no `expected` (None), which counts as an invitation.
+        """
         return hello.expected != [] or self.is_named_in(bootstrap_record)
 
     def seed_answered(self, seed: str, cluster_id: str) -> bool:

@@ -1,13 +1,13 @@
 """Peer discovery: the addresses that this node dials, and those that partition 0's leader writes into the map.
 
 A node may return under a new address while the others know only the old one. It dials them; each node that learns the
-new address dials it, and passes it on to the others (`PeerStatus.moved`). So all nodes find each other as long as one
-knows where each other is, from the map or as a seed. Otherwise new seeds are needed. A member that reaches all others
-stops dialling seeds that lead to none of them, because those may be removed nodes.
+new address dials it, and passes it on to the others (`PeerStatus.moved`). So the nodes find each other as long as they
+can reach one that is still at a known address, from the map or the seeds. Otherwise new seeds are needed. A member that
+reaches all others stops dialling seeds that lead to none of them, because those may be removed nodes.
 
 The leader of partition 0 logs its own record, and what each node reports about itself on a connection that is up now.
 Older reports are ignored, so a node that has moved twice, or back, keeps its latest address. For a node that is not in
-the map the leader uses its hello.
+the map the leader uses its hello. A node's *incarnation* is its current process, as described by that hello.
 """
 
 from collections.abc import Iterator
@@ -67,7 +67,7 @@ def members_at(state: State, address: str) -> list[NodeInfo]:
 
 
 def _named_by_members(state: State) -> set[str]:
-    """Return the seeds that members have shared. They include later nodes, unknown here, of which one may lead."""
+    """Return the seeds that members have shared. They include nodes that joined later, one of which may lead."""
     replies = [link.seed for link in state.peers.links.values() if link.seed is not None]
     members = [seed.plan.seeds for seed in replies if seed.cluster_id == state.cluster_id]
     return {address for seeds in members for address in seeds if ADDRESS.match(address)}

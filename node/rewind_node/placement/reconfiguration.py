@@ -1,5 +1,8 @@
 """Reconfiguration: the membership changes by which a data partition's leader brings its group to its placement.
 
+A *placement* is the set of nodes that the map assigns to a partition. The group has *converged* once its membership
+matches the placement, and its replicas have caught up.
+
 Each step depends only on the log, the map and which replicas are ready, so a new leader continues where the last one
 stopped. A leader does nothing while its map is older than the placement that its log follows.
 """
@@ -70,6 +73,7 @@ def take_step(state: State, replica: Replica, change: Membership, targets: Seque
     state.touch(replica)
     loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
     index, term = replica.last_transfer
+    # No transfer is tried if one was begun under this membership in an earlier term: this replica was re-elected.
     if loses_vote and (index != raft.membership_index or term == raft.term):
         candidates = [target for target in (*targets, *change.voters) if target in change.voters]
         if any(raft.transfer(target, state.now_us) for target in rank_transfer_targets(state, raft, candidates)):

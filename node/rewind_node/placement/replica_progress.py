@@ -27,8 +27,9 @@ def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 def _has_log(raft: Raft, progress: Progress) -> bool:
     """Return whether a replica lacks few entries, and few bytes: a hundred entries may hold a hundred megabytes.
 
-    Appends wait for a new voter to catch up, and a leader accepts none until its transfer target has. So a learner must
-    have been sent all committed entries, and a voter, which may be kept in reserve, all that are no longer cached.
+    Appends would stall while a new voter or the target of a leadership transfer catches up. So a learner must have been
+    sent all committed entries. A voter that no append waits for is sent entries late on purpose, so it need only have
+    been sent those that have left the log's cache.
     """
     sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
     is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - CAUGHT_UP_LAG_MAX

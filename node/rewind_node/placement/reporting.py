@@ -12,7 +12,7 @@ from rewind_node.state import State
 
 
 def own_replicas(state: State) -> list[ReplicaReport]:
-    """Return a row for each replica on this node, those under quarantine included."""
+    """Return a row for each replica on this node, including corrupt ones that are quarantined for repair."""
     rows = {partition: _row(state, replica) for partition, replica in state.replicas.items()}
     for partition, repair in state.repairs.items():
         term, leader = state.leaders.of(partition)
@@ -47,6 +47,7 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
 
 
 def _matches(raft: Raft) -> dict[ReplicaId, int]:
+    """Return the match index of each replica that a leader knows it for. The leader itself has no `progress`."""
     matches = {}
     for replica in raft.membership.members:
         progress = raft.progress(replica)

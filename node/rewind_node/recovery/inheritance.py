@@ -1,5 +1,9 @@
 """Inheritance of logs: the replicas that a node has in a cluster that is bootstrapped over existing logs.
 
+After `recover` or `restore`, a directory is *prepared*, and its *log report* says where each of its logs ends. From all
+reports, the bootstrap chooses each partition's *best log*, and records the choice as the cluster's *lineage* (see
+`rewind_node.peers.lineage`). Nodes with the best log become the partition's first voters; others may become learners.
+
 Logs and indexes stay. Everything that tied them to the old cluster is replaced: replica ID, membership, term and vote.
 All of that happens in the commit that stores the bootstrap record, so a directory is in one cluster at any time.
 """

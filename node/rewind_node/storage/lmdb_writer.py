@@ -1,8 +1,8 @@
 """Write operations on LMDB's tables within one transaction, used both directly and to replay the journal.
 
 A change is a tuple of its name and arguments that msgpack can encode. Its effect depends only on the tables, so
-replaying the same changes from LMDB's last commit gives the same tables. That is why each has its own cursor: LMDB
-searches from a cursor's current position, which affects the result if keys are corrupt.
+replaying the same changes from LMDB's last commit gives the same tables. That is why each change uses a new cursor:
+LMDB searches from a cursor's current position, which affects the result if keys are corrupt.
 """
 
 from collections.abc import Iterable, Sequence

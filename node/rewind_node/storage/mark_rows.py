@@ -1,5 +1,7 @@
 """The rows of a partition's tracking marks, and their count in table `node`.
 
+A *mark* is a named number that an append advances atomically, by which a consumer tracks what it has processed.
+
 A corrupt key hides rows from a scan. For versions and positions that leaves a visible gap. But a hidden mark looks like
 one that was never set, so its consumer would process events twice. Marks are therefore counted, in another table.
 """

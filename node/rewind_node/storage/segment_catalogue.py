@@ -1,5 +1,7 @@
 """The catalogue (manifest) of a partition's live segments, with a check that none is missing.
 
+A *segment* is an immutable sorted run of the stream index, like an SSTable of an LSM tree.
+
 A segment is live once its row in table `segments` is committed. A *summary* row, keyed by the partition alone, holds
 the number of segments, their combined checksums, and the applied index that they cover. It changes in the same commits,
 and its index equals the replica's. So loading the partition detects a row hidden by a corrupt page, and a segment that

@@ -22,8 +22,8 @@ SAMPLES_BYTES_MAX = 512 * 1024  # limits the samples of large entries, because o
 class Backlog:
     """A learner's queue of received appends, by which the receiver also throttles a catch-up.
 
-    To Raft they are messages still in flight. Queued appends are not acknowledged, so the leader stops when its
-    catch-up window is full. It sends more only to outrun a growing log, and the excess is then processed at once.
+    To Raft, the queued appends are still in flight. They are not acknowledged, so the leader stops when its
+    catch-up window is full. It sends more only to outrun a growing log; that excess is processed at once.
 
     The queue sits in front of the learner's Raft core. `ends_copy` is set when the newest queued append reaches the
     leader's commit index, and so completes the catch-up.
@@ -134,7 +134,7 @@ def _estimate(replica: Replica) -> int:
     size = read = 0
     for index in sample_indexes(last):
         data = replica.store.entry(replica.partition, index)
-        # A gap's bytes are spread over many indexes, so it counts as nothing.
+        # A gap is one small entry that stands for many compacted ones, so each of its indexes counts as 0 bytes.
         size += 0 if is_compacted(data) and Entry.decode(data).is_gap else len(data)
         read += 1
         if size >= SAMPLES_BYTES_MAX:

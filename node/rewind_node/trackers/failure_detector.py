@@ -7,7 +7,7 @@ or because this node was down itself.
 from collections.abc import Iterable
 
 SILENT_US = 5_000_000  # without a report for this long, a node is unresponsive
-# After this silence, or `replace-after` if that is shorter, a node's vote in partition 0 can move.
+# A voter of partition 0 can be replaced after this silence, or after the setting `replace-after` if that is shorter.
 VOTE_SILENCE_US = 60_000_000
 
 

@@ -29,8 +29,8 @@ class Leaders:
 
     def __init__(self) -> None:
         self.known: dict[int, tuple[int, str]] = {}
-        # The term and the leading replica, stored once `known` has that replica's node. While they stay the same,
-        # `record` can be skipped, because a term has one leader and a replica never moves.
+        # By partition: the term and the leader's replica ID that `record` has last resolved to a node. While both stay
+        # the same, the caller can skip `record`, because a term has one leader and a replica never changes its node.
         self.seen: dict[int, tuple[int, ReplicaId]] = {}
         self._latest: dict[int, str] = {}  # the last known leader, kept while there is none
 

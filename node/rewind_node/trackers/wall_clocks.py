@@ -1,14 +1,15 @@
 """Clock skew detection, and the time as derived from the wall clocks of all nodes.
 
 Timestamps follow the leader's wall clock and never decrease. A clock that is briefly a day ahead would therefore stamp
-all events a day ahead, for a day. So a node that is ahead of most others uses their time. Only its own wall clock is
-bounded: timestamps from others are accepted unchanged, or an effect could be stamped before its cause.
+all events a day ahead, for a day. So a node whose clock is ahead of most others uses the *agreed time* instead: the
+median of all nodes' clocks. Only its own wall clock is corrected. Timestamps from other nodes are accepted unchanged,
+because otherwise an effect could be stamped before its cause.
 
-A clock that is behind does no harm, because timestamps keep counting. But it must not hold back the others, so a clock
-that is behind existing timestamps is ignored, unless most clocks are.
+A clock that is behind does no harm, because timestamps keep counting. But it must not hold back the agreed time, so
+the median leaves out clocks that are behind existing timestamps, unless most clocks are.
 
-Other clocks are stored as offsets from the local monotonic clock. So a local jump shows at once, and a clock without a
-recent report still counts, which keeps a partitioned leader from trusting its own.
+Other clocks are stored as offsets from the local monotonic clock. So a jump of the local wall clock shows at once. A
+clock without a recent report also still counts, so a leader that is cut off does not fall back on its own clock alone.
 """
 
 from rewind_cluster.clock import microseconds

@@ -81,7 +81,8 @@ class Authenticator:
         assert keyring.listening is not None
         if port == PEERS:
             return key == keyring.listening.node.public
-        # A node without a current map replies only that it has none. The key is checked again at each `Hello`.
+        # A node without a current map cannot tell which keys are valid, so it admits any, and replies only that it is
+        # not ready. The key is checked again at each `Hello`.
         return not keyring.access_is_current or keyring.user_of(key) is not None
 
     def failed(self, port: bytes, event: Frames) -> None:

@@ -51,8 +51,9 @@ class DescriptorReserve:
     def queue_max(self) -> int:
         """How many clients may wait to be accepted.
 
-        They are accepted even after new clients are blocked, and so are as many again whose TCP handshake had begun.
-        The latter receive nothing, and reconnect after ZeroMQ's handshake timeout.
+        The reserve must have room for twice this number. Waiting clients are accepted even after new ones are blocked,
+        and so are as many more whose TCP handshake had begun. The latter receive nothing, and reconnect after ZeroMQ's
+        handshake timeout.
         """
         return min(QUEUE_MAX, self.size // 3)
 

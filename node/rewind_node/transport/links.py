@@ -54,7 +54,7 @@ class Links:
         self._keyring_state = keyring.keys, keyring.stage
         self._by_address: dict[str, Link] = {}
         self._connected: set[Link] = set()  # The links whose handshake has succeeded.
-        self._undiallable: set[str] = set()
+        self._undiallable: set[str] = set()  # ZeroMQ has rejected these addresses, so they are not tried again.
 
     def dial(self, wanted: set[str]) -> None:
         """Connect to these addresses and to no others."""
@@ -67,7 +67,7 @@ class Links:
         self._attempts = {address: each for address, each in self._attempts.items() if address in wanted}
         self._resolver.keep(set(map(_host_and_port, wanted)))
         for address in wanted - self._by_address.keys() - self._undiallable:
-            # No wake-up is needed, because the loop runs at least ten times a second.
+            # The wake-up callback does nothing, because the loop runs at least ten times a second anyway.
             if address not in self._attempts:
                 self._attempts[address] = ConnectionAttempts(
                     _host_and_port(address), self._keyring.mechanisms, lambda: None

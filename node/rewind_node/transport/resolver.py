@@ -13,6 +13,8 @@ ATTEMPT_S = 2.0  # Each of a name's addresses is tried for this long.
 
 @dataclass(slots=True)
 class _Rotation:
+    """Which of a name's IP addresses is being tried, and until when. `ends_s` is None if no attempt is running."""
+
     number: int = 0
     ends_s: float | None = None
 

@@ -1,12 +1,12 @@
 """The node's ZeroMQ sockets, which pass frames to and from the core and decide nothing.
 
-Two ROUTERs are bound, for clients and for peers, and a link is dialled to each address that the core wants.
+Two ROUTERs are bound, for clients and for peers, and a *link* is dialled to each address that the core wants.
 `ROUTER_MANDATORY` turns a full queue and a vanished peer into errors. A client that a message could not be sent to is
 forgotten, so that it retries and does not wait for a dropped message.
 
-TCP detects dead machines, which closes their connections and frees their descriptors. It sees each acknowledged byte,
-whereas a heartbeat queues behind the previous message, however long that takes on a slow network. Only links also use
-ZeroMQ's heartbeats, which are quicker; large messages use bulk links.
+TCP detects dead machines, which closes their connections and frees their descriptors. TCP sees each acknowledged byte,
+whereas a heartbeat would queue behind a large message and time out on a slow network. Only links also use ZeroMQ's
+heartbeats, which detect failures sooner. So large messages go over a *bulk link*: a second connection without them.
 """
 
 from collections import deque
@@ -26,7 +26,7 @@ from rewind_node.transport.poller import Poller
 CLIENT_QUEUE_MESSAGES = 16  # ZeroMQ queues this many per client: 16 MiB with the largest replies.
 # This much more is buffered here for a slow client. Beyond it, the client is forgotten.
 CLIENT_BACKLOG_BYTES = 8 * 1024 * 1024
-BACKLOG_POLL_US = 5000
+BACKLOG_POLL_US = 5000  # While a slow client has a backlog, the loop wakes this often to send more of it.
 RECEIVE_QUEUE_MESSAGES = 1000  # Per client or node. Beyond it, TCP applies backpressure to the sender.
 # Affinity bits of ZeroMQ's I/O threads. With two, a flood of client handshakes cannot delay Raft.
 FIRST_THREAD, SECOND_THREAD = 1, 2

@@ -111,7 +111,7 @@ def _credentials(name: str, table: dict[str, Any]) -> Credentials:
 _FIELDS: dict[str, Any] = {
     "user": lambda value: isinstance(value, str) and CONTEXT_NAME.match(value),
     "secret-key": is_key,
-    # Beside the secrets in its key file, a node may still listen with one that the file has lost.
+    # One more is allowed, because a node may still listen with a secret that was removed from its key file.
     "cluster-keys": lambda keys: isinstance(keys, list) and 0 < len(keys) <= SECRETS_MAX + 1 and all(map(is_key, keys)),
     "servers": lambda value: isinstance(value, list),
     "insecure": lambda value: isinstance(value, bool),

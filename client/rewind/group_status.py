@@ -11,7 +11,7 @@ class GroupPartition:
     """A consumer group's state in one partition.
 
     `owner`: the ID of the member that holds it, or None. `epoch` rises with each change of owner. All positions up to
-    `checkpoint` are settled; `head` is the newest position. The counts are those of `GroupStatus`.
+    `checkpoint` are acknowledged or parked; `head` is the newest position. The counts are those of `GroupStatus`.
     """
 
     owner: str | None

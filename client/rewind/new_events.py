@@ -61,4 +61,5 @@ def named_events(columns: Events) -> list[NewEvent]:
     ]
 
 
+# The slots' own setters work although the class is frozen.
 _set_type, _set_data, _set_id, _set_metadata = (vars(NewEvent)[field.name].__set__ for field in fields(NewEvent))

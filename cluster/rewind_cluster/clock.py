@@ -2,14 +2,16 @@
 
 A timestamp is an unsigned 64-bit number: microseconds since the epoch in the high 52 bits, a counter in the low 12.
 Theory: Kulkarni et al., "Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases", 2014.
-Wrong wall clocks break neither Raft nor resolved timestamps.
+Wrong wall clocks break neither Raft nor the order of events.
 """
 
 COUNTER_BITS = 12
 CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # A client's wrong clock may advance ours by a minute at most.
-# The nodes' limits differ by less, so no client pushes a clock this far beyond its limit.
+# A clock that is more than this (one second) beyond that limit shows that wall clocks were set back. No client can
+# cause it, because the nodes' wall clocks, and so their limits, differ by less.
 SET_BACK_MIN = 1_000_000 << COUNTER_BITS
-CLIENT_STEP_MAX = 1 << 20  # This is more events than other nodes stamp between two heartbeats.
+# A client may then advance the clock by this much, which is more events than other nodes stamp between two heartbeats.
+CLIENT_STEP_MAX = 1 << 20
 TIMESTAMP_MAX = (1 << 64) - 1
 # This is the year 2103. Later clocks are ignored, so that timestamps cannot overflow.
 CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)

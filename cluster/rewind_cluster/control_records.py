@@ -1,5 +1,6 @@
 """Metadata changes by the controller or an operator: partition 0's records from feature level 2 on.
 
+Partition 0 is the metadata log, and the controller is its leader. A *placement* lists the nodes of a partition.
 A change is a record's payload. `ClusterMap.body` encodes changes and `ClusterMap.apply` applies them. The meaning of a
 record never changes; a new meaning needs a new kind. Readers accept longer payloads than they know.
 """

@@ -1,9 +1,11 @@
 """Replica placement: where partition 0's log assigns each partition's replicas, and where clients find them.
 
-The newest placement of a partition is the intended one. Clients learn of it only after `PlacementConverged` records
-that the Raft group has reached it. Until the first change, the bootstrap placement applies. A replica ID belongs to one
-log on one disk: a node keeps its ID as long as its data may exist, and gets a never used one when its replica is
-recreated.
+The newest placement of a partition is the *intended* one. It has *converged* once a `PlacementConverged` record says
+that the Raft group has reached it, and only then do clients learn of it. Until the first change, the bootstrap
+placement applies.
+
+A replica ID belongs to one log on one disk: a node keeps its replica ID as long as its data may exist, and gets a new
+one when its replica is recreated.
 """
 
 from collections.abc import Mapping
@@ -53,7 +55,7 @@ class PartitionPlacement:
         return node in self._ids
 
     def needs(self, node: str, replica: ReplicaId) -> bool:
-        """Return whether a node's replica is still needed: it is until the group has converged without it."""
+        """Return whether a node's replica is still needed, which is until the group has converged without it."""
         return self._ids.get(node) == replica or (node, replica) in self._being_recreated
 
     def assign(self, index: int, change: PlacementChange) -> None:

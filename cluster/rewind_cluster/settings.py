@@ -22,12 +22,14 @@ DURATION = re.compile(r"([1-9][0-9]{0,5})([smhd])\Z")
 class Settings:
     """The values of the cluster settings.
 
-    `replicas`: the replication factor, an odd number. `replace_after_us`: how long a node may be unresponsive before
-    its replicas are placed elsewhere, None for never. `spread`: the labels of failure domains, outermost first.
-    `hold_level`: the feature level does not increase. `balance`: a rebalance is in progress. It starts when a node
-    joins, leaves or changes its labels, and the controller ends it when no move would help. `copy_share`: the
-    rebalancing throttle, the percent of a node's time that copying and deleting replicas may take while it serves
-    clients. `clock_lead_us`: how far event timestamps may be ahead of a node's clock before that needs attention.
+    - `replicas`: the replication factor, an odd number.
+    - `replace_after_us`: how long a node may be unresponsive before its replicas are placed elsewhere, None for never.
+    - `spread`: the labels of failure domains, outermost first.
+    - `copy_share`: the percent of a node's time that copying and deleting replicas may take while it serves clients.
+    - `hold_level`: the feature level does not increase.
+    - `balance`: a rebalance is in progress. It starts when a node joins, leaves or changes its labels, and the
+      controller ends it when no move would help.
+    - `clock_lead_us`: how far event timestamps may be ahead of a node's clock before that needs attention.
     """
 
     replicas: int = 3
@@ -40,7 +42,7 @@ class Settings:
     # The default exceeds what a client's wrong clock can cause.
     clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000
     backup_max_age_us: int | None = None  # an older backup, or none, needs attention
-    defrag_every_us: int | None = 7 * UNITS_US["d"]  # A node defragments at most this often.
+    defrag_every_us: int | None = 7 * UNITS_US["d"]  # A node rewrites its database file at most this often.
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""

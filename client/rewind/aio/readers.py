@@ -1,6 +1,9 @@
 """The readers of the asyncio store: the async versions of `rewind.blocking.readers`.
 
 An error or a cancellation does not end a reader: the next call continues where it was.
+
+`old` has the caller's tokens from before a restore or recovery of the cluster. If there are any, a reader fetches
+nothing until its first call has verified them.
 """
 
 from collections import deque

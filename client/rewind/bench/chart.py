@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 SUFFIXES = (".png", ".svg")
 INCHES = (11.0, 4.5)
 DPI = 120
-NINES_MAX = 5.0  # Up to the quantile 99.999 %.
+NINES_MAX = 5.0  # The x axis counts the nines in a quantile, up to 99.999 %.
 POINTS = 200
 LABELS_MAX = 20  # At most this many bars get their run's number as a label.
 TICKS = {0.0: "0 %", 1.0: "90 %", 2.0: "99 %", 3.0: "99.9 %", 4.0: "99.99 %", 5.0: "99.999 %"}

@@ -26,7 +26,7 @@ def decode(event: Event) -> int:
 def read(target: Target, task: ReadTask) -> TaskResult:
     """Run a read task through its own blocking store. The store's memory is counted, its connection time is not."""
     use = decode if task.decode else touch
-    early = most = count = 0
+    early = most = count = 0  # The early memory sample and the largest one show whether memory grows during the read.
     with Store(target) as store:
         store.open_context()
         time.sleep(max(0.0, task.begin_s - time.monotonic()))

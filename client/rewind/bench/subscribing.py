@@ -1,6 +1,6 @@
-"""The subscriber of a client process: it records when each event arrives, up to the positions that it is sent.
+"""The subscriber of a client process: it records when each event arrives, until the parent tells it to stop.
 
-It supports both clients, because they wait differently: on an event loop, or in a thread.
+It supports both the asyncio and the blocking client, because they wait differently: on an event loop, or in a thread.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ KIND = "delivery"
 DELIVERY_TIMEOUT_S = 30.0  # an acknowledged event that takes longer counts as never delivered
 POLL_S = 0.01
 
-Heads = dict[int, int]
+Heads = dict[int, int]  # the newest position in each partition
 StopAt = Callable[[], Awaitable[Heads]]
 
 
@@ -71,7 +71,7 @@ async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopA
 async def subscribe_blocking(
     target: Target, ready: Callable[[], None], stop_at: StopAt, task: SubscribeTask
 ) -> Listener:
-    """Do the same in a thread, as a program does that uses the blocking store."""
+    """Do what `subscribe` does, but with the blocking store in a thread."""
     listener = Listener()
     with Store(target) as store:
         await asyncio.to_thread(store.open_context)

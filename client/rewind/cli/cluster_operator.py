@@ -47,7 +47,7 @@ class ClusterOperator(Store):
         """Return the status's nodes. During an upgrade from 0.1, ask a newer node, because it reports more."""
         status: Status = dict(self.status())
         rows: list[dict[str, Any]] = status["nodes"]
-        if "map_index" in status:
+        if "map_index" in status:  # A node of 0.1 does not send this field.
             return rows
         for row in rows:
             row.update(_counts(status, row["name"]))
@@ -61,7 +61,7 @@ class ClusterOperator(Store):
     def health(self, timeout: float | None = None) -> Status:
         """Return a status. During an upgrade, prefer a node of 0.3.0 or later: older ones report health too early."""
         status: Status = dict(self.status(timeout=timeout))
-        if "well" not in status:
+        if "well" not in status:  # A node before 0.3.0 does not send this field.
             for row in status["nodes"]:
                 may_be_newer = row["state"] == "up" and row.get("level", feature_levels.V0_3) >= feature_levels.V0_3
                 if may_be_newer and (other := self._status_of(row["id"])) is not None and "well" in other:

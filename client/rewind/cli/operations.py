@@ -69,7 +69,7 @@ def _sentence(line: str, names: Any) -> str:
 
 
 def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
-    """Show progress until a status whose map has reached `map_index` satisfies `until`."""
+    """Show progress until a status satisfies `until`. One from before the operation (`map_index`) is ignored."""
     console = EscapingConsole(stderr=True)
     try:
         with Live(console=console, auto_refresh=False, transient=True) as live:

@@ -41,7 +41,7 @@ class Options:
             yield store
 
     def async_store(self) -> Connecting:
-        """Return a connection for asyncio, to be entered."""
+        """Return a connection for use in `async with`."""
         return Connecting(self.target)
 
 

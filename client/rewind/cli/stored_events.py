@@ -35,7 +35,7 @@ class StoredEvents:
         self._reads_ahead = True
 
     async def find(self, keys: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
-        """Return the events with these streams and versions, if they are left. A stream's versions must ascend."""
+        """Return the events with these streams and versions, except deleted ones. A stream's versions must ascend."""
         async with self._reading:
             found = {key: event for key in keys if (event := await self._read_ahead_to(key)) is not None}
         missing: dict[str, list[int]] = {}

@@ -45,7 +45,7 @@ def is_stored_unchanged(value: object) -> bool:
 
 
 def cut_to_microseconds(text: str) -> str:
-    """Return what releases before 0.3.0 stored of a time without an offset, given the result of `time_text`."""
+    """Cut a result of `time_text` to microseconds, as releases before 0.3.0 stored times without an offset."""
     return _BELOW_MICROSECONDS.sub(r"\1Z", text)
 
 

@@ -46,7 +46,7 @@ class Keychain:
 
     @property
     def cluster_keys(self) -> tuple[str, ...]:
-        """The public keys that nodes are trusted by: those that they list, and those of the file."""
+        """The trusted public keys: those that the nodes list, and those in the credentials file."""
         return tuple(dict.fromkeys([*(key for keys in self._listed.values() for key in keys), *self._unlisted]))
 
     def copy(self) -> "Keychain":
@@ -80,7 +80,8 @@ class Keychain:
     def wants_consent(self, address: str) -> bool:
         """Return whether a node must prove in its `Welcome` that it has the cluster key.
 
-        It must if this client authenticates with the cluster key itself and the connection is not encrypted.
+        It must if this client authenticates with the cluster key itself and the connection is not encrypted. The proof
+        is the node's *consent*: it shows that the node is unencrypted on purpose.
         """
         return (
             self._credentials is not None

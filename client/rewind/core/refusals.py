@@ -25,6 +25,7 @@ from rewind.errors import (
 )
 from rewind_cluster.client_messages import Code
 
+# These codes fail an append, because a retry would be refused too.
 FINAL: dict[int, type[RewindError]] = {
     Code.INVALID: InvalidArgument,
     Code.TOO_LARGE: TooLarge,
@@ -32,7 +33,9 @@ FINAL: dict[int, type[RewindError]] = {
     Code.ACCESS_DENIED: AccessDenied,
     Code.CONTEXT_NOT_FOUND: ContextNotFound,
 }
+# These fail an append because of the state of its stream or of a mark.
 CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK, Code.EVENTS_DELETED)
+# With these, the leader's record of the client's session can no longer deduplicate the append.
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
 KNOWN_CODES = frozenset(map(int, Code))
 

@@ -1,7 +1,7 @@
 """Seeking: asking each partition for the start position of a read or subscription.
 
-That is needed if it starts at a time or a position. In a context with retention it is always needed, because the start
-may have expired.
+A seek is needed if the reader starts at a time or a position. In a context with retention it is always needed, because
+the start may have expired. A partition's *low watermark* is the position of its last expired event.
 """
 
 from collections.abc import Callable, Mapping
@@ -81,7 +81,10 @@ def seek_time(timestamp: int, origin: Origin, partition: int, consistency: ReadC
 def seek_checkpoint_limit(
     ancestor: str, origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int
 ) -> Request:
-    """Return a request for the last position up to which the checkpoints of an ancestor cluster are valid."""
+    """Return a request for the last position up to which the checkpoints of another cluster are valid here.
+
+    `ancestor` is the ID of that cluster, from which this one was restored or recovered.
+    """
     request = seek_time(0, origin, partition, consistency, timeout_us)
     request.make = lambda number, deadline_us: FindTime(
         number, partition, origin.context, 0, consistency.confirmed, consistency.at_least, deadline_us, ancestor

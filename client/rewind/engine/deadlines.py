@@ -17,7 +17,7 @@ from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
 
-# This is allowed after a deadline, because on a busy machine the I/O thread can be tenths of a second late.
+# Callers wait this long past a deadline, because on a busy machine the I/O thread can be tenths of a second late.
 GRACE_US = 750_000
 STUCK = "the store's I/O thread does not respond: does a callback or a log handler block it?"
 
@@ -132,7 +132,8 @@ class CallFuture(Future[Any]):
     def _give_up(self, call: Call) -> None:
         submitter = None
         if isinstance(call, Append) and call.error is None:
-            # The submitter is cleared, or the I/O thread would record this attempt a second time.
+            # An unknown outcome is recorded below, so that the caller's retry is deduplicated. Clearing `submitter`
+            # keeps the I/O thread from recording it a second time.
             submitter, call.submitter = call.submitter, None
         with suppress(InvalidStateError):  # the I/O thread has completed it after all
             try:

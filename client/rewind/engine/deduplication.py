@@ -2,8 +2,8 @@
 
 An event without an ID gets a new one for each append, so that one object can be appended many times. Only a retry
 reuses the IDs of the first attempt. An append is a retry if it has the same event objects, streams and `expected`, and
-comes from the thread or task that made the first attempt, once for each `OutcomeUnknown` and within a minute. Events
-that are merely equal do not count, and two callers that share a constant never have their appends merged.
+comes from the thread or task that made the first attempt. Each `OutcomeUnknown` allows one retry, within a minute.
+Events that are merely equal do not count, and two callers that share an event object never have their appends merged.
 
 An attempt is recorded only when its outcome becomes unknown, so other appends pay nothing for this.
 """
@@ -120,7 +120,7 @@ def _has_generated_ids(append: Append) -> bool:
 def _content(append: Append | AppendAttempt) -> list[tuple[str, bytes]]:
     """Return type and data of each event as it is sent: the caller may have refilled a `bytearray` since."""
     if append.single is not None:
-        return [append.single[3:5]]
+        return [append.single[3:5]]  # An append of one event is a flat tuple, with the type and the data here.
     return [each for _, _, events in append.parts for each in zip(events.types, events.datas, strict=True)]
 
 

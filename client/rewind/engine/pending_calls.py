@@ -19,7 +19,7 @@ from rewind.core.requests import Call, Request, RequestKind
 from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
 
-APPENDS_MAX = 16_384  # this fills the session windows of 16 partitions
+APPENDS_MAX = 16_384  # the sum of the limits on appends in flight to 16 partitions
 APPEND_BYTES_MAX = 64 * 1024 * 1024  # a single append can have 8 MiB
 
 logger = logging.getLogger("rewind.client")

@@ -19,7 +19,7 @@ class Relay:
     def __init__(self) -> None:
         self.locks: deque[Lock] = deque()
         self._begun_us: int | None = None  # when the first thread of the current chain was woken
-        # Pops and releases with no bytecode in between, where a signal handler could raise.
+        # Each `next` pops a lock and releases it in C. In Python, a signal handler could raise between the two steps.
         self._releases = map(methodcaller("release"), iter(self.locks.popleft, None))
 
     def add(self, lock: Lock) -> None:

@@ -1,8 +1,8 @@
 """The mapping of aggregate versions to stream versions, which start at 1 and have no gaps.
 
 If an aggregate's versions start at 0, its stream is *ahead*: the stream version is the aggregate's plus one, and each
-event has the aggregate's version in its metadata. A recorder learns this from the events and never guesses, because
-after a wrong guess a writer that has missed one event would pass the version check.
+event has the aggregate's version in its metadata. A recorder (the library's storage adapter) learns this from the
+events and never guesses, because after a wrong guess a writer that has missed one event would pass the version check.
 """
 
 from collections.abc import Iterable

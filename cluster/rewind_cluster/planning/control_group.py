@@ -27,8 +27,8 @@ def next_control_step(
 ) -> Membership | None:
     """Return the membership that partition 0's leader should propose next, or None if no change is due.
 
-    `ready` is as for `reconfiguration.next_step`. `unresponsive`: nodes that have not responded for long enough to be
-    replaced as voters.
+    `ready`: the voters that respond, and the learners that have also nearly caught up. `unresponsive`: nodes that have
+    not responded for long enough to be replaced as voters.
     """
     if membership.joint:
         return end_joint(membership, frozenset(ready), leader)
@@ -71,8 +71,9 @@ def _wanted_voters(
 
     Among equally well spread choices the present voters win, so votes move only for a gain.
 
-    A leaving node keeps its vote while it has data and no other node can take it, which may be days. It counts as one
-    with its successor, or the group would grow temporarily just when a voter is dead.
+    A leaving node keeps its vote while it has data and no other node can take the vote, which may be days. For the
+    number of voters, it and the node that replaces it (its successor) count as one. Otherwise the group would grow
+    temporarily just when a voter is dead.
     """
     candidates = {
         replica: member.node

@@ -16,6 +16,7 @@ class FailureDomains:
     def __init__(self, spread: Sequence[str], labels: Mapping[str, Mapping[str, str]]) -> None:
         used = [label for label in spread if any(label in each for each in labels.values())]
         self.labels = tuple(used)
+        # For each node and label: its domain, named by the values of that label and all outer ones, or None.
         self._paths = {
             node: [
                 tuple(each.get(outer) for outer in used[: depth + 1]) if label in each else None
@@ -23,7 +24,7 @@ class FailureDomains:
             ]
             for node, each in labels.items()
         }
-        self._shared: dict[tuple[str, ...], Sharing] = {}
+        self._shared: dict[tuple[str, ...], Sharing] = {}  # This caches the results of `shared`.
 
     def shared(self, node: str, others: Iterable[str]) -> Sharing:
         """Return how many of the others share each domain with a node."""

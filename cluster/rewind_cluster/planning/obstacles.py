@@ -1,4 +1,7 @@
-"""Messages for operators: why a partition cannot move, and why the cluster lacks a feature level."""
+"""Messages for operators: why a partition cannot move, and why the cluster lacks a feature level.
+
+A `Situation` is the planner's input, and a `Layout` is its working copy of the replica placement; see `layout`.
+"""
 
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.cluster_map import ClusterMap

@@ -1,5 +1,6 @@
 """Reconfiguration: the membership changes that take a Raft group to its placement, one committed entry at a time.
 
+A *placement* lists the replicas that the metadata log has assigned to a partition.
 The next step is a function of the members, the placement and which replicas are ready, so any leader can continue where
 the last one stopped. A voter is ready when it responds, a learner when it has also nearly caught up.
 

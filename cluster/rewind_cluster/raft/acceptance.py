@@ -4,7 +4,8 @@ An append is accepted if our log has the entry before it. Entries that we have a
 messages are harmless; an entry whose term conflicts with ours truncates the log from there; the rest is appended. The
 reply must be sent only when all of it is durable.
 
-A gap covers several indexes of one term. Where we have the first of them already, only the rest is appended.
+A *gap* is one entry that replaces several compacted ones of one term. If we have the first of its indexes already, it
+is *trimmed*: only the rest is appended.
 """
 
 from collections.abc import Sequence
@@ -53,6 +54,7 @@ def _missing_part(log: RaftLog, gap: Entry) -> Entry:
 def append_entries(log: RaftLog, history: MembershipHistory, entries: Sequence[Entry]) -> None:
     """Add entries to the log. A membership takes effect as soon as its entry is appended."""
     for entry in entries:
+        # Entries up to `fork_index` were inherited in a restore or recovery, so their members are another cluster's.
         if entry.kind is MEMBERSHIP and entry.index > history.fork_index:
             membership = Membership.unpack(entry.body)  # Decoded first, so that a malformed one never enters the log.
             log.append(entry)

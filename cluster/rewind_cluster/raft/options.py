@@ -26,7 +26,7 @@ class RaftOptions:
     drop_repeat_ms: int = 50
     # The size of the entries in one append. They take about a millisecond to verify and write.
     append_bytes_max: int = 1024 * 1024
-    # An append to a follower whose log is unknown. It is small, because heartbeats queue behind all partitions' probes.
+    # A *probe* goes to a follower whose log is unknown. It is small: heartbeats queue behind all partitions' probes.
     probe_bytes_max: int = 4 * 1024
     # A learner catches up in slices, one append each: as much as its node can store without delaying other partitions.
     catch_up_bytes_max: int = 192 * 1024

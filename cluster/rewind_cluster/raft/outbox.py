@@ -1,6 +1,7 @@
 """A replica's output to its driver: messages to send and state to persist.
 
-In each loop iteration the driver calls `take()`; sends `early`; writes the `Output` in one transaction and syncs it;
+The *driver* is the code that does the replica's I/O.
+In each loop iteration it calls `Raft.take()`; sends `early`; writes the `Output` in one transaction and syncs it;
 calls `persisted(token)`; sends `late`; and calls `take()` again. `late` holds votes and acknowledgements, which must
 not be sent before the state behind them is durable.
 """

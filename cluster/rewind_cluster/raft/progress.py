@@ -53,7 +53,7 @@ class Progress:
     inflight_bytes: int = 0
     # The last index of a rejected pipeline. Further rejections of that pipeline are ignored.
     abandoned_through: int = 0
-    # The value of `RaftLog.appended_bytes` up to which its catch-up has made up for the log's growth.
+    # A learner that catches up is sent extra bytes as the log grows. That is done up to this `RaftLog.appended_bytes`.
     covered_growth_bytes: int = 0
 
     def window_open(self, options: RaftOptions) -> bool:

@@ -29,7 +29,7 @@ class DeliveryLike(Protocol):
 
 
 class Blame(Enum):
-    """The certainty that an event has crashed its consumer."""
+    """The certainty that an event has crashed its consumer. To *park* an event is to dead-letter it."""
 
     CERTAIN = "an attempt is counted, and the last one parks the event"
     LIKELY = "an attempt is counted, but not the last one"
@@ -117,7 +117,10 @@ def _items(value: object) -> list[object]:
 
 
 def _entry_frame(frames: list[FrameType], *, in_group: bool) -> FrameType | None:
-    """Return the first call of the pool's thread or the task that an exception was raised in, if that is known."""
+    """Return the outermost frame of the thread pool job or the task that raised an exception, if that is known.
+
+    `in_group`: the exception is part of an exception group, so its traceback begins in its own task.
+    """
     for caller, called in reversed(list(pairwise(frames))):
         if caller.f_globals.get("__name__") == "concurrent.futures.thread":
             return called

@@ -13,6 +13,7 @@ from rewind_node.exits import UsageError
 
 EXPIRY_NOTICE_S = 14 * 86_400
 # A short-lived certificate from an authority is renewed automatically, usually with a third of its lifetime left.
+# So its warning begins only in the last fifth of its lifetime.
 EXPIRY_NOTICE_SHARE = 5
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE)
 DER_VERSION, DER_UTC_TIME = 0xA0, 0x17  # DER tags

@@ -2,7 +2,7 @@
 
 Only partition 0 records a deletion. A data partition's applied state never depends on it, because the replicas learn of
 it at different times. Instead their leader logs the deletion of the context's groups, as an operator would, and a final
-watermark.
+watermark: a record that expires all the context's events in that partition.
 """
 
 from rewind_cluster import feature_levels

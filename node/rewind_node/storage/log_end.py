@@ -6,8 +6,9 @@ leader that lacks them. So no single source is trusted:
 * the key of the last row, which no checksum covers;
 * the index in that row's entry, which the entry's header checksum covers;
 * the number of rows, since a log starts at 1 and has a row for each index. LMDB stores the count apart from the rows,
-  so it reveals a lost page or lost rows at the end, even though the remaining last row is valid. The exception is the
-  indexes that gaps *cover* besides their own. Their number is kept in table `node`, and added.
+  so it reveals a lost page or lost rows at the end, even though the remaining last row is valid. One exception exists:
+  compaction replaces adjacent entries with one *gap*, whose row has the last of their indexes and *covers* the others.
+  The number of covered indexes is kept in table `node`, and added to the count.
 
 The log is intact only if they agree. Repair uses the highest of them.
 """

@@ -3,7 +3,7 @@
 `ack`, `nack` and `park` take effect at once. Awaiting them is optional.
 
 The member runs on a thread, as in the blocking store. Otherwise a blocked event loop would stop its heartbeats, and
-other members would repeat its work.
+other members would repeat its work. That thread has its own client core (`LoopEngine.for_groups`).
 """
 
 import asyncio
@@ -58,6 +58,7 @@ class Verdict(Awaitable[bool]):
         return self._confirm().__await__()
 
     async def _confirm(self) -> bool:
+        # `kept`: whether this member still owned the partition when it settled the event, or None while unknown.
         kept = self._deliveries.is_kept(self._claim, self._settled_us)
         if self._accepted and kept is None:
             with suppress(TimeoutError):
@@ -141,7 +142,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     def __init__(
         self, engine: LoopEngine, joining: PendingMember, timeout_us: int, old: OldTokens | None = None
     ) -> None:
-        self._old = old
+        self._old = old  # a checkpoint from before a restore or recovery of the cluster, which `_begin` verifies
         self._engine = engine
         self._joining = joining
         self._timeout_us = timeout_us

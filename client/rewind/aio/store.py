@@ -115,7 +115,7 @@ class AsyncStore:
     async def open_context(self, timeout_us: int | None = None) -> None:
         """Fetch the cluster map and look up the context. `connect_async` calls this."""
         left_us = timeout_us or self._target.timeout_us
-        if self._ownership.owner is None:
+        if self._ownership.owner is None:  # A store from `with_context` shares its owner's map.
             deadline_us = now_us() + left_us
             await self._engine.start(request_types.get_map(left_us))
             left_us = max(1, deadline_us - now_us())
@@ -162,6 +162,7 @@ class AsyncStore:
         if self._ownership.owner is None:
             await self._engine.close(timeout_us)
             return
+        # A store from `with_context` only borrows the connections, so it ends just its own appends and consumers.
         self._calls.is_closed = True
         if self._engine.is_open:
             consumers = list(self._ownership.consumers)
@@ -460,7 +461,7 @@ class AsyncStore:
     ) -> AsyncSubscription:
         """Return an async iterator over one stream's events with versions above `after`: past ones first, then live.
 
-        Arguments and errors are those of `Store.subscribe_stream`. It begins as that of `subscribe` does.
+        Arguments and errors are those of `Store.subscribe_stream`. Like `subscribe`, it begins on first use.
 
         >>> result = await store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> async with store.subscribe_stream("order-4", after=1) as subscription:
@@ -491,7 +492,7 @@ class AsyncStore:
         members can be blocking or asyncio. `max_attempts`: how often an event can fail before it is parked. `after`:
         where a new group starts. `timeout`: seconds to find that position; the iteration has no timeout.
 
-        Raises `InvalidArgument`, when it begins for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
+        Raises `InvalidArgument` and `DeadlineExceeded`. A checkpoint beyond the newest event is refused when it begins.
 
         >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.group("mailer") as group:

@@ -38,7 +38,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         self, engine: LoopEngine, start_position: StartPosition, timeout_us: int, old: OldTokens | None = None
     ) -> None:
         self._timeout_us = timeout_us
-        self._old = old
+        self._old = old  # a checkpoint from before a restore or recovery of the cluster, which `_begin` verifies
         self._engine = engine
         self._start_position = start_position
         self._start_lock = asyncio.Lock()
@@ -175,7 +175,7 @@ class _AsyncBuffer:
         while not self.inner.ended:
             if events := self.inner.poll(max_events):
                 return events
-            held_us = self.inner.wait_us(now_us())
+            held_us = self.inner.wait_us(now_us())  # how long an event is still held back, see `caught_up`
             if left_us <= 0:
                 break
             wait_us = left_us if held_us is None else min(left_us, held_us)

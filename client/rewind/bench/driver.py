@@ -19,7 +19,8 @@ from rewind.bench.machine import anonymous_bytes
 from rewind.bench.tasks import Pace, TaskResult
 from rewind.errors import OutcomeUnknown, RewindError
 
-# With a rate, operations may start this late: far more than timers lag on a busy machine, but little of a run.
+# With a rate, operations may still start this long after a run's end. That is far more than timers lag on a busy
+# machine, but short compared with a run.
 LATE_MAX_S = 1.0
 GC_THRESHOLDS = (50_000, 20, 100)  # At the default of 700, the collector keeps scanning the operations in flight.
 

@@ -25,8 +25,8 @@ SPREAD_MAX = 0.2  # A warning is given if the runs differ by more than this shar
 class MeasuredRun:
     """One run: the client processes' results, and the local nodes' resource usage before and after it.
 
-    `more` and `notes`: histograms and counts, by name, that combine the results of several processes. `event_bytes` is
-    None if nothing was written.
+    `more` has histograms and `notes` has counts, by name, that are computed from the results of several processes.
+    `event_bytes` is None if nothing was written.
     """
 
     outcomes: Sequence[TaskResult]

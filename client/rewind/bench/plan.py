@@ -8,10 +8,11 @@ from rewind.bench.tasks import ClientSpec, EventSpec, Expected, Pace, Shell
 from rewind_cluster.names import APPEND_BYTES_MAX
 
 CONTEXT = "bench"  # the default context, which keeps benchmark events apart from those of applications
-TIMEOUT_DEFAULT_S = 30.0  # of a call: longer than any failover, so that a slow answer is measured
+TIMEOUT_DEFAULT_S = 30.0  # a call's timeout; longer than any failover, so that a slow answer is measured
 IN_FLIGHT_MAX = 16_384  # above this, the client's own backpressure applies
 CLIENTS_MAX = 64  # processes: more than a usual machine has CPUs
 PROCESS_CONNECTIONS_MAX = 32  # with three nodes they fit into the usual limit of 1,024 open files
+# A run ends after a time or after a number of operations. The unused limit is set to one of these.
 ENDLESS_S = 1e9
 ENDLESS = 1 << 62
 
@@ -41,10 +42,10 @@ class Runs:
 
 @dataclass(frozen=True, slots=True)
 class LoadPlan:
-    """A load of appends, over all client processes together: `seconds` long, or so many `events` instead.
+    """A load of appends, over all client processes together: `seconds` long, or a number of `events` instead.
 
     `connections` is the total, None for one in each process. `in_flight` is each connection's. `rate`: appends (or
-    operations) a second, None for as many as are answered.
+    operations) a second, None for full speed. `shell`: which client is used, asyncio or blocking.
     """
 
     clients: int
@@ -113,7 +114,7 @@ class LoadPlan:
         return number / self.rate if self.rate else 0.0
 
     def _appends(self, number: int) -> int:
-        """Return a process's share of the appends that make the events; the first ones take what is left over."""
+        """Return a process's share of the appends needed for `events`. The first processes take the remainder."""
         appends = -(-(self.events or 0) // self.events_per_append)
         return appends // self.clients + (number < appends % self.clients)
 
@@ -125,7 +126,10 @@ class LoadPlan:
 
 @dataclass(frozen=True, slots=True)
 class ReadPlan:
-    """A read of `events` events from the context's start, by each of `clients` processes at once."""
+    """A read of `events` events from the context's start, by each of `clients` processes at once.
+
+    `decode`: also decode IDs, metadata and times. `fill`: how to append the events that the context lacks.
+    """
 
     clients: int
     events: int

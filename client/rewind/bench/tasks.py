@@ -44,8 +44,8 @@ class Pace:
     """The schedule of a load: `seconds` long, at most `operations` in total, and at most `in_flight` at a time.
 
     With a `rate`, operation k is meant to begin k/rate seconds after `begin_s`, however slow the answers are, and its
-    latency counts from there: a client that waits for a slow answer before it asks again would otherwise omit just
-    what it should measure (Gil Tene's "coordinated omission"). With a `poisson_seed` the intervals are random instead,
+    latency counts from there. Otherwise a slow answer would delay the next requests, and hide the very latency that
+    should be measured (Gil Tene's "coordinated omission"). With a `poisson_seed` the intervals are random instead,
     with the same mean, as the arrivals of independent users are.
     """
 
@@ -68,10 +68,10 @@ class Pace:
 
 @dataclass(frozen=True, slots=True)
 class EventSpec:
-    """Which events are appended: their size, how many an append, what it expects, and to which streams.
+    """The events to append: their size, their number per append, the expected version, and the streams.
 
-    `expected`: `none`: each append begins a new stream; `any`: to `streams` in turn; `exact`: the same, each with its
-    stream's version. `tag` begins the streams' names and is unlike any other's.
+    With `expected` "none", each append begins a new stream. With "any", appends go to `streams` streams in turn.
+    "exact" does the same, but each append expects its stream's version. `tag` is a unique prefix of the streams' names.
     """
 
     tag: str
@@ -120,7 +120,7 @@ class CommandTask:
 
 @dataclass(frozen=True, slots=True)
 class ReadTask:
-    """Read so many events of the context from its start. `decode`: also their IDs, metadata and times."""
+    """Read the first `events` events of the context. `decode`: also their IDs, metadata and times."""
 
     begin_s: float
     events: int
@@ -156,7 +156,7 @@ class TaskResult:
     `latencies`: histograms, encoded, by kind. `failures`: counts of errors, by name. `not_begun`: operations that a
     rate asked for and that had not begun when the time was over. `heads`: by partition, the highest position that was
     acknowledged. `position_times`: when positions were acknowledged or delivered. `early_bytes`, `most_bytes`: the
-    process's own memory (RssAnon), early in the run and at most after that.
+    process's own memory (RssAnon), early in the run and at its peak.
     """
 
     began_s: float

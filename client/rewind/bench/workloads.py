@@ -118,7 +118,7 @@ def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], 
 
 
 def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
-    """Read as planned, after the events that are missing were appended. Each run has processes of its own."""
+    """Append the events that the context lacks, then read as planned. Each run has processes of its own."""
     _fill(bench, plan)
     if bench.runs.warm_up_s > 0:
         bench.say("warming up with one read")
@@ -215,6 +215,7 @@ def _delivered(run: MeasuredRun, heard: TaskResult) -> MeasuredRun:
     for outcome in run.outcomes:
         acknowledged |= decoded(outcome.position_times)
     latencies, early, missing = delays(acknowledged, decoded(heard.position_times))
+    # The listener adds only its CPU time and memory. It must not change the run's length or its number of events.
     beside = replace(
         heard, began_s=run.outcomes[0].began_s, ended_s=run.outcomes[0].ended_s, events={}, position_times={}
     )

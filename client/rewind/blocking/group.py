@@ -80,6 +80,7 @@ class Group(Iterator[Delivery]):
         self._spec = spec
         self._timeout_us = timeout_us
         self._changed = changed = threading.Condition()
+        # `engine.is_current` means that this is the I/O thread, which must never wait for itself.
         self._deliveries = Deliveries(
             changed,
             now_us,

@@ -86,7 +86,7 @@ class Store:
     def open_context(self, timeout_us: int | None = None) -> Context:
         """Fetch the cluster map, and look up the context and return it. `connect` calls this."""
         left_us = timeout_us or self._target.timeout_us
-        if self._ownership.owner is None:
+        if self._ownership.owner is None:  # A store from `with_context` shares its owner's map.
             deadline_us = now_us() + left_us
             self._engine.execute(request_types.get_map(left_us))
             left_us = max(1, deadline_us - now_us())
@@ -138,6 +138,7 @@ class Store:
         if self._ownership.owner is None:
             self._engine.close(timeout_us)
             return
+        # A store from `with_context` only borrows the connections, so it ends just its own appends and consumers.
         self._calls.is_closed = True
         deadline_us = now_us() + timeout_us
         if self._engine.is_ours and not self._engine.is_current:
@@ -431,7 +432,7 @@ class Store:
         `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
         `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
 
-        Raises `InvalidArgument`, for a checkpoint beyond the newest event too, `DeadlineExceeded`, and `Overloaded` if
+        Raises `InvalidArgument` (also for a checkpoint beyond the newest event), `DeadlineExceeded`, or `Overloaded` if
         the store has too many subscriptions. `EventsDeleted` and `skip_expired` are as in `read_all`.
 
         >>> placed = store.append("order-4", NewEvent("OrderPlaced", b"{}"))
@@ -459,6 +460,7 @@ class Store:
         return self._subscribe(start_position)
 
     def _verify(self, old: OldTokens) -> None:
+        """Check that tokens from before a restore or recovery of the cluster cover no lost events."""
         if old:
             old.verify(self._engine.execute_all(old.requests()))
 
@@ -479,7 +481,7 @@ class Store:
         Deleted events are skipped. At expired ones the iterator raises `EventsDeleted`, unless `skip_expired` is true;
         `after=None` starts with the first event that is left.
 
-        Raises `InvalidArgument`, `TooLarge`, `Overloaded`, and with `NOW` `DeadlineExceeded`.
+        Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
 
         >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> with store.subscribe_stream("order-4", after=1) as subscription:
@@ -520,7 +522,7 @@ class Store:
         group's state. `after`: where a new group starts, as in `subscribe`. `types` and `prefix`, as in `read_all`,
         should be the same for all members. `timeout`: seconds to find the start position; the iteration has no timeout.
 
-        Raises `InvalidArgument`, for a checkpoint beyond the newest event too, and `DeadlineExceeded`. If events expire
+        Raises `InvalidArgument` (also for a checkpoint beyond the newest event) or `DeadlineExceeded`. If events expire
         before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
         logs a warning and continues.
 

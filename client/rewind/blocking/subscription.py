@@ -50,8 +50,8 @@ class Subscription(Iterator[Event]):
         It becomes true with the last past event or, if there is none, while waiting for the first live one. So a loop
         can stop at the event after which it is true. To identify the last past event, the subscription may hold it back
         until all partitions have answered, but at most a second after the last catch-up message. After that second the
-        event is yielded with `caught_up` still false. For an ordered subscription the past ends at a cut that was taken
-        when it began, and there is no such exception.
+        event is yielded with `caught_up` still false. For an ordered subscription the past ends at the cluster's time
+        when it began, and this one-second limit does not apply.
         """
         self._engine.check_process()
         return self._buffer.caught_up
@@ -139,7 +139,7 @@ class _BlockingBuffer:
             while not inner.ended:
                 if events := inner.poll(max_events):
                     return events
-                held_us = inner.wait_us(now_us())
+                held_us = inner.wait_us(now_us())  # how long an event is still held back, see `caught_up`
                 if left_us <= 0:
                     break
                 wait_us = left_us if held_us is None else min(left_us, held_us)

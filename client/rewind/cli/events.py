@@ -242,6 +242,7 @@ def print_context(options: Options, found: Context) -> None:
         return
     facts = [f"ordered, in partition {found.partition}" if found.ordered else "partitioned"]
     if seconds is not None:
+        # The age is shown in the largest unit that divides it.
         whole = ((unit, us // 1_000_000) for unit, us in reversed(UNITS_US.items()) if not seconds * 1_000_000 % us)
         unit, unit_s = next(whole, ("s", 0))
         facts.append(f"max age {seconds // unit_s if unit_s else seconds}{unit}")

@@ -54,7 +54,8 @@ class Stream:
     """The import's state of one stream.
 
     `lines`: how many of its events were read from the files. `present`: its last known version in the store. That many
-    of the files' events are compared with the stored ones instead of being appended.
+    of the files' events are compared with the stored ones instead of being appended. `version_task` fetches `present`.
+    `conflict`: the stored events differ from the files', so the rest of the stream is skipped.
     """
 
     name: str
@@ -151,7 +152,7 @@ class Importer:
             for text in objects.accept(chunk):
                 try:
                     line = parse_line(text)
-                    if isinstance(line, dict):
+                    if isinstance(line, dict):  # The line is a mark, not an event.
                         marks = self.counts.marks
                         marks.update({name: value for name, value in line.items() if value > marks.get(name, 0)})
                         continue

@@ -24,8 +24,8 @@ IMPORTED_NESTING_MAX = 1024
 # No valid event has more JSON items, because each takes at least two bytes of compact data (with its comma or bracket)
 # or one byte of packed metadata.
 ITEMS_MAX = DATA_BYTES_MAX // 2 + METADATA_BYTES_MAX + 100
-# A text with more quotes than this exceeds the limits of data, `data_text` and metadata together, so its comments are
-# not stripped.
+# A line with more quotes than this cannot be a valid event: it exceeds the limits of data, `data_text` and metadata
+# together. So no time is spent on stripping its comments.
 QUOTES_MAX = 4 * ITEMS_MAX
 
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # +1 and -1 as signed bytes

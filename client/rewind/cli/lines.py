@@ -2,8 +2,8 @@
 
     {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata" or "metadata_base64"?}
 
-`data` is a JSON value, stored as its compact encoding in UTF-8. Any other stored bytes are written as `data_base64`,
-together with `data` if they are JSON, for people and their tools. The bytes are authoritative, and the two must agree.
+`data` is a JSON value, stored as its compact encoding in UTF-8. Stored bytes of any other form are exported as
+`data_base64`. If they are JSON, `data` is added for people and their tools; the bytes count, and the two must agree.
 So an export imports to the same bytes, and a line is never stored with a changed meaning. Metadata that JSON would
 change is written only as `metadata_base64`, which holds its msgpack.
 
@@ -235,6 +235,7 @@ def is_stored(new: NewEvent, event: Event) -> bool:
     if metadata is None or isinstance(new.metadata, PackedMetadata):
         return bool(new.metadata) and pack_metadata(new.metadata) == event.packed_metadata
     expected = dict(new.metadata or {})
+    # Releases before 0.3.0 stored some times only to the microsecond.
     is_cut = isinstance(expected.get(TIME), str) and cut_to_microseconds(expected[TIME]) == metadata.get(TIME)
     if is_cut or TIME not in expected or TIME not in metadata:
         expected.pop(TIME, None)

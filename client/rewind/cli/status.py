@@ -104,7 +104,7 @@ def wait_until_well(operator: ClusterOperator, timeout_s: float) -> tuple[Status
 
 
 def _reported_within(status: Status, seconds: float) -> bool:
-    """Return whether all reports are that recent: a machine that was switched off a moment ago still counts as up."""
+    """Return whether each node has reported within `seconds`. Its state alone stays "up" briefly after a power cut."""
     return all((node.get("report_age_ms") or 0) <= seconds * 1000 for node in status["nodes"] if node["state"] == "up")
 
 

@@ -70,8 +70,8 @@ def begin_joint(membership: Membership, wanted: Replicas, ready: Replicas) -> Me
 def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Membership:
     """Return the membership that ends joint consensus: the new voters, or the old if the new are no longer better.
 
-    A leader that is only among the new voters never reverts. It would have to transfer leadership to a replica that may
-    reach all new voters, and that one would transfer it again.
+    A leader that is only among the new voters never reverts. It would first have to transfer leadership to an old
+    voter. That one may reach all new voters, choose to move forward, and transfer leadership again.
     """
     old, new = membership.voter_sets
     moves_forward = (

@@ -234,7 +234,7 @@ def _carry_out(
     with workloads.opened(
         Target(servers, options.context, options.timeout_s, options.credentials), runs, _say
     ) as bench:
-        _say(f"events go into the context {options.context or CONTEXT!r} and stay there: events cannot be deleted")
+        _say(f"events go into the context {options.context or CONTEXT!r} and stay there until you delete it")
         load = sample_machine_load({node.process for node in bench.nodes})
         _say(f"machine: {load.summary}")
         for other in load.busiest:

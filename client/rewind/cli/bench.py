@@ -48,6 +48,5 @@ def bench() -> None:
 
     Only acknowledged operations count. Events go to the context "bench" unless --context names another. Resource usage
     is reported for nodes that run on this machine as this user (as root, for all local nodes). Run nothing else at the
-    same time; the machine's other load is printed first. Events cannot be deleted afterwards, so use a cluster that you
-    can throw away.
+    same time; the machine's other load is printed first. The events stay until you delete their context.
     """

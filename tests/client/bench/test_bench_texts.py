@@ -26,7 +26,7 @@ def test_a_benchmark_first_warns_that_its_events_are_permanent(
 
     lines = capsys.readouterr().err.splitlines()
     assert code == 1
-    assert lines[0] == f"events go into the context '{context}' and stay there: events cannot be deleted"
+    assert lines[0] == f"events go into the context '{context}' and stay there until you delete it"
 
 
 def test_a_node_s_name_is_no_markup_among_figures() -> None:

@@ -63,7 +63,7 @@ def read_token(token: object, origin: Origin) -> dict[int, int]:
 
 
 def read_checkpoint(checkpoint: str, origin: Origin, partitions: Collection[int]) -> dict[int, int]:
-    """Return a checkpoint's positions, or raise `InvalidArgument` if it is not one of exactly these partitions."""
+    """Return a checkpoint's positions, or raise `InvalidArgument` unless it lists exactly these partitions."""
     positions = _read("checkpoint", checkpoint, origin)
     if positions.keys() != set(partitions):
         raise InvalidArgument(
@@ -74,6 +74,10 @@ def read_checkpoint(checkpoint: str, origin: Origin, partitions: Collection[int]
 
 
 def _read(kind: str, text: object, origin: Origin, owner: str = "this") -> dict[int, int]:
+    """Return the positions in `text`, which must be from `origin`.
+
+    In error messages, `kind` names the text ("token" or "checkpoint"), and `owner` names what `origin` belongs to.
+    """
     found, positions = parse_token(kind, text)
     if found.cluster_id != origin.cluster_id:
         other, own = f"cluster {shown(found.cluster_id)}", shown(origin.cluster_id)

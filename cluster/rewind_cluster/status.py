@@ -7,6 +7,7 @@ fields that came after it.
 
 from typing import Literal, TypedDict
 
+# These are the values of `KeyStatus.rotation`, the next step of a key rotation.
 RotationStep = Literal["restore", "wait", "copy", "renew", "swap", "restart", "drop", "unknown"]
 
 
@@ -38,7 +39,7 @@ class NodeStatus(TypedDict):
     reasons: list[str] | None  # Why this node is not ready; empty if it is ready.
     warnings: list[str] | None  # Problems that do not stop it from serving, such as files that would prevent a restart.
     unheard: list[str] | None  # IDs of the nodes that it cannot reach or has no recent report from.
-    clock_ahead_ms: int
+    clock_ahead_ms: int  # How far its clock is ahead of most others; 0 if there is no lasting skew.
     duty: str | None  # The administrative state: active, drained or leaving.
     duty_s: int | None  # Seconds since `duty` last changed.
     work: str | None  # The operation in progress on this node, as text.
@@ -162,14 +163,14 @@ class Status(TypedDict):
     origin: OriginStatus | None  # None for a cluster that began empty
     node: str  # The node that answers.
     node_id: str
-    native: bool
+    native: bool  # The answering node uses the native module.
     ready: bool  # Whether the answering node is ready, as in `/readyz`.
     reasons: list[str]
     well: bool  # The cluster is healthy, so any one node may be stopped.
     attention: list[str]  # The health problems; empty if and only if `well`.
     notes: list[str]  # Limitations of the setup that need no action now.
     work: list[str]  # Operations in progress, such as moves of replicas.
-    security: list[str]
+    security: list[str]  # The security lines of `rewind status`.
     keys: KeyStatus
     backup: BackupStatus | None
     deletions: DeletionsStatus

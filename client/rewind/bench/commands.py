@@ -86,6 +86,7 @@ def _client(does: str) -> Decorator:
 
 SECONDS = _option("--seconds", click.FloatRange(0, SECONDS_MAX, min_open=True), 10.0, "How long each run is.")
 EVENTS = _option("--events", click.IntRange(1), None, "How many events each run appends, instead of --seconds.")
+# These bundle the options that shape the load, and those that say how it is measured.
 SHAPE = _all(CLIENTS, CONNECTIONS, SECONDS, EVENTS, EVENT_BYTES, BATCH, STREAMS)
 MEASURED = _all(RUNS, _warm_up("Seconds of the same load before anything counts."), CHART)
 
@@ -198,6 +199,7 @@ COMMANDS = {each.name or "": each for each in (append, command, read, subscribe,
 
 
 def _load(given: Mapping[str, Any], shell: Shell = "asyncio") -> LoadPlan:
+    """Return the load plan that a command's options describe."""
     fields = ("in_flight", "seconds", "events", "rate", "event_bytes", "expected", "streams")
     connections = given.get("connections")
     return LoadPlan(
@@ -227,7 +229,7 @@ def _measure(
 def _carry_out(
     options: Options, runs: Runs, drawn: Path | None, work: Callable[[Bench, str, Sequence[str]], Findings]
 ) -> int:
-    """Sample the machine's load, run the workload, and print the findings."""
+    """Sample the machine's load, run the workload, and print the findings. `drawn`: the chart's file, if any."""
     if drawn is not None:
         chart.check_path(drawn)
     servers = options.servers or ",".join(options.target.addresses)

@@ -97,6 +97,10 @@ def _clients(bench: Bench, plan: LoadPlan) -> Fleet:
 def _load(
     bench: Bench, plan: LoadPlan, tasks: Callable[[float, float | None], list[Task]], fill: Sequence[Task] = ()
 ) -> list[MeasuredRun]:
+    """Start the client processes, give them the `fill` tasks, warm up, and measure the runs.
+
+    `tasks(begin_s, seconds)` returns one task per process. `seconds` is a warm-up's length, or None for a measured run.
+    """
     with _clients(bench, plan) as fleet:
         if fill:
             fleet.prepare(fill)
@@ -164,7 +168,7 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
 
 
 def count_events(store: Store) -> int:
-    """Return how many events the context holds: positions have no holes, so they are the sum of the newest ones."""
+    """Return the context's event count: the sum of each partition's newest position, since positions have no holes."""
     with store.subscribe(after=NOW) as subscription:
         places = subscription.checkpoint.rpartition("/")[2]
     return sum(int(place.partition(":")[2]) for place in places.split(",") if place)

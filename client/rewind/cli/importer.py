@@ -46,15 +46,15 @@ class Counts:
     streams: int = 0
     marks: dict[str, int] = field(default_factory=dict)  # the tracking marks found in the files
     conflicts: list[tuple[str, int]] = field(default_factory=list)
-    write_gap_s: float = 0.0
+    write_gap_s: float = 0.0  # the longest wait for an acknowledgement; see `WriteGap`
 
 
 @dataclass(slots=True, eq=False)
 class Stream:
     """The import's state of one stream.
 
-    `lines`: how many of its events were read from the files. `present`: its last known version in the store. That many
-    of the files' events are compared with the stored ones instead of being appended. `version_task` fetches `present`.
+    `lines`: how many of its events were read from the files. `present`: its last known version in the store, which
+    `version_task` fetches. Events up to that version are compared with the stored ones instead of being appended.
     `conflict`: the stored events differ from the files', so the rest of the stream is skipped.
     """
 
@@ -212,6 +212,10 @@ class Importer:
     # ── one lane ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     async def _run_lane(self, lane: Lane) -> None:
+        """Empty a lane batch by batch: compare the events that are already stored, and append the others.
+
+        If an append finds a stream at another version, the rest of the batch is divided that way again.
+        """
         while lane.queue:
             remaining = batch = await _next_batch(lane.queue)
             while remaining := [item for item in remaining if not item.stream.conflict]:
@@ -243,7 +247,7 @@ class Importer:
                     self._conflict(stream, error.actual, "some that were there are gone")
                 return False
             except EventsDeleted:
-                # A stream has grown and has lost events meanwhile. The comparison finds out which one.
+                # Meanwhile a stream was appended to and had events deleted. `_compare` finds out which stream.
                 for stream in {item.stream for item in batch}:
                     await self._fetch_version(stream)
                 return False

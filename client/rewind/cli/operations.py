@@ -42,7 +42,7 @@ def operation(command: Callable[..., Any]) -> Callable[..., Any]:
 def operate(options: Options, request: Operation, until: Until, *, dry_run: bool, wait: bool) -> int:
     """Start an operation, print its plan, and wait for it if asked to. Return the exit code.
 
-    `until` returns whether the operation is done, given a status that includes it.
+    `until` returns whether the operation is done. It is only given a status from after the operation's start.
     """
     with ClusterOperator(options.target) as operator:
         plan = operator.operate(request, dry_run=dry_run)
@@ -69,7 +69,10 @@ def _sentence(line: str, names: Any) -> str:
 
 
 def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
-    """Show progress until a status satisfies `until`. One from before the operation (`map_index`) is ignored."""
+    """Show progress until a status satisfies `until`.
+
+    A status whose map is older than `map_index` does not show the operation yet, and is ignored.
+    """
     console = EscapingConsole(stderr=True)
     try:
         with Live(console=console, auto_refresh=False, transient=True) as live:

@@ -44,7 +44,7 @@ Frames = Sequence[Frame]
 class ReadConsistency(Struct, frozen=True):
     """The consistency of a read: linearizable or not, and the position that its partition must have reached.
 
-    `fresh`: the read is linearizable, so it goes to the leader. `at_least`: the position.
+    `fresh`: the read is linearizable, so it goes to the leader. `at_least`: the position to be reached.
     `begun`: the read's first answer has arrived, so its further pages need no confirmation of leadership.
     """
 
@@ -350,7 +350,10 @@ def read_range(
     bytes_max: int,
     reverse: bool,
 ) -> Request:
-    """Return a request for a range of the context in one partition, in reverse from `after` (None: the newest) down."""
+    """Return a request for a range of the context's events in one partition.
+
+    With `reverse`, the range runs backwards from `after`, or from the newest event if `after` is None.
+    """
 
     def make(number: int, deadline_us: int) -> ReadAll:
         return ReadAll(

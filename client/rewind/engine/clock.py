@@ -13,7 +13,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import BuiltinFunctionType
 
-# The fallback for Windows is wrapped in a `partial` too, because freezegun replaces the function in modules' globals.
+# Windows has no `clock_gettime_ns`. There a `partial` hides `time.monotonic_ns` from freezegun, which would replace the
+# bare function in this module's globals.
 _now_ns = (
     partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
     if hasattr(time, "clock_gettime_ns")

@@ -1,11 +1,13 @@
 """The lifetime of a store: its connections stay open while it, or a reader or consumer of it, is referenced.
 
+The connections belong to an *engine*, which runs the client core and its sockets on a thread or on an event loop.
+
 A store from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A store from
 `with_context` borrows them, and closing it waits for its own appends and ends its own subscriptions and groups.
 
-A store belongs to the process that has connected it: its thread and its sockets do not survive a fork. Callers compare
-`os.getpid()` at each call. A cached ID would be wrong under servers that fork in C, such as uWSGI, because Python's
-at-fork hooks do not run there.
+A store belongs to the process that has connected it: its thread and its sockets do not survive a fork. So each call
+compares `os.getpid()` with the ID of that process, and raises `fork_error` if they differ. Caching the current ID would
+be wrong under servers that fork in C, such as uWSGI, because Python's at-fork hooks do not run there.
 """
 
 import warnings
@@ -28,14 +30,18 @@ class OwnedEngine(Protocol):
         ...
 
     def forget(self) -> None:
-        """Close once no write is in flight, without waiting for that."""
+        """Close once no write is in flight, without waiting for that. Called when an unclosed store is collected."""
 
 
 E = TypeVar("E", bound=OwnedEngine)
 
 
 class Ownership(Generic[E]):
-    """One store's reference to an engine. `lender`: the `Ownership` of the store that it borrows the engine from."""
+    """One store's reference to an engine. `lender`: the `Ownership` of the store that it borrows the engine from.
+
+    A lender may itself be a borrower, so `owner` is the `Ownership` of the store that came from `connect`. For that
+    store, both `lender` and `owner` are None.
+    """
 
     def __init__(self, engine: E, name: str, lender: "Ownership[E] | None") -> None:
         self.engine = engine
@@ -63,7 +69,7 @@ class Ownership(Generic[E]):
 
 
 def fork_error(owner: int) -> Closed:
-    """Return the error of a store that belongs to another process."""
+    """Return the error for using a store after a fork. `owner`: the ID of the process that connected it."""
     return Closed(f"this store belongs to process {owner}, which forked this one; connect again after a fork")
 
 

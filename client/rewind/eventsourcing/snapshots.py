@@ -1,4 +1,4 @@
-"""Snapshots: one stream per aggregate, in a separate context so that they use no notification IDs.
+"""Snapshots: one stream per aggregate, in a separate context to keep them out of the notification log.
 
 Snapshot versions have gaps and can arrive in any order, so the version is stored in the event's metadata. A snapshot
 that is appended after one with a higher version is marked as late. A snapshot that is not late has a higher version
@@ -48,7 +48,7 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
     ) -> Sequence[StoredEvent]:
         """Return an aggregate's snapshots with versions above `gt` and up to `lte`."""
         found = []
-        in_order = 0
+        in_order = 0  # This counts the snapshots found that are not late.
         with self.datastore as store:
             for event in _newest_first(store, str(originator_id)):
                 version = originator_version(event)

@@ -156,7 +156,11 @@ def run_gateway(
     stores: int,
     insecure: bool,
 ) -> None:
-    """Serve until SIGTERM or Ctrl-C. `on_start` is called once those signals are handled."""
+    """Serve until SIGTERM or Ctrl-C. `on_start` is called once those signals are handled.
+
+    `stores` limits the callers' keys in use, and separately the subscriptions. If `target` has no credentials, only
+    requests for `localhost` or an IP address are served, unless `insecure` is set.
+    """
 
     async def serve() -> None:
         gateway, loop = (

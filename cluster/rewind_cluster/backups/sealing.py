@@ -1,4 +1,6 @@
-"""Sealing of a backup file's *parts*, its table and its blocks: AES-256-GCM with a key, a checksum without one.
+"""Sealing: the encryption or checksumming of a backup file's *parts*, which are its table and each of its blocks.
+
+With a key, a part is encrypted with AES-256-GCM. Without a key, it gets a checksum.
 
 Either way a part gets 16 more bytes, and is bound to its offset and to the header, which contains the file's path. So
 no part can be moved within a file or between files unnoticed.

@@ -30,6 +30,7 @@ def origin(bootstrap_record: BootstrapRecord | None) -> OriginStatus | None:
 def entry_time(timestamp: int) -> str | None:
     """Return the time of a log's last entry, or None if the log has no records.
 
-    An entry without records is stamped one above its predecessor, so the timestamps of such a log stay near 0.
+    An entry without records gets its predecessor's timestamp plus one, not the time. So a log of only such entries has
+    timestamps near 0, which convert to 0 microseconds.
     """
     return shown_time(time_us) if (time_us := microseconds(timestamp)) else None

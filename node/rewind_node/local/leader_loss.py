@@ -30,7 +30,7 @@ class LeaderLoss:
         self._print = print_line
         self._victim: LocalNode | None = None
         self._polled_at = 0.0
-        self._replaced = False
+        self._replaced = False  # other nodes lead the killed node's partitions, and it was restarted
         self.led: tuple[int, ...] = ()  # the data partitions that the killed node led
 
     @property
@@ -39,7 +39,7 @@ class LeaderLoss:
         return self._victim.name if self._victim else None
 
     def advance(self, acknowledged: int) -> None:
-        """Kill the leader once enough events are acknowledged; after that, `tick`."""
+        """Kill the leader once enough events are acknowledged. Later calls only call `tick`."""
         if self._victim is None:
             if acknowledged >= self._kill_at:
                 self._kill_leader(acknowledged)

@@ -58,7 +58,10 @@ class PendingRead:
 
 
 class Replica(ABC):
-    """The base class of all replicas, independent of the state machine."""
+    """The base class of all replicas, independent of the state machine.
+
+    `pick(a, b)` returns a random integer in [a, b], for Raft's election timeouts.
+    """
 
     def __init__(
         self, partition: int, store: Store, options: RaftOptions, pick: Callable[[int, int], int], now_us: int
@@ -72,7 +75,8 @@ class Replica(ABC):
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
         self.led_term = 0  # the term in which this replica serves as leader, or 0; set by `follow_role`
-        # The membership index and term at the last transfer that this leader began because it is losing its vote.
+        # A leader transfers leadership before a membership change removes it from the voters. These are the membership
+        # index and the term at the last such transfer, so that it does not try again if it is re-elected.
         self.last_transfer = 0, 0
         self.awaiting_sync: list[Output] = []  # Raft outputs that wait for the store to commit
         self._must_commit = False  # `awaiting_sync` contains writes that must be made durable
@@ -84,7 +88,7 @@ class Replica(ABC):
         self.logged_bytes = 0  # counted since this replica was loaded
         self.reads_accepted = 0  # counted since this replica was loaded
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied
-        self._has_transferred = False
+        self._has_transferred = False  # `_transfer_if_behind` has made its one transfer
         self.senders: dict[ReplicaId, str] = {}  # the nodes of senders that the local membership does not list yet
 
     # The interface for subclasses.
@@ -135,7 +139,7 @@ class Replica(ABC):
 
     @property
     def needs_compaction(self) -> bool:
-        """Whether the stored state needs compaction."""
+        """Whether the stored indexes have segments to merge. This is not about log compaction."""
         return False
 
     @abstractmethod
@@ -226,7 +230,11 @@ class Replica(ABC):
         return output.early
 
     def persist(self, now_us: int) -> bool:
-        """Write the turn's changes and apply committed entries; return whether the store must commit now."""
+        """Write the turn's changes and apply committed entries; return whether the store must commit now.
+
+        A follower that has something to write, and no reader waiting for commits (`raft.listens`), leaves the applying
+        to `end_turn`, so that it acknowledges sooner.
+        """
         must_commit, self._must_commit = self._must_commit, False
         if must_commit:
             self._put_log()
@@ -292,7 +300,7 @@ class Replica(ABC):
         try:
             if self.raft.log.horizon:
                 # Compacted entries need the newer data format, even if this node's map lacks its feature level yet.
-                # Raising the format commits the store, so it precedes the writes.
+                # `begin_pieces` raises the format. That commits the store, so it precedes the writes.
                 self.store.begin_pieces(LEVEL_5_RECORDS)
             for output in self.awaiting_sync:
                 if output.truncate_from is not None:
@@ -345,7 +353,8 @@ class Replica(ABC):
     def _apply(self) -> None:
         """Apply committed entries, a bounded number of bytes.
 
-        A gap may reach beyond the commit index. It is applied whole, because only committed entries are compacted.
+        A gap (one entry that stands for several compacted ones) may reach beyond the commit index known here. Applying
+        all of it is safe, because only committed entries are ever compacted.
         """
         size = 0
         while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:

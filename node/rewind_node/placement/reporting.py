@@ -47,7 +47,7 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
 
 
 def _matches(raft: Raft) -> dict[ReplicaId, int]:
-    """Return the match index of each replica that a leader knows it for. The leader itself has no `progress`."""
+    """Return the match indexes that a leader knows, by replica. The leader itself has no `progress`."""
     matches = {}
     for replica in raft.membership.members:
         progress = raft.progress(replica)

@@ -1,5 +1,8 @@
 """One segment of the stream index: writing, merging and reading.
 
+A *row* locates one append to a stream in the log, and an *item* is a row prefixed with its stream's name. A segment
+stores rows in blocks, and has a Bloom *filter* of their streams; `stream_blocks` defines the formats.
+
 A segment is written in slices: its rows in ascending order, then its filter. It is live once `Catalogue.add` has put
 its row into table `segments`. See `rewind_node.storage.segment_tree` for the purpose of segments.
 """
@@ -47,7 +50,7 @@ class Segment:
 
     @property
     def level(self) -> int:
-        """The compaction level: the row count as a power of eight."""
+        """The compaction level: it rises by one each time the row count grows eightfold."""
         return self.row_count.bit_length() // 3
 
     @property

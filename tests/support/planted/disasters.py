@@ -105,7 +105,7 @@ OF_BACKUPS = (
             - if not newest or newest.name != writer.chain or own - newest.sizes.keys() or markers.is_marked_damaged(newest):
             -     return None
             - if newest is not chains[-1] or newest.sizes.keys() - own:
-            -     self._listing_us = 0  # Another run works here too.
+            -     self._listing_us = 0  # Another run writes to this repository, so the next increment needs a survey.
             """,  # noqa: E501 - the patch quotes a full line of the source
         ),
     ),

@@ -11,4 +11,4 @@ LIBRARIES = ("cryptography", "obstore", "zstandard")
 def require_extra() -> None:
     """Raise `MissingExtraError` unless the libraries for backups are installed."""
     if missing := [name for name in LIBRARIES if find_spec(name) is None]:
-        raise MissingExtraError(f"backups need {listed(missing)}: pip install 'rewind-eventstore[backup]'")
+        raise MissingExtraError(f"backups need {listed(missing)}: pip install '.[backup]' in a clone of Rewind")

@@ -169,7 +169,7 @@ def test_a_mistake_exits_with_2(site, flags, text):
 def test_a_missing_extra_and_another_users_directory_exit_with_2(site, monkeypatch):
     monkeypatch.setattr(extra, "find_spec", lambda _: None)
     code, line = site.error()
-    assert (code, "rewind-eventstore[backup]" in line) == (2, True)
+    assert (code, ".[backup]" in line) == (2, True)
 
     monkeypatch.setattr(os, "geteuid", lambda: 54321)
     code, line = site.error()

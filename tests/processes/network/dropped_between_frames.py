@@ -39,7 +39,7 @@ def dial_as_client(address: str) -> tuple[Any, Any, object]:
 def dial_as_node(address: str) -> tuple[Any, Any, object]:
     transport = Transport("127.0.0.1:0", "127.0.0.1:0")
     transport.dial({address})
-    link = transport._links._dialled[address]
+    link = transport._links._by_address[address]
     return link.socket, link.monitor, transport
 
 

@@ -62,6 +62,13 @@ PLANTS = (
                 +     object.__setattr__(context, "number", batch.context)
                 """,
             ),
+            Change(
+                Appender._is_deleted,
+                """
+                + return False
+                  return self._map.is_deleted(context) or (
+                """,
+            ),
         ),
         elastic=True,
     ),

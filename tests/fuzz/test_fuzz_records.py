@@ -499,7 +499,7 @@ def test_a_node_with_labels_beyond_all_limits_is_a_protocol_error(labels: dict[s
 
 
 @search(400)
-@given(NUMBERS, st.sampled_from([*RecordKind, 0, 99]), PAYLOADS)
+@given(NUMBERS.filter(bool), st.sampled_from([*RecordKind, 0, 99]), PAYLOADS)  # A log's first index is 1.
 def test_any_record_of_partition_0_is_applied_or_is_corrupt(index: int, kind: int, payload: Any) -> None:
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
     cluster_map = ClusterMap(BootstrapRecord("c", 1, 1, (node,)))
@@ -508,7 +508,7 @@ def test_any_record_of_partition_0_is_applied_or_is_corrupt(index: int, kind: in
     except DamagedError:
         return
 
-    assert RecordKind.CONTEXT <= kind <= RecordKind.SETTING
+    assert RecordKind.CONTEXT <= kind <= RecordKind.RETENTION
 
 
 # Names.

@@ -1,4 +1,4 @@
-"""What one caller can take from the others: memory that outlives a connection, and the place of a removed user."""
+"""Limits that callers share: memory that outlives a connection, and the store of a removed user."""
 
 import json
 import socket

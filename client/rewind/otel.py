@@ -1,4 +1,4 @@
-"""OpenTelemetry tracing, from an append to the handling of its events: install `rewind-eventstore[otel]`.
+"""OpenTelemetry tracing, from an append to the handling of its events: needs the extra `otel`.
 
 An append is a span of kind *producer*, from the call to the answer, retries included. Its context goes into the
 metadata of each event as `traceparent` and `tracestate`, unless the event has one already. A consumer handles an event

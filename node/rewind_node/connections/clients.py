@@ -77,6 +77,10 @@ class Client:
             send_epoch = self._send_epochs[partition] = SendEpoch(self, partition, session, epoch)
         return send_epoch
 
+    def drop_send_epochs(self) -> None:
+        """Break the reference cycles of a closed connection, because a node rarely runs the garbage collector."""
+        self._send_epochs.clear()
+
 
 class SendEpoch:
     """The appends of one session that a client sends in one epoch, and the answers that are ready to be sent."""

@@ -159,8 +159,9 @@ class ClientProtocol:
     def _forget(self, route: bytes) -> Client | None:
         self._subscriptions.client_gone(route)
         client = self._clients.pop(route, None)
-        if client is not None and client.user is not None:
-            client.ended = True
+        if client is not None:
+            client.ended = client.user is not None
+            client.drop_send_epochs()
         return client
 
     def reauthorize(self, *, keys_changed: bool) -> None:

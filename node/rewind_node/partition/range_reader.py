@@ -24,6 +24,7 @@ from rewind_node.partition.selection import LoggedRun, RemovedRun, Selection
 from rewind_node.storage.store import PositionRow, Store
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
+RUN_OVERHEAD_BYTES = 1024  # the objects of a cached run, which for one small event take far more than its bytes
 ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry, about 30 µs, expressed in bytes
 
 
@@ -176,7 +177,7 @@ class RangeReader:
         runs = _unpack(data, context, row)
         # The cache outlives a replica, and its replacement may have a less compacted log. So these are not cached.
         if not is_compacted(data):
-            self._add_to_cache(key, len(data), runs)
+            self._add_to_cache(key, len(data) + RUN_OVERHEAD_BYTES * len(runs), runs)
         return runs, ENTRY_COST_BYTES + len(data)
 
     def _add_to_cache(self, key: tuple[int, int, int], size: int, runs: Runs) -> None:

@@ -1,5 +1,7 @@
 """Ranges read from a log: an index row that points elsewhere is corruption, and so is a run at the wrong offset."""
 
+import tracemalloc
+
 import pytest
 
 from rewind_cluster.columns import Events, pack_events
@@ -7,6 +9,7 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.records import RecordBatch, pack_run
+from rewind_node.partition import range_reader
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.range_reader import Limits, RangeReader
 from rewind_node.partition.selection import Selection
@@ -108,3 +111,24 @@ def test_the_cache_of_recent_entries_is_bounded():
 
     assert found.through == 30
     assert 1 <= len(reader._recent) <= 8
+
+
+def test_the_cache_counts_the_objects_of_small_entries_and_not_only_their_bytes(monkeypatch):
+    monkeypatch.setattr(range_reader, "RECENT_BYTES_MAX", 200_000)
+    store = Store(MemoryEngine())
+    store.create_partition(1)
+    index = EventIndex(1, store, 0)
+    for number in range(1, 2001):
+        store.append_entries(1, [entry_of(number, number, places=(0,), count=1)])
+        index.positions.add(CONTEXT, PositionRow(number, 1, number))
+    reader = RangeReader(store)
+
+    tracemalloc.start()
+    try:
+        through = reader.read(index, CONTEXT, 0, Selection(), LIMITS, reverse=False).through
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert through == 2000
+    assert kept_bytes < 2 * range_reader.RECENT_BYTES_MAX

@@ -143,7 +143,13 @@ class PartitionClaim:
     def put_backlog(self, events: Sequence[Event], event_filter: Filter, now_us: int) -> None:
         """Queue the next events of a backlog, as many as there is room for."""
         last = None
+        reached = max(self._scanned, self._settled.highest)
         for event in events:
+            # A backlog that has continued in a forgotten stream's successor must not overtake the feed, which may still
+            # bring events of the forgotten one.
+            if event.position > reached:
+                self.window.end_backlog_before(event)
+                break
             if last is not None and not self.window.has_room_to_read:
                 break
             last = event
@@ -151,8 +157,8 @@ class PartitionClaim:
                 event_filter.types is None or event.type in event_filter.types
             ):
                 self._enter_new(event, now_us)
-        assert last is not None
-        self.window.mark_read(last)
+        if last is not None:
+            self.window.mark_read(last)
 
     def put_data(self, held: HeldEvent, event: Event, now_us: int) -> None:
         """Go on with an event whose data was read again."""

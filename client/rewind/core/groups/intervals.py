@@ -26,6 +26,11 @@ class Intervals:
         self._firsts[low:high] = [first]
         self._lasts[low:high] = [last]
 
+    @property
+    def highest(self) -> int:
+        """The highest position, or 0 if there is none."""
+        return self._lasts[-1] if self._lasts else 0
+
     def __contains__(self, position: int) -> bool:
         index = bisect_left(self._lasts, position)
         return index < len(self._lasts) and self._firsts[index] <= position

@@ -90,6 +90,7 @@ class Window(Generic[E]):
         self.open: dict[int, E] = {}
         self.queues: dict[str, deque[E]] = {}
         self.unread = {backlog.stream: backlog for backlog in backlogs}
+        self._newest: dict[str, tuple[int, int]] = {}  # The position and version of each backlog's last added event.
         self._size = size
         self._bytes = 0
 
@@ -156,10 +157,16 @@ class Window(Generic[E]):
         return event.position >= backlog.position + backlog.exact and event.version < backlog.version + backlog.exact
 
     def extend_backlog(self, event: Event) -> None:
-        """Add an event to the backlog that its stream has."""
+        """Add an event to the backlog that its stream has, unless the backlog has skipped it because it has expired."""
         backlog = self.unread[event.stream]
-        if event.version > backlog.last_version:
+        self._newest[event.stream] = event.position, event.version
+        if event.version > backlog.last_version and event.position >= backlog.position:
             self.unread[event.stream] = backlog._replace(last_version=event.version)
+
+    def end_backlog_before(self, event: Event) -> None:
+        """Remove an event and all later ones from the backlog of its stream."""
+        self.unread[event.stream] = self.unread[event.stream]._replace(last_version=event.version - 1)
+        self._end_backlog(event.stream)
 
     def mark_read(self, last: Event) -> None:
         """Record that a backlog was read up to an event."""
@@ -170,6 +177,10 @@ class Window(Generic[E]):
     def skip(self, stream: str, gap: BacklogGap) -> None:
         """Move the beginning of a stream's backlog past events that are missing."""
         last_version = self.unread[stream].last_version if gap.last_version is None else gap.last_version
+        # Events of the stream's successor may have been added since the read that found the gap.
+        position, version = self._newest.get(stream, (0, 0))
+        if position >= gap.position:
+            last_version = max(last_version, version)
         self.unread[stream] = Backlog(stream, gap.version, last_version, gap.position, exact=False)
         self._end_backlog(stream)
 
@@ -177,6 +188,7 @@ class Window(Generic[E]):
         backlog = self.unread[stream]
         if backlog.version > backlog.last_version and self._first_event(stream) is None:
             del self.unread[stream]
+            self._newest.pop(stream, None)
 
     def backlogs(self) -> list[Backlog]:
         """Return the backlogs as the cluster keeps them: each from the first unsettled event of its stream on."""

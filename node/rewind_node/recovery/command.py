@@ -197,11 +197,13 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
     known = {text for node in report.nodes for text in (node.name, node.id)}
     if report.nodes and (unknown := sorted(set(report.lost) - known)):
         yield f"warning: this directory knows no node named {listed(unknown)}; check --lost"
-    if incomplete := [log.partition for log in report.logs if log.incomplete]:
-        yield (
-            f"warning: this directory counts as having no log of {partition_list(incomplete)}, even with "
-            "--accept-loss: the log is compacted, and ends before the snapshot that it needs"
-        )
+    yield from (
+        f"warning: only {log.index} of the {log.stored_index} entries in this directory's log of partition "
+        f"{log.partition} count, even with --accept-loss: the next one is compacted, and the snapshot that it needs is "
+        "missing or behind damage. Another survivor or a backup may have more; rewind-node dump prints the intact rest"
+        for log in report.logs
+        if log.incomplete
+    )
     if damaged := [log.partition for log in report.logs if log.stored_index > log.index]:
         yield (
             f"warning: the new cluster deletes the entries that do not count from this directory's log of "

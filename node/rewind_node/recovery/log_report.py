@@ -7,8 +7,9 @@ Only the entries that are not applied yet are read, and the few that show where 
 whole. If this reading finds damage, the log is verified from its start, and is reported as ending before the damage.
 
 A compacted entry names its *horizon*: the index of the snapshot that holds the state which compaction has removed. A
-log that ends before its horizon is *incomplete*, and counts as empty. It lacks the state and the tombstones of its
-compacted entries, and a replica that leads with it would wait for that snapshot for ever.
+log that ends before its horizon is *incomplete*. It lacks the state and the tombstones of its compacted entries, and a
+replica that leads with it would wait for that snapshot for ever. So only its longest complete prefix counts. That is
+what a replica had before it began to catch up, but next to nothing of a log that is damaged before its only snapshot.
 """
 
 from collections.abc import Iterator
@@ -142,7 +143,7 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
                 applied = log.last_index if is_restored else state.applied
                 context = _last_context(store, partition, log, state.applied)
                 if max(store.snapshot_row(partition).horizon, _horizon_after(log, state.applied)) > log.last_index:
-                    return _Log(_incomplete_end(store, partition, max(state.term, log.last_term)), context)
+                    return _Log(_incomplete_end(store, partition, log, state.term, applied), context)
                 return _Log(_end(partition, log, state.term, applied, voter=is_voter, damaged=False), context)
     # The log or its replica state is damaged, so only the intact prefix of the log counts, and not as a voter's.
     if intact_index is None:
@@ -151,7 +152,7 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
     term, applied = (state.term, min(state.applied, log.last_index)) if state else (0, 0)
     context = _last_context(store, partition, log, applied)
     if _horizon_after(log, 0) > log.last_index:
-        return _Log(_incomplete_end(store, partition, max(term, log.last_term)), context)
+        return _Log(_incomplete_end(store, partition, log, term, applied), context)
     return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context)
 
 
@@ -166,9 +167,18 @@ def _horizon_after(log: RaftLog, index: int) -> int:
     return max((entry.horizon for entry in _entries_after(log, index)), default=0)
 
 
-def _incomplete_end(store: Store, partition: int, term: int) -> LogEnd:
-    empty = RaftLog(_Prefix(store, partition, 0))
-    return replace(_end(partition, empty, term, 0, voter=False, damaged=True), incomplete=True)
+def _incomplete_end(store: Store, partition: int, log: RaftLog, term: int, applied: int) -> LogEnd:
+    """Return the end of a log's longest prefix that reaches the horizons of all its entries."""
+    horizon = complete_index = 0
+    for entry in _entries_after(log, 0):
+        horizon = max(horizon, entry.horizon)
+        if horizon > log.last_index:
+            break
+        if horizon <= entry.index:
+            complete_index = entry.index
+    prefix = RaftLog(_Prefix(store, partition, complete_index))
+    end = _end(partition, prefix, max(term, log.last_term), min(applied, complete_index), voter=False, damaged=True)
+    return replace(end, incomplete=True)
 
 
 def _replica_state(store: Store, partition: int) -> ReplicaState | None:

@@ -171,8 +171,8 @@ def test_a_restore_counts_the_later_deletions_that_it_undoes(store, history):
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_log_that_ends_before_its_horizon_counts_as_empty_in_a_recovery(store, history, is_damaged):
-    compact_and_back_up(history, history.new_chain())
+def test_a_log_that_ends_before_its_horizon_counts_up_to_its_first_gap_in_a_recovery(store, history, is_damaged):
+    compact_and_back_up(history, history.new_chain(), first=3)
     restorer(store, history).restore()
     prepared, before_snapshot = read_prepared(store), history.logs[1][-3].index
     assert not read_log_report(store, prepared).logs[1].incomplete
@@ -184,7 +184,21 @@ def test_a_log_that_ends_before_its_horizon_counts_as_empty_in_a_recovery(store,
         assert store.drop_indexes(1, 100_000)
     log = read_log_report(store, prepared).logs[1]
 
-    assert (log.index, log.voter, log.damaged, log.incomplete) == (0, False, True, True)
+    assert (log.index, log.voter, log.damaged, log.incomplete) == (2, False, True, True)
+    assert log.stored_index >= before_snapshot
+
+
+def test_a_log_that_was_catching_up_counts_with_all_that_an_earlier_snapshot_completes(store, history):
+    compact_and_back_up(history, history.new_chain())
+    complete_index = history.logs[1][-1].index
+    compact_and_back_up(history, history.new_chain(), first=complete_index + 1)
+    restorer(store, history).restore()
+    store.truncate(1, history.logs[1][-2].index)
+    assert store.drop_indexes(1, 100_000)
+
+    log = read_log_report(store, read_prepared(store)).logs[1]
+
+    assert (log.index, log.damaged, log.incomplete) == (complete_index, True, True)
 
 
 @pytest.mark.parametrize("is_indexed", [False, True])

@@ -114,7 +114,7 @@ PLANTS = (
             Change(
                 Window.extend_backlog,
                 """
-                - if event.version > backlog.last_version:
+                - if event.version > backlog.last_version and event.position >= backlog.position:
                 + if False:
                 """,
             ),

@@ -96,8 +96,8 @@ class StoreModel(RuleBasedStateMachine):
         self.model = deepcopy(self.durable)
 
     @rule()
-    def begin_pieces(self) -> None:
-        self.store.begin_pieces()
+    def raise_format(self) -> None:
+        self.store.raise_format()
         if not self.in_pieces:  # the first call commits
             self.in_pieces, self.durable = True, deepcopy(self.model)
 

@@ -7,7 +7,7 @@ import pytest
 from simulator.machines import ClientMachine, Host, Machine
 from simulator.network import CALM
 from simulator.plan import Shape
-from simulator.world import LOOK_US, World
+from simulator.world import POLL_US, World
 
 from rewind.core.append import Append
 from rewind.core.requests import Call
@@ -19,9 +19,9 @@ LIMIT_US = 60_000_000
 class SmallWorld(World):
     """A world of few nodes and a calm network, with what tests do again and again."""
 
-    def __init__(self, seed: int = 1, *, keep_story: bool = True, **changes: object) -> None:
+    def __init__(self, seed: int = 1, *, keep_trace: bool = True, **changes: object) -> None:
         shape = {
-            "flavour": "test",
+            "profile": "test",
             "nodes": 3,
             "late_nodes": 0,
             "partitions": 2,
@@ -31,10 +31,10 @@ class SmallWorld(World):
             "memberships": False,
             "network": CALM,
         }
-        super().__init__(seed, Shape(**(shape | changes)), keep_story=keep_story)  # type: ignore[arg-type]
+        super().__init__(seed, Shape(**(shape | changes)), keep_trace=keep_trace)  # type: ignore[arg-type]
         self.events = 0
 
-    def found(self) -> "SmallWorld":
+    def bootstrap(self) -> "SmallWorld":
         """Start everything and let time pass until each partition has a leader and each client its context."""
         self.start()
         for client in self.clients:
@@ -47,9 +47,9 @@ class SmallWorld(World):
         partitions = range(self.shape.partitions + 1)
         return all(self.leader(partition) for partition in partitions) and all(each.calls for each in self.clients)
 
-    def until(self, condition: Callable[[], object], limit_us: int = LIMIT_US, look_us: int = LOOK_US) -> None:
+    def until(self, condition: Callable[[], object], limit_us: int = LIMIT_US, poll_us: int = POLL_US) -> None:
         """Let time pass until `condition` holds."""
-        assert self.run_while(lambda: not condition(), self.now_us + limit_us, look_us), "nothing of the kind happened"
+        assert self.run_while(lambda: not condition(), self.now_us + limit_us, poll_us), "nothing of the kind happened"
 
     def wait(self, us: int) -> None:
         """Let time pass."""
@@ -88,9 +88,9 @@ class SmallWorld(World):
         assert host is not None
         return host
 
-    def told(self, *words: str) -> list[str]:
-        """Return the lines of the story in which all of these words are."""
-        return [line for line in self.story if all(word in line for word in words)]
+    def traced(self, *words: str) -> list[str]:
+        """Return the lines of the trace in which all of these words are."""
+        return [line for line in self.trace_lines if all(word in line for word in words)]
 
 
 class Bystander(Host):
@@ -125,9 +125,9 @@ def world() -> SmallWorld:
 
 
 @pytest.fixture
-def founded() -> SmallWorld:
+def bootstrapped() -> SmallWorld:
     """Return a small world with a cluster that serves."""
-    return SmallWorld(keep_story=True).found()
+    return SmallWorld(keep_trace=True).bootstrap()
 
 
 @pytest.fixture

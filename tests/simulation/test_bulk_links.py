@@ -1,8 +1,8 @@
 """Whole clusters under seeded faults, in which nearly every append uses a bulk connection."""
 
 import pytest
-from simulator.flavours import draw_plan
 from simulator.network import Network
+from simulator.profiles import draw_plan
 from simulator.run import run
 
 from rewind_node.connections import peers
@@ -12,7 +12,7 @@ from rewind_node.connections.peers import BulkLink, Link, Peers
 SMALL_BYTES = 300  # an append of one event
 
 
-@pytest.mark.parametrize("seed", [2, 9])  # of the flavours "cuts" and "elections"
+@pytest.mark.parametrize("seed", [2, 9])  # of the profiles "cuts" and "elections"
 def test_every_promise_holds_while_entries_and_heartbeats_take_different_ways(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

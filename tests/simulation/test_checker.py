@@ -93,9 +93,9 @@ def two_numbers_of_one_append_of_which_one_is_stored_twice(case: Case) -> None:
     case.change(append, outcome=Outcome.UNKNOWN, places=())
     number, place = case.find(append)
     (part,) = case.store(append.context, *append.parts)
-    twin = case.entries[number].appends[place]
-    assert part.ids == twin.ids
-    case.rewrite_part(len(case.entries) - 1, 0, session=twin.session, sequence=twin.sequence)
+    clone = case.entries[number].appends[place]
+    assert part.ids == clone.ids
+    case.rewrite_part(len(case.entries) - 1, 0, session=clone.session, sequence=clone.sequence)
 
 
 @PLANTS.breaks(Kind.PHANTOM)

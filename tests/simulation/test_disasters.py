@@ -7,8 +7,8 @@ from planted import disasters
 from planted.disaster_plans import PLANS, SHOWN_BY
 from planted.hunt import hunt
 from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED
-from simulator.flavours import draw_plan
 from simulator.plan import from_json
+from simulator.profiles import draw_plan
 from simulator.run import run
 
 

@@ -24,7 +24,7 @@ def step(world: Any, kind: str, target: Any = None) -> None:
 
 
 def test_a_node_that_joins_while_partition_0_loses_its_leader_gets_its_learner(make_world: Any) -> None:
-    world = make_world(late_nodes=1).found()
+    world = make_world(late_nodes=1).bootstrap()
     late, leader = world.hosts[3], world.leads(0)
     world.until(lambda: late.up)
     while late.node_id not in leader.node.state.map.nodes:
@@ -45,7 +45,7 @@ def test_a_node_that_joins_while_partition_0_loses_its_leader_gets_its_learner(m
 
 
 def test_a_damaged_replica_is_repaired_from_a_leader_that_joined_after_the_bootstrap(make_world: Any) -> None:
-    world = make_world(nodes=5, memberships=True).found()
+    world = make_world(nodes=5, memberships=True).bootstrap()
     for number in range(10):
         world.append(str(number))
     victim = next(host for host in world.hosts if world.replica(host, PARTITION))
@@ -63,7 +63,7 @@ def test_a_damaged_replica_is_repaired_from_a_leader_that_joined_after_the_boots
     table = f"log:{PARTITION}"
     victim.engine.flip(table, victim.engine.rows(table)[2], 8 * 200)
     victim.node.replicas.damaged._scrub_us = 0
-    world.until(lambda: world.told("damaged", f"host={victim.name}"))
+    world.until(lambda: world.traced("damaged", f"host={victim.name}"))
 
-    world.until(lambda: world.told("has been repaired", f"host={victim.name}"))
+    world.until(lambda: world.traced("has been repaired", f"host={victim.name}"))
     assert not victim.node.state.repairs

@@ -76,7 +76,7 @@ def cuts(world):
 @pytest.fixture
 def world(make_world):
     """Return three nodes with one unreplicated partition each, so that a crash stops exactly one."""
-    world = make_world(elastic=True, ntp=True, partitions=3, replication_factor=1).found()
+    world = make_world(elastic=True, ntp=True, partitions=3, replication_factor=1).bootstrap()
     world.until(lambda: world.clients[0].core.routing.level == feature_levels.PROGRAM)
     return world
 
@@ -181,7 +181,7 @@ def test_one_order_is_refused_until_all_nodes_are_upgraded(make_world, upgraded)
     world = make_world(elastic=True, old_level=feature_levels.MARKS, partitions=3)
     for host in world.hosts[:upgraded]:
         host.level = feature_levels.PROGRAM
-    world.found().append("s")
+    world.bootstrap().append("s")
 
     for begin in (Subscriber, Reader, partial(Reader, ordered=False, until=1)):
         with pytest.raises(InvalidArgument, match="upgrade"):
@@ -190,7 +190,7 @@ def test_one_order_is_refused_until_all_nodes_are_upgraded(make_world, upgraded)
 
 
 def test_a_subscription_soon_leaves_a_replica_that_does_not_reach_a_resolved_position(make_world, caplog):
-    world = make_world(elastic=True, ntp=True).found()
+    world = make_world(elastic=True, ntp=True).bootstrap()
     subscriber, core = Subscriber(world, NOW), world.clients[0].core
     world.wait(S)
     feed = next(each for each in core.subscriptions.active[subscriber.state] if each.partition == 1)

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from planted.two_leaders import two_leaders_plan
 from simulator import findings
-from simulator.flavours import FLAVOURS, draw_plan
 from simulator.plan import Plan, from_json
+from simulator.profiles import PROFILES, draw_plan
+from simulator.report import report_lines
 from simulator.run import run
 from simulator.shrink import shrink
-from simulator.story import story
 
 from rewind.core.subscriptions import Subscriptions
 from rewind_cluster.raft import voter_set
@@ -58,11 +58,11 @@ def test_a_seed_takes_the_same_course_in_another_process_with_other_string_hashe
 def test_a_plan_takes_the_same_course_again_in_the_same_process():
     plan = small(DISKS_SEED)
 
-    assert run(plan).trace_hash == run(plan, keep_story=True).trace_hash
+    assert run(plan).trace_hash == run(plan, keep_trace=True).trace_hash
 
 
 def test_a_plan_survives_being_written_down():
-    for seed in range(len(FLAVOURS)):
+    for seed in range(len(PROFILES)):
         plan = draw_plan(seed)
 
         assert from_json(plan.to_json()) == plan
@@ -144,9 +144,9 @@ def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_s
     smaller = shrink(plan, fails, lambda: next(tries, None) is not None)
 
     assert len(smaller.faults) < len(plan.faults)
-    outcome = run(from_json(smaller.to_json()), keep_story=True)
+    outcome = run(from_json(smaller.to_json()), keep_trace=True)
     assert outcome.findings
-    told = "\n".join(story(outcome, "again"))
+    told = "\n".join(report_lines(outcome, "again"))
     assert "lost acknowledgement" in told
     assert " begin client=" in told
 

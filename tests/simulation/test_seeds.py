@@ -6,7 +6,7 @@ import pytest
 from simulator import short_runs
 from simulator.campaign import run_seed
 from simulator.faults.outages import OUTAGES
-from simulator.flavours import draw_plan
+from simulator.profiles import draw_plan
 
 from rewind_cluster import feature_levels
 
@@ -18,8 +18,8 @@ SEEDS_PER_TEST, SHORT_SEEDS_PER_TEST = 2, 5
 def assert_clean(first: int, count: int) -> None:
     results = [run_seed(seed) for seed in range(first, first + count)]
 
-    failed = [f"seed {result.seed} ({result.flavour}): {result.violations}" for result in results if result.violations]
-    assert not failed, "\n".join([*failed, "tell its story with: python tests/support/simulate.py --seed N"])
+    failed = [f"seed {result.seed} ({result.profile}): {result.violations}" for result in results if result.violations]
+    assert not failed, "\n".join([*failed, "replay it with: python tests/support/simulate.py --seed N"])
 
 
 @pytest.mark.parametrize("first", SEEDS[::SEEDS_PER_TEST])

@@ -16,7 +16,7 @@ from simulator.faults.tolerance import UNNOTICED_US
 from simulator.health import Health, attention, is_ready
 from simulator.invariants import Invariants
 from simulator.plan import Fault
-from simulator.short_timeouts import hurried
+from simulator.short_timeouts import shortened_timeouts
 
 from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState
@@ -36,12 +36,12 @@ class Stage:
         self.world = world
         self.hosts = world.hosts
         self.invariants, self.health = Invariants(world), Health(world)
-        world.turned += [self.invariants.look, self.health.look]
+        world.turn_listeners += [self.invariants.after_turn, self.health.after_turn]
         world.at(0, self.health.watch)
         self._late = world.hosts[world.shape.nodes : world.shape.nodes + world.shape.late_nodes]
         for host in self._late:
             host.retire()
-        world.found()
+        world.bootstrap()
         self._streams = [world.stream_in(partition) for partition in range(1, world.shape.partitions + 1)]
         for stream in self._streams * EVENTS:
             world.append(stream)
@@ -72,16 +72,16 @@ class Stage:
 
     def strike(self, kind: str, *hosts: Any, for_us: int = 100_000) -> None:
         """Let a fault happen, which must not be left out."""
-        before = len(self.world.told("left-out"))
+        before = len(self.world.traced("left-out"))
         apply(self.world, Fault(self.world.now_us, kind, tuple(host.number for host in hosts), for_us, 1))
-        assert not self.world.told("left-out")[before:]
+        assert not self.world.traced("left-out")[before:]
 
     def order(self, verb: str, **arguments: Any) -> None:
         """Give an operator's command, which must be accepted. Hosts stand for their nodes."""
-        before = len(self.world.told("ordered"))
+        before = len(self.world.traced("ordered"))
         self.until(lambda: order(self.world, verb, {k: str(getattr(v, "node_id", v)) for k, v in arguments.items()}))
-        self.world.until(lambda: self.world.told("ordered")[before:], look_us=1_000)
-        assert "code=OK" in self.world.told("ordered")[before]
+        self.world.until(lambda: self.world.traced("ordered")[before:], poll_us=1_000)
+        assert "code=OK" in self.world.traced("ordered")[before]
 
     def lead(self, partition: int, host: Any) -> None:
         """Transfer a partition's leadership to a host."""
@@ -107,7 +107,7 @@ class Stage:
         host.crash()
         host.engine.flip(RAFT, U16.pack(partition), 0)
         host.start()
-        self.until(lambda: self.world.told("damaged", f"host={host.name}"))
+        self.until(lambda: self.world.traced("damaged", f"host={host.name}"))
 
     def membership(self, partition: int) -> Any:
         self.until(lambda: self.world.leader(partition))
@@ -134,7 +134,7 @@ class Stage:
             world.wait(SECOND_US)
         assert not list(unsettled(world))
         members = [host for host in self.hosts if host.up and host.node_id in self.map.nodes]
-        world.until(lambda: all(is_ready(host) and not attention(host) for host in members), look_us=250_000)
+        world.until(lambda: all(is_ready(host) and not attention(host) for host in members), poll_us=250_000)
         assert [world.append(stream).result.version for stream in self._streams] == [EVENTS + 1] * len(self._streams)
         assert not self.invariants.findings + self.health.findings
 
@@ -145,10 +145,10 @@ def stage(make_world: Any) -> Iterator[Callable[..., Stage]]:
     made = []
 
     def make(**shape: int) -> Stage:
-        made.append(Stage(make_world(**{"elastic": True, "miniature": True, "ntp": True, "late_nodes": 1} | shape)))
+        made.append(Stage(make_world(**{"elastic": True, "small": True, "ntp": True, "late_nodes": 1} | shape)))
         return made[-1]
 
-    with hurried(miniature=True):
+    with shortened_timeouts(small=True):
         yield make
         for each in made:
             each.recover()
@@ -248,7 +248,7 @@ def test_an_old_disk_runs_again_while_the_node_that_has_its_name_leads_partition
 
     it.strike("old-disk", host)
 
-    it.until(lambda: it.world.told("exit", f"host={it.hosts[-1].name}", "RemovedNodeError"))
+    it.until(lambda: it.world.traced("exit", f"host={it.hosts[-1].name}", "RemovedNodeError"))
 
 
 # Hosts that move.
@@ -287,7 +287,7 @@ def test_a_node_repairs_partition_0_from_a_leader_that_it_has_not_heard_of(stage
 
     away.start()
 
-    it.until(lambda: it.world.told("has been repaired", f"host={away.name}", "partition=0"))
+    it.until(lambda: it.world.traced("has been repaired", f"host={away.name}", "partition=0"))
 
 
 # Replicas that move.
@@ -446,7 +446,7 @@ def test_two_of_the_next_three_voters_may_lose_their_disks_once_a_heartbeat_lies
     assert it.map.moving
     it.strike("replace", coming, for_us=3 * SECOND_US)
     apply(it.world, Fault(it.world.now_us, "replace", (staying.number,), 0, 1))
-    assert it.world.told("left-out", "too much would be lost")
+    assert it.world.traced("left-out", "too much would be lost")
     it.world.wait(UNNOTICED_US)
 
     it.strike("replace", staying)

@@ -7,9 +7,9 @@ from simulator.faults import during_joint_consensus
 from simulator.faults.during_move import FAULTS_DURING_MOVE
 from simulator.faults.elastic import ELASTIC_KINDS
 from simulator.findings import TOO_MANY_COPIES
-from simulator.flavours import draw_plan
 from simulator.network import CALM
 from simulator.plan import Fault, Plan
+from simulator.profiles import draw_plan
 from simulator.run import run
 from simulator.small_runs import FIRST_SEED, FROM_US
 

@@ -10,12 +10,12 @@ from simulator.clients.group_operations import GROUP_KINDS
 from simulator.clients.operations import BEGINNINGS, KINDS
 from simulator.clients.order_operations import ORDER_KINDS
 from simulator.faults.clock_faults import CLOCK_FAULTS
-from simulator.flavours import FLAVOURS, draw_plan, flavour_of
 from simulator.plan import Operation
+from simulator.profiles import PROFILES, draw_plan, profile_of
 from simulator.run import Outcome, run
 
 CALM_SEED, CUTS_SEED = (
-    next(seed for seed in range(len(FLAVOURS)) if flavour_of(seed).name == name) for name in ("calm", "cuts")
+    next(seed for seed in range(len(PROFILES)) if profile_of(seed).name == name) for name in ("calm", "cuts")
 )
 
 GROUPS_SEED = 14  # cuts, and two groups, one of which an operator resets
@@ -41,7 +41,7 @@ def is_recorded(operation: Operation) -> bool:
     return operation.kind not in ("pause", "restart") and not operation.arguments.get("wait_ms")
 
 
-@pytest.mark.parametrize("seed", range(2 * len(FLAVOURS)))
+@pytest.mark.parametrize("seed", range(2 * len(PROFILES)))
 def test_every_plan_is_large_enough(seed):
     plan = draw_plan(seed)
 
@@ -51,7 +51,7 @@ def test_every_plan_is_large_enough(seed):
     assert len(plan.operations) >= 300
 
 
-@pytest.mark.parametrize("seed", range(len(FLAVOURS)))
+@pytest.mark.parametrize("seed", range(len(PROFILES)))
 def test_operations_go_on_during_the_faults_and_after_the_last(seed):
     plan = draw_plan(seed)
 
@@ -115,7 +115,7 @@ def test_some_reads_go_to_a_leader_that_was_deposed_and_get_no_answer(outcome):
 
 
 def test_in_every_plan_somebody_subscribes_to_all_of_both_contexts_until_the_end():
-    for seed in range(2 * len(FLAVOURS)):
+    for seed in range(2 * len(PROFILES)):
         to_the_end = [
             operation.arguments["context"]
             for operation in draw_plan(seed).operations

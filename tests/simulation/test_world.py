@@ -14,7 +14,7 @@ from rewind_cluster.names import CONTROL
 
 SUPPORT = Path(__file__).parents[1] / "support"
 PROGRAM = """
-from simulator.flavours import draw_plan
+from simulator.profiles import draw_plan
 from simulator.run import run
 print(run(draw_plan({seed})).trace_hash)
 """
@@ -22,7 +22,7 @@ print(run(draw_plan({seed})).trace_hash)
 
 def eventful(world: Any) -> str:
     """Let a world go through faults and appends, and return the hash of its trace."""
-    world.found()
+    world.bootstrap()
     for fault in draw_faults(source(world.seed, "faults"), world.shape):
         world.at(world.now_us + fault.at_us, apply, world, fault)
     for number in range(40):
@@ -33,11 +33,11 @@ def eventful(world: Any) -> str:
     return str(world.trace_hash())
 
 
-def test_a_cluster_bootstraps_and_takes_appends(founded: Any) -> None:
-    results = [founded.append(stream).result for stream in ("a", "b", "a")]
+def test_a_cluster_bootstraps_and_takes_appends(bootstrapped: Any) -> None:
+    results = [bootstrapped.append(stream).result for stream in ("a", "b", "a")]
 
     assert [result.version for result in results] == [1, 1, 2]
-    assert {host.node.state.cluster_id for host in founded.hosts} == {founded.bootstrap_record.cluster_id}
+    assert {host.node.state.cluster_id for host in bootstrapped.hosts} == {bootstrapped.bootstrap_record.cluster_id}
 
 
 def test_a_seed_takes_the_same_course_again(make_world: Any) -> None:
@@ -48,11 +48,11 @@ def test_two_seeds_take_different_courses(make_world: Any) -> None:
     assert eventful(make_world(3)) != eventful(make_world(4))
 
 
-def test_keeping_the_story_does_not_change_the_trace(make_world: Any) -> None:
-    silent, told = make_world(5, keep_story=False), make_world(5)
+def test_keeping_the_trace_does_not_change_its_hash(make_world: Any) -> None:
+    silent, told = make_world(5, keep_trace=False), make_world(5)
 
     assert eventful(silent) == eventful(told)
-    assert (silent.story == [], told.story == []) == (True, False)
+    assert (silent.trace_lines == [], told.trace_lines == []) == (True, False)
 
 
 def test_a_seed_takes_the_same_course_in_every_process() -> None:
@@ -100,7 +100,7 @@ def test_time_passes_while_a_condition_holds_and_no_longer_than_allowed(world: A
 
 
 def test_a_late_node_joins_as_a_learner_of_partition_0_alone(make_world: Any) -> None:
-    world = make_world(late_nodes=1).found()
+    world = make_world(late_nodes=1).bootstrap()
     late = world.hosts[3]
 
     world.until(lambda: late.node is not None and late.node.state.control is not None)
@@ -111,7 +111,7 @@ def test_a_late_node_joins_as_a_learner_of_partition_0_alone(make_world: Any) ->
 
 
 def test_five_nodes_bootstrap_with_three_replicas_of_each_partition(make_world: Any) -> None:
-    world = make_world(nodes=5, partitions=4).found()
+    world = make_world(nodes=5, partitions=4).bootstrap()
 
     assert [len(host.node.state.replicas) - 1 for host in world.hosts].count(0) == 0
     assert sum(len(host.node.state.replicas) - 1 for host in world.hosts) == 12

@@ -21,25 +21,25 @@ def strike(world: Any, kind: str, *, for_us: int = LONG_US, choice: int = 1) -> 
 
 
 def words(line: str) -> dict[str, str]:
-    """Return the facts of a line of the story."""
+    """Return the facts of a line of the trace."""
     return dict(word.split("=", 1) for word in line.split() if "=" in word)
 
 
 def terms(world: Any) -> int:
     """Return how many terms of the data partitions somebody has campaigned in."""
-    told = [words(line) for line in world.told("event=campaigning")]
+    told = [words(line) for line in world.traced("event=campaigning")]
     return len({(facts["partition"], facts["term"]) for facts in told if facts["partition"] != "0"})
 
 
 def test_leaders_and_candidates_of_a_hounded_partition_are_hit_at_once(make_world: Any) -> None:
     hits = Counter[str]()
     for seed in range(6):
-        world = make_world(seed, nodes=5, replication_factor=5).found()
+        world = make_world(seed, nodes=5, replication_factor=5).bootstrap()
         strike(world, "hound", for_us=20_000_000, choice=seed)
         for _ in range(8):
             strike(world, "transfer", choice=world.now_us)
             world.wait(2_500_000)
-        hits.update(words(line)["move"] for line in world.told("hit"))
+        hits.update(words(line)["move"] for line in world.traced("hit"))
 
     assert hits.keys() == {"crash", "crash-other", "part", "strand", "shake"}
 
@@ -47,12 +47,12 @@ def test_leaders_and_candidates_of_a_hounded_partition_are_hit_at_once(make_worl
 def test_a_swinging_voter_lets_terms_pass_and_crashes_after_it_has_voted(make_world: Any) -> None:
     passed = voted = 0
     for seed in range(6):
-        world = make_world(seed).found()
+        world = make_world(seed).bootstrap()
         before = terms(world)
         strike(world, "swing", for_us=10_000_000, choice=seed)
         world.wait(14_000_000)
         passed += terms(world) - before
-        voted += len(world.told("swing", "step=vote"))
+        voted += len(world.traced("swing", "step=vote"))
 
     assert passed > 12
     assert voted > 3
@@ -61,16 +61,16 @@ def test_a_swinging_voter_lets_terms_pass_and_crashes_after_it_has_voted(make_wo
 def test_the_second_in_a_duel_wants_its_change_before_it_has_committed_anything(make_world: Any) -> None:
     refusals = []
     for seed in range(4):
-        world = make_world(seed, nodes=5, memberships=True).found()
+        world = make_world(seed, nodes=5, memberships=True).bootstrap()
         strike(world, "duel", choice=seed)
         world.wait(18_000_000)
-        refusals += world.told("duel", "the leader has committed nothing in its term yet")
+        refusals += world.traced("duel", "the leader has committed nothing in its term yet")
 
     assert len(refusals) > 1
 
 
 def test_what_was_sent_on_a_stalled_connection_comes_after_what_is_sent_on_the_next(make_world: Any) -> None:
-    world = make_world().found()
+    world = make_world().bootstrap()
     world.append("stream")
     client = world.clients[0]
     host = world.leads(client.calls.partition_of("stream"))
@@ -94,7 +94,7 @@ def test_what_was_sent_on_a_stalled_connection_comes_after_what_is_sent_on_the_n
 @pytest.mark.parametrize("kind", ["late-requests", "late-answers", "roll"])
 def test_appends_take_effect_once_whatever_comes_late(make_world: Any, kind: str) -> None:
     for seed in range(5):
-        world = make_world(seed).found()
+        world = make_world(seed).bootstrap()
         world.append("stream")
         strike(world, kind, choice=seed)
         calls = []

@@ -208,10 +208,10 @@ def test_a_repaired_row_is_damaged_again_if_a_crash_takes_the_repair_back() -> N
     assert engine.damaged_rows() == []
 
 
-def test_what_a_host_puts_is_taken_from_its_space(founded: Any) -> None:
-    host = founded.leads(1)
+def test_what_a_host_puts_is_taken_from_its_space(bootstrapped: Any) -> None:
+    host = bootstrapped.leads(1)
     before = host.engine.free_bytes
 
-    founded.append(founded.stream_in(1))
+    bootstrapped.append(bootstrapped.stream_in(1))
 
     assert host.engine.free_bytes < before - 100

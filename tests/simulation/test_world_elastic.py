@@ -7,10 +7,10 @@ import pytest
 from simulator.convergence import unsettled
 from simulator.faults.elastic import ELASTIC_KINDS, FIRST_SEED, order
 from simulator.faults.kinds import apply
-from simulator.flavours import draw_plan
 from simulator.invariants import Invariants
 from simulator.plan import Fault
-from simulator.short_timeouts import hurried
+from simulator.profiles import draw_plan
+from simulator.short_timeouts import shortened_timeouts
 
 from rewind_cluster.control_records import NodeState
 
@@ -18,11 +18,11 @@ from rewind_cluster.control_records import NodeState
 @pytest.fixture
 def elastic(make_world: Any) -> Iterator[Any]:
     """Return a world of three nodes and a fourth that comes late, with the shipped controller."""
-    with hurried():
+    with shortened_timeouts():
         world = make_world(elastic=True, late_nodes=1)
         world.invariants = Invariants(world)
-        world.turned.append(world.invariants.look)
-        yield world.found()
+        world.turn_listeners.append(world.invariants.after_turn)
+        yield world.bootstrap()
     assert not world.invariants.findings
 
 
@@ -44,9 +44,9 @@ def test_an_old_disk_is_turned_away_once_another_node_has_its_places(elastic: An
     elastic.until(lambda: elastic.leader(0) and old in elastic.leads(0).node.state.map.removed)
 
     strike(elastic, "old-disk", 0)
-    elastic.until(lambda: elastic.told("exit", f"host={elastic.hosts[4].name}"))
+    elastic.until(lambda: elastic.traced("exit", f"host={elastic.hosts[4].name}"))
 
-    assert elastic.told("exit", "RemovedNodeError")
+    assert elastic.traced("exit", "RemovedNodeError")
     settle(elastic)
     assert elastic.hosts[0].node_name == "n1"
     assert elastic.append("a").result.version == 2

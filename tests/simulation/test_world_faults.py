@@ -49,7 +49,7 @@ def caught_up(world: Any) -> bool:
 @pytest.mark.parametrize("kind", FAULT_KINDS)
 def test_a_cluster_serves_again_after_any_fault_has_ended(make_world: Any, kind: str) -> None:
     for choice in (1, 2, 3):
-        world = make_world(choice, memberships=True, keep_story=False).found()
+        world = make_world(choice, memberships=True, keep_trace=False).bootstrap()
         for number in range(10):
             world.begin(str(number))
         world.wait(200_000)
@@ -66,7 +66,7 @@ def test_a_cluster_serves_again_after_any_fault_has_ended(make_world: Any, kind:
 
 @pytest.mark.parametrize("kind", FAULT_KINDS)
 def test_a_fault_ends_by_itself(make_world: Any, kind: str) -> None:
-    world = make_world(keep_story=False).found()
+    world = make_world(keep_trace=False).bootstrap()
 
     strike(world, kind, 0, 1, 2, for_us=1_000_000)
     world.wait(3_000_000)
@@ -79,15 +79,15 @@ def test_a_fault_ends_by_itself(make_world: Any, kind: str) -> None:
     assert [(host.engine.slowness, host.engine.failing) for host in world.hosts] == [(1, False)] * 3
 
 
-def test_what_a_fault_has_planned_is_off_once_all_are_healed(founded: Any) -> None:
-    one, other, _ = founded.hosts
-    strike(founded, "cut-one-way", 0, 1, for_us=1_000_000)
-    heal_all(founded)
+def test_what_a_fault_has_planned_is_off_once_all_are_healed(bootstrapped: Any) -> None:
+    one, other, _ = bootstrapped.hosts
+    strike(bootstrapped, "cut-one-way", 0, 1, for_us=1_000_000)
+    heal_all(bootstrapped)
 
-    founded.network.cut(one, other)
-    founded.wait(2_000_000)
+    bootstrapped.network.cut(one, other)
+    bootstrapped.wait(2_000_000)
 
-    assert founded.network.is_cut(one.number, other.number)
+    assert bootstrapped.network.is_cut(one.number, other.number)
 
 
 def test_healing_starts_what_is_down_and_late_and_ends_what_lasts(make_world: Any) -> None:
@@ -138,64 +138,66 @@ def test_memberships_are_changed_only_in_runs_that_are_about_that(make_world: An
 # Crashes.
 
 
-def test_a_crashed_host_is_down_for_its_time(founded: Any) -> None:
-    strike(founded, "crash", 1, for_us=2_000_000)
+def test_a_crashed_host_is_down_for_its_time(bootstrapped: Any) -> None:
+    strike(bootstrapped, "crash", 1, for_us=2_000_000)
 
-    founded.wait(1_990_000)
-    assert not founded.hosts[1].up
-    founded.wait(20_000)
+    bootstrapped.wait(1_990_000)
+    assert not bootstrapped.hosts[1].up
+    bootstrapped.wait(20_000)
 
-    assert founded.hosts[1].up
+    assert bootstrapped.hosts[1].up
 
 
-def test_nothing_is_served_while_a_majority_is_down(founded: Any) -> None:
-    strike(founded, "crash-majority", 0, 1)
-    founded.wait(100_000)
-    assert [host.up for host in founded.hosts] == [False, False, True]
+def test_nothing_is_served_while_a_majority_is_down(bootstrapped: Any) -> None:
+    strike(bootstrapped, "crash-majority", 0, 1)
+    bootstrapped.wait(100_000)
+    assert [host.up for host in bootstrapped.hosts] == [False, False, True]
 
-    call = founded.begin("a", timeout=2.0)
-    founded.finish(call)
+    call = bootstrapped.begin("a", timeout=2.0)
+    bootstrapped.finish(call)
 
     assert isinstance(call.error, RewindError)
 
 
-def test_all_may_crash_and_what_was_acknowledged_is_there(founded: Any) -> None:
-    founded.append("a")
+def test_all_may_crash_and_what_was_acknowledged_is_there(bootstrapped: Any) -> None:
+    bootstrapped.append("a")
 
-    strike(founded, "crash-all", 0, 1, 2)
-    founded.wait(100_000)
-    assert not any(host.up for host in founded.hosts)
-    founded.until(founded.serves)
+    strike(bootstrapped, "crash-all", 0, 1, 2)
+    bootstrapped.wait(100_000)
+    assert not any(host.up for host in bootstrapped.hosts)
+    bootstrapped.until(bootstrapped.serves)
 
-    assert founded.append("a").result.version == 2
+    assert bootstrapped.append("a").result.version == 2
 
 
 @pytest.mark.parametrize("times_us", [(3_000_000, 1_000_000), (1_500_000, 2_500_000)])
-def test_a_host_that_is_down_twice_over_stays_down_for_the_longer_time(founded: Any, times_us: tuple[int, int]) -> None:
-    strike(founded, "crash", 0, for_us=times_us[0])
-    founded.wait(500_000)
-    founded.hosts[0].stay_down(times_us[1])
+def test_a_host_that_is_down_twice_over_stays_down_for_the_longer_time(
+    bootstrapped: Any, times_us: tuple[int, int]
+) -> None:
+    strike(bootstrapped, "crash", 0, for_us=times_us[0])
+    bootstrapped.wait(500_000)
+    bootstrapped.hosts[0].stay_down(times_us[1])
 
-    founded.wait(2_450_000)
-    assert not founded.hosts[0].up
-    founded.wait(100_000)
+    bootstrapped.wait(2_450_000)
+    assert not bootstrapped.hosts[0].up
+    bootstrapped.wait(100_000)
 
-    assert founded.hosts[0].up
+    assert bootstrapped.hosts[0].up
 
 
 # Wiping.
 
 
-def test_of_three_hosts_only_one_may_be_wiped(founded: Any) -> None:
-    strike(founded, "wipe", 0, for_us=100_000)
-    founded.wait(1_000_000)
-    strike(founded, "wipe", 1, for_us=100_000)
-    founded.wait(3_000_000)
+def test_of_three_hosts_only_one_may_be_wiped(bootstrapped: Any) -> None:
+    strike(bootstrapped, "wipe", 0, for_us=100_000)
+    bootstrapped.wait(1_000_000)
+    strike(bootstrapped, "wipe", 1, for_us=100_000)
+    bootstrapped.wait(3_000_000)
 
-    assert [host.lost for host in founded.hosts] == [True, False, False]
-    assert not may_lose(founded, founded.hosts[1])
-    assert founded.told("left-out", "wipe")
-    founded.until(founded.serves)
+    assert [host.lost for host in bootstrapped.hosts] == [True, False, False]
+    assert not may_lose(bootstrapped, bootstrapped.hosts[1])
+    assert bootstrapped.traced("left-out", "wipe")
+    bootstrapped.until(bootstrapped.serves)
 
 
 def test_a_seed_that_is_wiped_before_the_bootstrap_takes_part_in_it(world: Any) -> None:
@@ -203,7 +205,7 @@ def test_a_seed_that_is_wiped_before_the_bootstrap_takes_part_in_it(world: Any) 
     world.wait(200_000)
     strike(world, "wipe", 0, for_us=0)
     strike(world, "wipe", 1, for_us=0)
-    assert world.told("left-out", "wipe")
+    assert world.traced("left-out", "wipe")
 
     world.hosts[1].start()
     world.hosts[2].start()
@@ -216,19 +218,19 @@ def test_a_seed_that_is_wiped_before_the_bootstrap_takes_part_in_it(world: Any) 
 # Cuts.
 
 
-def test_a_leader_that_is_cut_off_is_replaced(founded: Any) -> None:
-    leader = founded.leads(1)
+def test_a_leader_that_is_cut_off_is_replaced(bootstrapped: Any) -> None:
+    leader = bootstrapped.leads(1)
 
     for choice in range(20):
-        strike(founded, "cut-off", leader.number, for_us=4_000_000, choice=choice)
-    founded.wait(3_900_000)
+        strike(bootstrapped, "cut-off", leader.number, for_us=4_000_000, choice=choice)
+    bootstrapped.wait(3_900_000)
 
-    assert founded.leads(1) is not leader
-    founded.until(lambda: caught_up(founded))
+    assert bootstrapped.leads(1) is not leader
+    bootstrapped.until(lambda: caught_up(bootstrapped))
 
 
 def test_reaching_is_not_transitive_in_a_ring(make_world: Any) -> None:
-    world = make_world(nodes=5).found()
+    world = make_world(nodes=5).bootstrap()
     strike(world, "cut-ring", 0, 1, 2, 3, 4)
 
     reached = {
@@ -239,7 +241,7 @@ def test_reaching_is_not_transitive_in_a_ring(make_world: Any) -> None:
 
 
 def test_a_cut_in_two_separates_every_host_of_one_half_from_every_one_of_the_other(make_world: Any) -> None:
-    world = make_world(nodes=5).found()
+    world = make_world(nodes=5).bootstrap()
     strike(world, "cut-in-two", 0, 1, 2, 3, 4)
 
     halves = {frozenset(other for other in range(5) if not world.network.is_cut(one, other)) for one in range(5)}
@@ -248,13 +250,13 @@ def test_a_cut_in_two_separates_every_host_of_one_half_from_every_one_of_the_oth
     assert sorted(number for half in halves for number in half) == [0, 1, 2, 3, 4]
 
 
-def test_a_client_is_cut_off_in_either_direction_or_both(founded: Any) -> None:
-    client, host = founded.clients[0].number, founded.hosts[1].number
+def test_a_client_is_cut_off_in_either_direction_or_both(bootstrapped: Any) -> None:
+    client, host = bootstrapped.clients[0].number, bootstrapped.hosts[1].number
     seen = set()
     for choice in range(20):
-        strike(founded, "cut-client", 1, choice=choice)
-        seen.add((founded.network.is_cut(client, host), founded.network.is_cut(host, client)))
-        founded.network.heal_all_cuts()
+        strike(bootstrapped, "cut-client", 1, choice=choice)
+        seen.add((bootstrapped.network.is_cut(client, host), bootstrapped.network.is_cut(host, client)))
+        bootstrapped.network.heal_all_cuts()
 
     assert seen == {(True, False), (False, True), (True, True)}
 
@@ -262,7 +264,7 @@ def test_a_client_is_cut_off_in_either_direction_or_both(founded: Any) -> None:
 def test_connections_drop_with_and_without_notice_to_either_end(make_world: Any) -> None:
     seen = set()
     for choice in range(40):
-        world = make_world().found()
+        world = make_world().bootstrap()
         one, other = world.hosts[:2]
         before = [each for each in world.network.between(one, other) if each.port == "peer"]
         strike(world, "drop-connections", 0, 1, choice=choice)
@@ -274,75 +276,75 @@ def test_connections_drop_with_and_without_notice_to_either_end(make_world: Any)
 # Disks.
 
 
-def test_a_leader_whose_disk_is_stuck_is_replaced(founded: Any) -> None:
-    leader = founded.leads(1)
-    strike(founded, "stuck-disk", leader.number, for_us=4_000_000)
+def test_a_leader_whose_disk_is_stuck_is_replaced(bootstrapped: Any) -> None:
+    leader = bootstrapped.leads(1)
+    strike(bootstrapped, "stuck-disk", leader.number, for_us=4_000_000)
 
-    call = founded.begin(founded.stream_in(1))
-    founded.wait(3_900_000)
-    assert founded.leads(1) is not leader
-    founded.finish(call)
+    call = bootstrapped.begin(bootstrapped.stream_in(1))
+    bootstrapped.wait(3_900_000)
+    assert bootstrapped.leads(1) is not leader
+    bootstrapped.finish(call)
 
     assert call.error is None
-    founded.until(lambda: caught_up(founded))
+    bootstrapped.until(lambda: caught_up(bootstrapped))
 
 
-def test_a_full_disk_is_noticed_and_space_is_given_back(founded: Any) -> None:
-    for host in founded.hosts[:2]:
-        strike(founded, "full-disk", host.number, for_us=2_000_000, choice=7)
-    founded.wait(500_000)
-    assert [host.node.state.storage_full for host in founded.hosts] == [True, True, False]
-    refused = founded.begin("a", timeout=0.5)
-    founded.finish(refused)
+def test_a_full_disk_is_noticed_and_space_is_given_back(bootstrapped: Any) -> None:
+    for host in bootstrapped.hosts[:2]:
+        strike(bootstrapped, "full-disk", host.number, for_us=2_000_000, choice=7)
+    bootstrapped.wait(500_000)
+    assert [host.node.state.storage_full for host in bootstrapped.hosts] == [True, True, False]
+    refused = bootstrapped.begin("a", timeout=0.5)
+    bootstrapped.finish(refused)
     assert refused.error is not None
 
-    founded.wait(2_000_000)
+    bootstrapped.wait(2_000_000)
 
-    assert founded.append("a").result.version == 1
+    assert bootstrapped.append("a").result.version == 1
 
 
-def test_a_failing_disk_ends_the_node_again_and_again(founded: Any) -> None:
-    strike(founded, "failing-disk", 0, for_us=6_000_000)
+def test_a_failing_disk_ends_the_node_again_and_again(bootstrapped: Any) -> None:
+    strike(bootstrapped, "failing-disk", 0, for_us=6_000_000)
     for number in range(60):
-        founded.at(founded.now_us + number * 100_000, founded.begin, str(number))
-    founded.wait(6_000_000)
+        bootstrapped.at(bootstrapped.now_us + number * 100_000, bootstrapped.begin, str(number))
+    bootstrapped.wait(6_000_000)
 
-    assert len(founded.told("exit", "n1", "StorageFailedError")) > 1
-    founded.until(lambda: caught_up(founded))
+    assert len(bootstrapped.traced("exit", "n1", "StorageFailedError")) > 1
+    bootstrapped.until(lambda: caught_up(bootstrapped))
 
 
 @pytest.mark.parametrize("kind", ["flip-record", "flip-header"])
-def test_a_damaged_entry_is_noticed_when_it_is_read_and_repaired(founded: Any, kind: str) -> None:
-    follower = others(founded, founded.leads(1))[0]
+def test_a_damaged_entry_is_noticed_when_it_is_read_and_repaired(bootstrapped: Any, kind: str) -> None:
+    follower = others(bootstrapped, bootstrapped.leads(1))[0]
     for number in range(6):
-        founded.append(str(number))
-    strike(founded, kind, follower.number, choice=3)
+        bootstrapped.append(str(number))
+    strike(bootstrapped, kind, follower.number, choice=3)
     (flip,) = follower.engine.damaged_rows()
     partition = int(flip.table.removeprefix("log:"))
     with pytest.raises(DamagedError):
         Entry.decode(flip.value)
     assert is_missing(follower, partition)
-    assert not may_miss(founded, others(founded, follower)[0], partition)
+    assert not may_miss(bootstrapped, others(bootstrapped, follower)[0], partition)
 
     follower.node.replicas.damaged._scrub_us = 0
-    founded.until(lambda: founded.told("damaged", follower.name))
-    founded.until(lambda: founded.told("has been repaired", follower.name))
+    bootstrapped.until(lambda: bootstrapped.traced("damaged", follower.name))
+    bootstrapped.until(lambda: bootstrapped.traced("has been repaired", follower.name))
 
     assert follower.engine.damaged_rows() == []
     assert not is_missing(follower, partition)
-    sound = others(founded, follower)[0].engine.get(log_table(partition), flip.key)
+    sound = others(bootstrapped, follower)[0].engine.get(log_table(partition), flip.key)
     assert follower.engine.get(log_table(partition), flip.key) == sound
 
 
-def test_a_damaged_row_of_an_index_is_made_again_from_the_log(founded: Any) -> None:
+def test_a_damaged_row_of_an_index_is_made_again_from_the_log(bootstrapped: Any) -> None:
     for number in range(8):
-        founded.append(str(number))
-    founded.wait(12_000_000)
-    host = founded.hosts[0]
-    assert any(_flips_streams(founded, host, choice) for choice in range(100))
+        bootstrapped.append(str(number))
+    bootstrapped.wait(12_000_000)
+    host = bootstrapped.hosts[0]
+    assert any(_flips_streams(bootstrapped, host, choice) for choice in range(100))
     (flip,) = host.engine.damaged_rows()
-    replica = founded.replica(host, int.from_bytes(flip.key[:2]))
-    client = founded.clients[0]
+    replica = bootstrapped.replica(host, int.from_bytes(flip.key[:2]))
+    client = bootstrapped.clients[0]
     streams = map(str, range(8))
     stream = next(name for name in streams if client.calls.partition_of(name) == replica.partition)
 
@@ -354,10 +356,10 @@ def test_a_damaged_row_of_an_index_is_made_again_from_the_log(founded: Any) -> N
         client.ask_node(host, read, lambda answer, _: answers.append(answer))
 
     ask()
-    founded.until(lambda: founded.told("has been repaired", host.name))
-    founded.wait(12_000_000)
+    bootstrapped.until(lambda: bootstrapped.traced("has been repaired", host.name))
+    bootstrapped.wait(12_000_000)
     ask()
-    founded.until(lambda: len(answers) > 1)
+    bootstrapped.until(lambda: len(answers) > 1)
 
     assert isinstance(answers[0], Failed)
     assert isinstance(answers[1], StreamIs)
@@ -371,37 +373,37 @@ def _flips_streams(world: Any, host: Any, choice: int) -> bool:
     (flip,) = host.engine.damaged_rows()
     if flip.table == STREAMS:
         return True
-    bit = next(each for each in world.story[::-1] if " flip " in each).rpartition("bit=")[2]
+    bit = next(each for each in world.trace_lines[::-1] if " flip " in each).rpartition("bit=")[2]
     host.engine.flip(flip.table, flip.key, int(bit))
     host.engine.flips.clear()
     return False
 
 
-def test_a_damaged_vote_takes_its_replica_out_of_service_permanently(founded: Any) -> None:
-    host = founded.hosts[0]
-    strike(founded, "flip-state", 0)
+def test_a_damaged_vote_takes_its_replica_out_of_service_permanently(bootstrapped: Any) -> None:
+    host = bootstrapped.hosts[0]
+    strike(bootstrapped, "flip-state", 0)
     (flip,) = host.engine.damaged_rows()
     partition = int.from_bytes(flip.key)
 
     host.crash()
     host.start()
-    founded.wait(3_000_000)
+    bootstrapped.wait(3_000_000)
 
     assert is_lost(host, partition)
-    assert founded.replica(host, partition) is None
-    founded.until(lambda: founded.leader(partition))
+    assert bootstrapped.replica(host, partition) is None
+    bootstrapped.until(lambda: bootstrapped.leader(partition))
 
 
-def test_at_most_a_minority_of_a_partitions_replicas_is_damaged_at_a_time(founded: Any) -> None:
+def test_at_most_a_minority_of_a_partitions_replicas_is_damaged_at_a_time(bootstrapped: Any) -> None:
     for number in range(10):
-        founded.append(str(number))
+        bootstrapped.append(str(number))
 
     for choice in range(60):
-        strike(founded, ("flip-record", "flip-header", "flip-row")[choice % 3], choice % 3, choice=choice)
+        strike(bootstrapped, ("flip-record", "flip-header", "flip-row")[choice % 3], choice % 3, choice=choice)
 
     for partition in range(3):
-        assert sum(is_missing(host, partition) for host in founded.hosts) <= 1
-    assert sum(len(host.engine.damaged_rows()) for host in founded.hosts) >= 3
+        assert sum(is_missing(host, partition) for host in bootstrapped.hosts) <= 1
+    assert sum(len(host.engine.damaged_rows()) for host in bootstrapped.hosts) >= 3
 
 
 # Clocks.
@@ -410,7 +412,7 @@ def test_at_most_a_minority_of_a_partitions_replicas_is_damaged_at_a_time(founde
 def test_a_fast_clock_makes_a_host_see_three_times_as_much_time(make_world: Any) -> None:
     passed = []
     for choice in range(6):
-        world = make_world().found()
+        world = make_world().bootstrap()
         host = world.hosts[0]
         strike(world, "clock-fast", 0, choice=choice)
         before_us = host.monotonic_us
@@ -421,11 +423,11 @@ def test_a_fast_clock_makes_a_host_see_three_times_as_much_time(make_world: Any)
     assert all(900_000 <= us <= 3_300_000 for us in passed)
 
 
-def test_a_wall_clock_jumps_by_a_day_either_way(founded: Any) -> None:
-    clocks = [machine.clock for machine in (*founded.hosts, *founded.clients)]
+def test_a_wall_clock_jumps_by_a_day_either_way(bootstrapped: Any) -> None:
+    clocks = [machine.clock for machine in (*bootstrapped.hosts, *bootstrapped.clients)]
     seen = set()
     for choice in range(30):
-        strike(founded, "clock-jump", 0, choice=choice)
+        strike(bootstrapped, "clock-jump", 0, choice=choice)
         seen |= {clock.jump_us for clock in clocks}
         for clock in clocks:
             clock.jump_us = 0
@@ -436,32 +438,32 @@ def test_a_wall_clock_jumps_by_a_day_either_way(founded: Any) -> None:
 # What a controller does.
 
 
-def test_a_transfer_moves_a_leadership(founded: Any) -> None:
-    before = [founded.leads(partition) for partition in (1, 2)]
+def test_a_transfer_moves_a_leadership(bootstrapped: Any) -> None:
+    before = [bootstrapped.leads(partition) for partition in (1, 2)]
 
-    strike(founded, "transfer", 0, 1, 2)
-    founded.wait(1_000_000)
-    founded.until(founded.serves)
+    strike(bootstrapped, "transfer", 0, 1, 2)
+    bootstrapped.wait(1_000_000)
+    bootstrapped.until(bootstrapped.serves)
 
-    assert [founded.leads(partition) for partition in (1, 2)] != before
+    assert [bootstrapped.leads(partition) for partition in (1, 2)] != before
 
 
 def test_memberships_change_by_every_kind_of_step(make_world: Any) -> None:
-    world = make_world(nodes=5, memberships=True, partitions=2).found()
+    world = make_world(nodes=5, memberships=True, partitions=2).bootstrap()
     for choice in range(80):
         strike(world, "membership", 0, choice=choice)
         world.wait(400_000)
     world.until(lambda: all(world.leader(partition) for partition in range(3)))
 
     for step in ("add", "promote", "demote", "remove"):
-        assert world.told("membership", f"step={step} ", "outcome=proposed"), step
+        assert world.traced("membership", f"step={step} ", "outcome=proposed"), step
     assert world.append("a").result is not None
     bootstrap_record = [world.bootstrap_record.placement(partition) for partition in (1, 2)]
     assert [_membership(world, partition) for partition in (1, 2)] != bootstrap_record
 
 
 def test_a_replica_that_was_added_gets_the_whole_log_and_votes(make_world: Any) -> None:
-    world = make_world(nodes=5, memberships=True, partitions=2).found()
+    world = make_world(nodes=5, memberships=True, partitions=2).bootstrap()
     for number in range(10):
         world.append(str(number))
 

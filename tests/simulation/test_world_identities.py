@@ -6,10 +6,10 @@ import pytest
 from simulator.campaign import run_seed
 from simulator.faults.identities import FIRST_SEED, IDENTITY_KINDS
 from simulator.faults.kinds import apply, heal_all
-from simulator.flavours import draw_plan
 from simulator.plan import Fault
+from simulator.profiles import draw_plan
 
-SEEDS = range(FIRST_SEED, FIRST_SEED + 12)  # one of each flavour
+SEEDS = range(FIRST_SEED, FIRST_SEED + 12)  # one of each profile
 
 
 def strike(world: Any, kind: str, *nodes: int, for_us: int = 500_000, choice: int = 1) -> None:
@@ -24,60 +24,60 @@ def map_is_right(world: Any) -> bool:
     return all(node and {each.id: each.address for each in node.state.map.nodes.values()} == right for node in nodes)
 
 
-def test_a_copy_of_a_disk_starts_beside_its_original_and_ends(founded: Any) -> None:
-    founded.wait(4_000_000)
+def test_a_copy_of_a_disk_starts_beside_its_original_and_ends(bootstrapped: Any) -> None:
+    bootstrapped.wait(4_000_000)
 
-    strike(founded, "copy", 1)
-    founded.wait(400_000)
+    strike(bootstrapped, "copy", 1)
+    bootstrapped.wait(400_000)
 
-    (twin,) = founded.twins
-    assert twin.node_id == founded.hosts[1].node_id
-    assert not twin.up
-    assert founded.told("exit", twin.name, "DataDirectoryInUseError")
-    assert founded.hosts[1].starts == 1
+    (clone,) = bootstrapped.clones
+    assert clone.node_id == bootstrapped.hosts[1].node_id
+    assert not clone.up
+    assert bootstrapped.traced("exit", clone.name, "DataDirectoryInUseError")
+    assert bootstrapped.hosts[1].starts == 1
 
 
-def test_no_copy_starts_while_its_original_is_away(founded: Any) -> None:
-    founded.wait(4_000_000)
-    strike(founded, "crash", 1)
+def test_no_copy_starts_while_its_original_is_away(bootstrapped: Any) -> None:
+    bootstrapped.wait(4_000_000)
+    strike(bootstrapped, "crash", 1)
 
-    strike(founded, "copy", 1)
+    strike(bootstrapped, "copy", 1)
 
-    assert not founded.twins
-    assert founded.told("left-out", "copy")
+    assert not bootstrapped.clones
+    assert bootstrapped.traced("left-out", "copy")
 
 
 @pytest.mark.parametrize("choice", range(4))
-def test_a_host_that_has_moved_serves_where_it_is_and_what_it_left_behind_ends(founded: Any, choice: int) -> None:
-    founded.append("a")
+def test_a_host_that_has_moved_serves_where_it_is_and_what_it_left_behind_ends(bootstrapped: Any, choice: int) -> None:
+    bootstrapped.append("a")
 
-    strike(founded, "move", 1, choice=choice)
-    founded.until(lambda: map_is_right(founded))
-    founded.wait(7_000_000)
+    strike(bootstrapped, "move", 1, choice=choice)
+    bootstrapped.until(lambda: map_is_right(bootstrapped))
+    bootstrapped.wait(7_000_000)
 
-    assert founded.hosts[1].address == "n2-at-1:7070"
-    assert not any(twin.up and twin.node.peer_protocol.clone_detector.member_us for twin in founded.twins)
-    assert founded.append("a").result.version == 2
-
-
-def test_most_hosts_may_move_at_once_but_one_seed_stays(founded: Any) -> None:
-    strike(founded, "move-most", 2, 0, 1)
-
-    founded.until(lambda: map_is_right(founded))
-
-    assert [host.moves for host in founded.hosts] == [1, 0, 1]
-    assert founded.append("a").result.version == 1
+    assert bootstrapped.hosts[1].address == "n2-at-1:7070"
+    assert not any(clone.up and clone.node.peer_protocol.clone_detector.member_us for clone in bootstrapped.clones)
+    assert bootstrapped.append("a").result.version == 2
 
 
-def test_healing_removes_clones_permanently(founded: Any) -> None:
-    founded.wait(4_000_000)
-    strike(founded, "copy", 1, for_us=9_000_000)
+def test_most_hosts_may_move_at_once_but_one_seed_stays(bootstrapped: Any) -> None:
+    strike(bootstrapped, "move-most", 2, 0, 1)
 
-    heal_all(founded)
-    starts = founded.twins[0].starts
-    founded.wait(5_000_000)
+    bootstrapped.until(lambda: map_is_right(bootstrapped))
 
-    assert founded.twins[0].starts == starts
+    assert [host.moves for host in bootstrapped.hosts] == [1, 0, 1]
+    assert bootstrapped.append("a").result.version == 1
+
+
+def test_healing_removes_clones_permanently(bootstrapped: Any) -> None:
+    bootstrapped.wait(4_000_000)
+    strike(bootstrapped, "copy", 1, for_us=9_000_000)
+
+    heal_all(bootstrapped)
+    starts = bootstrapped.clones[0].starts
+    bootstrapped.wait(5_000_000)
+
+    assert bootstrapped.clones[0].starts == starts
 
 
 def test_only_later_seeds_have_faults_of_identity() -> None:
@@ -92,4 +92,4 @@ def test_only_later_seeds_have_faults_of_identity() -> None:
 def test_every_promise_is_kept_among_copies_and_moves(seed: int) -> None:
     result = run_seed(seed)
 
-    assert not result.violations, f"tell its story with: python tests/support/simulate.py --seed {seed}"
+    assert not result.violations, f"replay it with: python tests/support/simulate.py --seed {seed}"

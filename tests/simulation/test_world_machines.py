@@ -59,20 +59,20 @@ def test_the_wall_clock_jumps_and_the_monotonic_one_does_not() -> None:
 # Crashes and pauses.
 
 
-def test_a_crash_loses_the_core_and_keeps_what_was_acknowledged(founded: Any) -> None:
-    founded.append("a")
-    for host in founded.hosts:
+def test_a_crash_loses_the_core_and_keeps_what_was_acknowledged(bootstrapped: Any) -> None:
+    bootstrapped.append("a")
+    for host in bootstrapped.hosts:
         host.crash()
-    assert all(host.node is None for host in founded.hosts)
+    assert all(host.node is None for host in bootstrapped.hosts)
 
-    for host in founded.hosts:
+    for host in bootstrapped.hosts:
         host.start()
 
-    assert founded.append("a").result.version == 2
+    assert bootstrapped.append("a").result.version == 2
 
 
-def test_a_machine_that_crashed_without_notice_has_another_uptime(founded: Any) -> None:
-    process, machine = founded.hosts[:2]
+def test_a_machine_that_crashed_without_notice_has_another_uptime(bootstrapped: Any) -> None:
+    process, machine = bootstrapped.hosts[:2]
     before_us = process.monotonic_us, machine.monotonic_us
 
     process.crash(notice=True)
@@ -82,15 +82,15 @@ def test_a_machine_that_crashed_without_notice_has_another_uptime(founded: Any) 
     assert abs(machine.monotonic_us - before_us[1]) > 1_000_000
 
 
-def test_a_paused_host_takes_no_turn_until_it_is_resumed(founded: Any) -> None:
-    host = founded.hosts[0]
+def test_a_paused_host_takes_no_turn_until_it_is_resumed(bootstrapped: Any) -> None:
+    host = bootstrapped.hosts[0]
     host.pause(3_000_000)
-    founded.wait(10_000)
+    bootstrapped.wait(10_000)
     paused_us = host.node.state.now_us
 
-    founded.wait(2_900_000)
+    bootstrapped.wait(2_900_000)
     assert host.node.state.now_us == paused_us
-    founded.wait(200_000)
+    bootstrapped.wait(200_000)
 
     assert host.node.state.now_us - paused_us > 2_500_000
 
@@ -131,7 +131,7 @@ def test_a_crash_may_come_between_any_two_steps_of_a_turn(make_world: Any) -> No
     seen = set()
     for step in range(3):
         for torn in (False, True):
-            world = make_world().found()
+            world = make_world().bootstrap()
             leader = world.leads(1)
             world.wait(1_000_000)
             before = world.replica(leader, 1).raft.log.last_index
@@ -146,48 +146,48 @@ def test_a_crash_may_come_between_any_two_steps_of_a_turn(make_world: Any) -> No
     assert seen == {(0, False), (1, False), (2, False), (2, True)}
 
 
-def test_a_node_that_is_stopped_transfers_leadership_first_and_is_started_again(founded: Any) -> None:
-    leader = founded.leads(1)
-    term = founded.replica(leader, 1).raft.term
+def test_a_node_that_is_stopped_transfers_leadership_first_and_is_started_again(bootstrapped: Any) -> None:
+    leader = bootstrapped.leads(1)
+    term = bootstrapped.replica(leader, 1).raft.term
 
     leader.stop(2_000_000)
-    founded.until(lambda: not leader.up)
+    bootstrapped.until(lambda: not leader.up)
 
-    transfer_target = founded.leads(1)
+    transfer_target = bootstrapped.leads(1)
     assert transfer_target is not leader
-    assert founded.replica(transfer_target, 1).raft.term == term + 1
-    founded.until(lambda: leader.up)
+    assert bootstrapped.replica(transfer_target, 1).raft.term == term + 1
+    bootstrapped.until(lambda: leader.up)
 
 
-def test_a_node_that_ends_by_itself_is_started_again(founded: Any) -> None:
-    host = founded.hosts[0]
+def test_a_node_that_ends_by_itself_is_started_again(bootstrapped: Any) -> None:
+    host = bootstrapped.hosts[0]
     host.engine.failing = True
-    founded.begin("a")
+    bootstrapped.begin("a")
 
-    founded.until(lambda: not host.up)
+    bootstrapped.until(lambda: not host.up)
     host.engine.failing = False
-    founded.until(lambda: host.up)
+    bootstrapped.until(lambda: host.up)
 
-    assert founded.told("exit", host.name, "StorageFailedError")
+    assert bootstrapped.traced("exit", host.name, "StorageFailedError")
     assert host.starts == 2
 
 
-def test_a_wiped_node_under_its_old_name_waits(founded: Any) -> None:
-    host = founded.hosts[2]
+def test_a_wiped_node_under_its_old_name_waits(bootstrapped: Any) -> None:
+    host = bootstrapped.hosts[2]
     host.wipe()
     host.start()
-    founded.until(lambda: host.node is not None and host.node.state.bootstrap_record is not None)
-    founded.wait(3_000_000)
+    bootstrapped.until(lambda: host.node is not None and host.node.state.bootstrap_record is not None)
+    bootstrapped.wait(3_000_000)
 
     assert host.lost
     assert host.node.state.replicas == {}
 
 
-def test_a_wiped_node_under_a_new_name_joins(founded: Any) -> None:
-    host = founded.hosts[2]
+def test_a_wiped_node_under_a_new_name_joins(bootstrapped: Any) -> None:
+    host = bootstrapped.hosts[2]
     host.wipe(rename=True)
     host.start()
-    founded.until(lambda: host.node is not None and host.node.state.control is not None)
+    bootstrapped.until(lambda: host.node is not None and host.node.state.control is not None)
 
     assert host.lost
     assert list(host.node.state.replicas) == [0]
@@ -196,47 +196,49 @@ def test_a_wiped_node_under_a_new_name_joins(founded: Any) -> None:
 # Clients.
 
 
-def test_a_client_that_is_restarted_abandons_its_calls(founded: Any) -> None:
-    client = founded.clients[0]
+def test_a_client_that_is_restarted_abandons_its_calls(bootstrapped: Any) -> None:
+    client = bootstrapped.clients[0]
     ended: list[object] = []
-    for host in founded.hosts:
+    for host in bootstrapped.hosts:
         host.crash()
-    call = founded.begin("a")
+    call = bootstrapped.begin("a")
     client.on_done(call, ended.append)
-    founded.wait(100_000)
+    bootstrapped.wait(100_000)
 
     abandoned = client.restart()
-    for host in founded.hosts:
+    for host in bootstrapped.hosts:
         host.start()
-    founded.wait(15_000_000)
+    bootstrapped.wait(15_000_000)
 
     assert abandoned == [call]
     assert ended == []
     assert client.restart() == []
 
 
-def test_a_client_that_is_paused_neither_sends_nor_hears(founded: Any) -> None:
-    client = founded.clients[0]
+def test_a_client_that_is_paused_neither_sends_nor_hears(bootstrapped: Any) -> None:
+    client = bootstrapped.clients[0]
     client.pause(2_000_000)
 
-    call = founded.begin("a")
-    founded.wait(1_900_000)
+    call = bootstrapped.begin("a")
+    bootstrapped.wait(1_900_000)
     assert call.result is None
-    founded.finish(call)
+    bootstrapped.finish(call)
 
     assert call.error is None
 
 
-def test_one_node_can_be_asked_directly(founded: Any) -> None:
-    leader = founded.leads(1)
-    stream = founded.stream_in(1)
-    founded.append(stream)
+def test_one_node_can_be_asked_directly(bootstrapped: Any) -> None:
+    leader = bootstrapped.leads(1)
+    stream = bootstrapped.stream_in(1)
+    bootstrapped.append(stream)
     answers: dict[str, Any] = {}
 
-    for host in founded.hosts:
+    for host in bootstrapped.hosts:
         message = GetVersion(1, 1, 1, stream, True, 0, host.monotonic_us + 2_000_000)
-        founded.clients[0].ask_node(host, message, lambda answer, _, host=host: answers.update({host.name: answer}))
-    founded.until(lambda: len(answers) == 3)
+        bootstrapped.clients[0].ask_node(
+            host, message, lambda answer, _, host=host: answers.update({host.name: answer})
+        )
+    bootstrapped.until(lambda: len(answers) == 3)
 
     assert isinstance(answers[leader.name], VersionIs)
     others = [answer for name, answer in answers.items() if name != leader.name]
@@ -244,29 +246,29 @@ def test_one_node_can_be_asked_directly(founded: Any) -> None:
     assert {answer.text for answer in others} == {"the node asked does not lead partition 1"}
 
 
-def test_a_node_that_is_left_says_that_it_knows_of_no_leader(founded: Any) -> None:
-    stream = founded.stream_in(1)
-    left, *others = founded.hosts
+def test_a_node_that_is_left_says_that_it_knows_of_no_leader(bootstrapped: Any) -> None:
+    stream = bootstrapped.stream_in(1)
+    left, *others = bootstrapped.hosts
     for host in others:
         host.crash()
-    founded.wait(2_000_000)
+    bootstrapped.wait(2_000_000)
     answers: list[Any] = []
 
     message = GetVersion(1, 1, 1, stream, True, 0, left.monotonic_us + 2_000_000)
-    founded.clients[0].ask_node(left, message, lambda answer, _: answers.append(answer))
-    founded.until(lambda: answers)
+    bootstrapped.clients[0].ask_node(left, message, lambda answer, _: answers.append(answer))
+    bootstrapped.until(lambda: answers)
 
     assert answers[0].code == Code.NOT_LEADER
     assert "knows of no leader: a majority of its replicas must be up" in answers[0].text
 
 
-def test_a_node_that_is_down_does_not_answer_a_direct_request(founded: Any) -> None:
-    host = founded.hosts[0]
+def test_a_node_that_is_down_does_not_answer_a_direct_request(bootstrapped: Any) -> None:
+    host = bootstrapped.hosts[0]
     host.crash()
     answers: list[object] = []
 
     message = GetVersion(1, 1, 1, "a", True, 0, host.monotonic_us + 2_000_000)
-    founded.clients[0].ask_node(host, message, lambda answer, _: answers.append(answer))
-    founded.until(lambda: answers)
+    bootstrapped.clients[0].ask_node(host, message, lambda answer, _: answers.append(answer))
+    bootstrapped.until(lambda: answers)
 
     assert answers == [None]

@@ -142,10 +142,10 @@ def test_cuts_concern_nobody_else_and_add_up(bystanders: Any, world: Any) -> Non
     assert not network.is_cut(other.number, one.number)
     assert not network.is_cut(one.number, third.number)
 
-    network.mend(one, other)
+    network.heal(one, other)
     assert network.is_cut(one.number, other.number)
-    network.mend(one, other)
-    network.mend(one, other)
+    network.heal(one, other)
+    network.heal(one, other)
 
     assert not network.is_cut(one.number, other.number)
 
@@ -158,7 +158,7 @@ def test_what_a_cut_has_withheld_arrives_in_order_when_it_heals(bystanders: Any,
     world.wait(500_000)
     assert other.received == []
 
-    world.network.mend(one, other)
+    world.network.heal(one, other)
     send(world, connection, b"3")
     world.wait(1_000_000)
 
@@ -178,7 +178,7 @@ def test_a_cut_is_noticed_by_heartbeats_and_then_dialled_again(bystanders: Any, 
     assert dial.events == [False]
     world.wait(5_000_000)
     assert dial.connection is None
-    world.network.mend(other, one)
+    world.network.heal(other, one)
     world.wait(2_000_000)
 
     assert dial.events == [False, True]
@@ -203,7 +203,7 @@ def test_old_messages_may_arrive_when_a_cut_heals_although_their_end_has_given_u
         other.wake = lambda arrived=arrived, other=other: arrived.extend(
             frames for _, frames in other.inboxes["peer"] if frames == [b"old"]
         )
-        world.network.mend(one, other)
+        world.network.heal(one, other)
         world.wait(400_000)
         outcomes.add(bool(arrived))
         assert not connection.is_open[LISTENER]

@@ -82,7 +82,7 @@ def _told(catch: Catch) -> str:
         return f"{catch.plant}: NOT FOUND on {catch.seeds} seeds{crashed}, {catch.seconds:.0f} s{last}"
     dirty = "" if catch.clean else "; THE SEED FAILS WITHOUT IT"
     where = f'"{catch.seed}"' if isinstance(catch.seed, str) else f"seed {catch.seed}"
-    found = f"found on {where} ({catch.flavour}), the {_ordinal(catch.seeds)}{crashed}"
+    found = f"found on {where} ({catch.profile}), the {_ordinal(catch.seeds)}{crashed}"
     return f"{catch.plant}: {found}: {', '.join(catch.kinds)}; {catch.seconds:.0f} s{dirty}"
 
 
@@ -94,7 +94,7 @@ def _table(catches: Sequence[Catch]) -> Iterator[str]:
     yield "| planted | promise | seeds it took | seed | found as | s |"
     yield "|---|---|---|---|---|---|"
     for catch in catches:
-        seed = "none" if catch.seed is None else f"{catch.seed} ({catch.flavour})"
+        seed = "none" if catch.seed is None else f"{catch.seed} ({catch.profile})"
         kinds = ", ".join(catch.kinds) or "not found"
         promise = PLANTS[catch.plant].promise
         yield f"| {catch.plant} | {promise} | {catch.seeds} | {seed} | {kinds} | {catch.seconds:.0f} |"

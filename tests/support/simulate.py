@@ -20,11 +20,11 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from simulator.campaign import SeedResult, Totals, finished, resumed, run_seed, run_seeds
 from simulator.coverage import CoreCoverage, report
-from simulator.flavours import draw_plan
 from simulator.plan import Plan, from_json
+from simulator.profiles import draw_plan
+from simulator.report import counted, report_lines
 from simulator.run import Outcome, run
 from simulator.shrink import shrink
-from simulator.story import counted, story
 
 SHRUNK_MAX = 5  # failing seeds that one campaign shrinks: the first few are the most useful
 STDOUT = Path("-")
@@ -60,8 +60,8 @@ def main(
         sys.exit(_campaign(_seeds(span), jobs, json_file, folder, shrink_seconds, measure=measure))
     plan = from_json(plan_file.read_text(encoding="utf-8")) if plan_file is not None else draw_plan(seed or 0)
     replay = f"python tests/support/simulate.py --seed {seed}" if plan_file is None else _replay(plan_file)
-    outcome = run(plan, keep_story=True)
-    _print(outcome.story if trace else story(outcome, replay))
+    outcome = run(plan, keep_trace=True)
+    _print(outcome.trace_lines if trace else report_lines(outcome, replay))
     if outcome.findings and plan_file is None and shrink_seconds:
         _shrink(plan, outcome, folder, shrink_seconds)
     sys.exit(1 if outcome.findings else 0)
@@ -159,10 +159,10 @@ def _tell(totals: Totals, seeds_per_minute: float, covered: CoreCoverage | None,
     for group, counts in totals.counts.items():
         listed = ", ".join(f"{name} {number:,}" for name, number in sorted(counts.items()))
         click.echo(f"{group}: {listed}", err=to_stderr)
-    click.echo("flavours: " + ", ".join(f"{name} {number}" for name, number in totals.flavours.items()), err=to_stderr)
+    click.echo("profiles: " + ", ".join(f"{name} {number}" for name, number in totals.profiles.items()), err=to_stderr)
     for result in totals.failing:
         kinds = ", ".join(sorted({kind for kind, _ in result.violations}))
-        click.echo(f"seed {result.seed} ({result.flavour}): {kinds}", err=to_stderr)
+        click.echo(f"seed {result.seed} ({result.profile}): {kinds}", err=to_stderr)
     if covered is not None:
         text = f"{covered.taken} of {covered.branches} branches of the consensus core were taken; never:"
         click.echo(text, err=to_stderr)
@@ -187,7 +187,7 @@ def _shrink(plan: Plan, outcome: Outcome, folder: Path, seconds: int) -> None:
     plan_file = folder / f"seed-{plan.seed}.json"
     plan_file.write_text(smallest.to_json() + "\n", encoding="utf-8")
     click.echo(f"\nSeed {plan.seed}, shrunk to {counted(smallest)}:\n")
-    _print(story(run(smallest, keep_story=True), _replay(plan_file)))
+    _print(report_lines(run(smallest, keep_trace=True), _replay(plan_file)))
 
 
 if __name__ == "__main__":

@@ -166,7 +166,7 @@ class Node:
             return
         bootstrap_record = check_record(packed)
         if bootstrap_record.lineage is not None:
-            state.store.begin_pieces(LEVEL_5_RECORDS)  # older programs would ignore the lineage
+            state.store.raise_format(LEVEL_5_RECORDS)  # older programs would ignore the lineage
         state.store.put_node_value(BOOTSTRAP_RECORD_KEY, packed)
         self.replicas.create_initial(bootstrap_record)
         state.store.commit()
@@ -311,7 +311,7 @@ class Node:
             self._report_us = state.now_us + REPORT_INTERVAL_US
             if state.map is not None and state.map.level >= feature_levels.PLACES:
                 # Programs that lack the cluster's level must refuse the data.
-                state.store.begin_pieces(
+                state.store.raise_format(
                     LEVEL_5_RECORDS if state.map.level >= feature_levels.V0_3 else ENTRIES_IN_PIECES
                 )
             self._end_deleted_groups()

@@ -236,7 +236,7 @@ class Repair:
         if entries[0].is_trimmed:
             entries = [entries[0].trimmed(entries[0].first_index, self._check.digest), *entries[1:]]
         if any(entry.horizon for entry in entries):
-            self._store.begin_pieces(LEVEL_5_RECORDS)
+            self._store.raise_format(LEVEL_5_RECORDS)
         for entry in entries:
             try:
                 self._check.advance(entry)

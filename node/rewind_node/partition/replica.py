@@ -300,8 +300,8 @@ class Replica(ABC):
         try:
             if self.raft.log.horizon:
                 # Compacted entries need the newer data format, even if this node's map lacks its feature level yet.
-                # `begin_pieces` raises the format. That commits the store, so it precedes the writes.
-                self.store.begin_pieces(LEVEL_5_RECORDS)
+                # Raising the format commits the store, so it precedes the writes.
+                self.store.raise_format(LEVEL_5_RECORDS)
             for output in self.awaiting_sync:
                 if output.truncate_from is not None:
                     assert output.truncate_from > self.applied

@@ -60,7 +60,7 @@ class Compactor:
                     self._start(replica)
 
     def _start(self, replica: DataPartition) -> None:
-        self._state.store.begin_pieces(LEVEL_5_RECORDS)  # This raises the data format, which older versions refuse.
+        self._state.store.raise_format(LEVEL_5_RECORDS)  # Older versions must refuse compacted logs.
         compaction = Compaction(replica.store, replica.index, replica.compacted)
         replica.raft.log.evict_through(compaction.horizon)
         self._running[replica.partition] = _Running(replica, compaction, replica.logged_bytes)

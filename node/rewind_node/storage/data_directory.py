@@ -10,7 +10,7 @@ is never treated as new, because the node would forget its votes.
 
 The row `format` of table `node` names the layout of everything else. That row and its table are the same in every
 version, so that an older program detects newer data before it reads anything else. New data has the oldest supported
-format until `Store.begin_pieces` raises it, so that a rollback to the previous version is possible.
+format until `Store.raise_format` raises it, so that a rollback to the previous version is possible.
 """
 
 import fcntl

@@ -81,7 +81,7 @@ def put_restore(store: Store, source_cluster: str, restore: Restore) -> None:
 
     The first call raises the data format, so that older programs refuse the directory, and that does commit.
     """
-    store.begin_pieces(LEVEL_5_RECORDS)
+    store.raise_format(LEVEL_5_RECORDS)
     before = read_prepared(store)
     if before is None or before.source_cluster != source_cluster:
         before = Prepared(source_cluster)

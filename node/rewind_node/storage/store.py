@@ -6,7 +6,7 @@ Its rules:
 * Index rows and the applied index that covers them belong to the same commit. The caller decides when to commit.
 * The stream index is read and written by `segment_tree`. This module only deletes it, with the other indexes.
 * Everything that is read is verified: an entry by `Entry.decode` where it is used, any other value here.
-* Large entries are stored in pieces once `begin_pieces` was called; see `log_pieces`.
+* Large entries are stored in pieces from data format 4 on; see `log_pieces`.
 * A *gap*, which replaces a range of compacted entries, is one row under its last index. A lookup of any index that it
   covers finds it.
 * A *tombstone* here marks a replica that is deleted or being deleted; see `dropping`.
@@ -63,7 +63,7 @@ class Store:
         self._in_pieces = layout.PIECES in engine.tables()
         self._format = int.from_bytes(self.node_value(layout.FORMAT_KEY.decode()) or b"")
 
-    def begin_pieces(self, version: int = layout.ENTRIES_IN_PIECES) -> None:
+    def raise_format(self, version: int = layout.ENTRIES_IN_PIECES) -> None:
         """Raise the data format to `version`, which older programs refuse, and store large entries in pieces."""
         if self._format >= version:
             return

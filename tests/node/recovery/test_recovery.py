@@ -84,7 +84,7 @@ def test_one_survivor_of_three_brings_back_every_event_under_a_new_id(make_site,
 def test_the_data_format_is_raised_with_the_bootstrap_record_and_not_before(make_site):
     site = make_site(1, level=feature_levels.MARKS)
     (host,) = site.hosts
-    host.core.state.store.begin_pieces()
+    host.core.state.store.raise_format()
     site.stop()
     site.recover(snapshot_time=1)
     before = read_format(host.engine)

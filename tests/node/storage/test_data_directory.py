@@ -119,7 +119,7 @@ def test_a_newer_format_is_refused_and_untouched(tmp_path: Path) -> None:
 def test_new_data_can_be_taken_over_by_the_program_before_until_entries_are_stored_in_pieces(tmp_path: Path) -> None:
     directory = DataDirectory.open(tmp_path)
     formats = [read_format(directory.store.engine)]
-    directory.store.begin_pieces()
+    directory.store.raise_format()
     directory.close()
 
     again = DataDirectory.open(tmp_path)
@@ -132,7 +132,7 @@ def test_the_program_before_refuses_entries_in_pieces_after_a_kill_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = DataDirectory.open(tmp_path / "node")
-    directory.store.begin_pieces()
+    directory.store.raise_format()
     copy = killed(tmp_path / "node", "copy")
     directory.close()
     (copy / "shard-0" / "journal").write_bytes(b"of no use to it")

@@ -17,7 +17,7 @@ STATE = ReplicaState(7, 3, 9, 2, b"newest", 2, b"older", 1)
 @pytest.fixture
 def filled(store: Store, log: Any) -> Store:
     """Return a store with two replicas, each with rows in all tables."""
-    store.begin_pieces()
+    store.raise_format()
     entries = [log.entry(b"a" * size) for size in (10, 9000, 20, 5000)]
     store.create_partition(2)
     for partition in (1, 2):

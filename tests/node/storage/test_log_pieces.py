@@ -34,7 +34,7 @@ def entries(log: Any) -> list[Entry]:
 @pytest.fixture
 def cut(store: Store) -> Store:
     """Return a store that holds entries in pieces."""
-    store.begin_pieces()
+    store.raise_format()
     store.put_replica_state(1, STATE)
     return store
 
@@ -69,7 +69,7 @@ def test_entries_are_whole_until_pieces_begin_and_both_stand_in_one_log(
     store.put_replica_state(1, STATE)
     store.append_entries(1, entries[:5])
     tables = store.engine.tables()
-    store.begin_pieces()
+    store.raise_format()
     store.append_entries(1, entries[5:])
     store.commit()
 
@@ -81,9 +81,9 @@ def test_entries_are_whole_until_pieces_begin_and_both_stand_in_one_log(
 
 
 def test_pieces_begin_permanently_with_the_call(machine: Any, store: Store, entries: list[Entry]) -> None:
-    store.begin_pieces()
+    store.raise_format()
     restarted = Store(machine.crash())
-    restarted.begin_pieces()
+    restarted.raise_format()
 
     restarted.append_entries(1, entries)
 
@@ -106,7 +106,7 @@ def test_the_pieces_of_a_tail_that_is_cut_off_go_with_it(cut: Store, entries: li
 
 def test_a_replaced_entry_leaves_no_piece_of_the_one_before(store: Store, entries: list[Entry], log: Any) -> None:
     store.append_entries(1, entries[:5])
-    store.begin_pieces()
+    store.raise_format()
     store.append_entries(1, entries[5:])
     log.last = entries[5]
     small = log.entry(b"")
@@ -191,7 +191,7 @@ def test_an_entry_is_replaced_though_a_key_of_its_pieces_is_corrupt_on_its_page(
 ) -> None:
     entries = [log.entry(body(200_000, 100_000 * place)) for place in range(8)]
     store = Store(LmdbEngine.open(tmp_path))
-    store.begin_pieces()
+    store.raise_format()
     store.create_partition(1)
     store.put_replica_state(1, STATE)
     store.append_entries(1, entries)
@@ -237,7 +237,7 @@ def test_large_entries_take_about_their_size_whatever_the_page_size(
     make_empty_database(tmp_path, page_bytes)
     store = Store(LmdbEngine.open(tmp_path))
     store.create_partition(1)
-    store.begin_pieces()
+    store.raise_format()
     store.put_replica_state(1, STATE)
     entries += [log.entry(body(200_000, number)) for number in range(30)]
 

@@ -46,7 +46,7 @@ def test_released_data_opens_whole_before_and_after_pieces_begin(tmp_path: Path,
     logs = logs_of(directory.store)
     assert sum(map(len, logs.values())) > 20
 
-    directory.store.begin_pieces()
+    directory.store.raise_format()
     for partition, log in logs.items():
         entry = large(Entry.decode(log[-1]))
         directory.store.append_entries(partition, [entry])

@@ -26,7 +26,7 @@ def spans(store):
 def entries(store, log):
     """Store ten entries of two pieces each, of which 3 to 7 are then replaced by a gap, and return the originals."""
     entries = [log.entry(bytes(5000)) for _ in range(10)]
-    store.begin_pieces(layout.LEVEL_5_RECORDS)
+    store.raise_format(layout.LEVEL_5_RECORDS)
     store.put_replica_state(1, STATE)
     store.append_entries(1, entries)
     store.rewrite_entries(1, [gap_of(entries, 3, 7)])

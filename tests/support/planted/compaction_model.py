@@ -208,7 +208,7 @@ class ModelReplica:
         self._author = author
         self._logs = logs
         self.store = RecordingStore(MemoryEngine(), logs)
-        self.store.begin_pieces(layout.LEVEL_5_RECORDS)
+        self.store.raise_format(layout.LEVEL_5_RECORDS)
         self.store.create_partition(PARTITION)
         self.store.put_replica_state(PARTITION, ReplicaState(1, 0, 0, 0, MEMBERS.pack(), 0, b"", 0))
         self.store.commit()

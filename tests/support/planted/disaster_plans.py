@@ -11,10 +11,10 @@ from simulator.disasters.plans import (
     BACKUP,
     CLEAN_STOP,
     CLOCKS_BEHIND,
-    FLAVOUR,
     LATE_RECOVERY,
     LOST_MAJORITY,
     PREPARED_RETURN,
+    PROFILE,
     SPAN_US,
     SURVIVOR_LEFT_OUT,
     TOTAL_LOSS,
@@ -31,7 +31,7 @@ NEXT_S = SPAN_US / 1e6  # The second generation begins here.
 
 def plan_of(*faults: Fault, operations: Scheduled, duration_s: float = 3, **shape: int) -> Plan:
     """Return a plan for three nodes, two partitions and two clients."""
-    whole = replace(SHAPE, **{"flavour": FLAVOUR, "clients": 2, "duration_us": int(duration_s * 1e6), **shape})
+    whole = replace(SHAPE, **{"profile": PROFILE, "clients": 2, "duration_us": int(duration_s * 1e6), **shape})
     scheduled = sorted(operations, key=lambda each: each[0])
     return Plan(1, whole, faults, tuple(Operation(number, *each) for number, each in enumerate(scheduled, 1)))
 

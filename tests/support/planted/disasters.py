@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from simulator.disasters.plans import FLAVOUR
+from simulator.disasters.plans import PROFILE
 
 from planted.plant import Change, Plant
 from rewind.backup.pruning import choose_successor
@@ -23,7 +23,7 @@ STABILITY, DURABILITY, CONSUMERS, ORDER = 0, 1, 7, 11  # These are the numbers o
 
 
 def _plant(name: str, what: str, why: str, promise: int, *changes: tuple[Callable[..., Any], str]) -> Plant:
-    return Plant(name, what, why, promise, (FLAVOUR,), tuple(Change(*change) for change in changes))
+    return Plant(name, what, why, promise, (PROFILE,), tuple(Change(*change) for change in changes))
 
 
 OF_BACKUPS = (

@@ -29,8 +29,8 @@ from simulator.findings import (
     OF_DISASTERS,
     TERMS_RISE,
 )
-from simulator.flavours import draw_plan, flavour_of
 from simulator.plan import Plan
+from simulator.profiles import draw_plan, profile_of
 from simulator.run import run
 
 from planted.disaster_plans import SHOWN_BY_TEST
@@ -78,7 +78,7 @@ class Catch:
     plant: str
     seeds: int
     seed: Seed | None
-    flavour: str
+    profile: str
     kinds: tuple[str, ...]
     text: str
     crashes: int
@@ -92,15 +92,15 @@ class Catch:
 
 
 def seeds_of(plant: Plant, lowest: int = 1) -> Iterator[int]:
-    """Yield the campaign's seeds, from the first that a plant can show on, that are of its flavours and kind."""
+    """Yield the campaign's seeds, from the first that a plant can show on, that are of its profiles and kind."""
     first = elastic.FIRST_SEED if plant.elastic else FIRST_SEED if plant.of_identity else 1
-    first = disasters.FIRST_SEED if disasters.FLAVOUR in plant.flavours else first
-    seeds = (seed for seed in count(max(first, lowest)) if flavour_of(seed).name in plant.flavours)
+    first = disasters.FIRST_SEED if disasters.PROFILE in plant.profiles else first
+    seeds = (seed for seed in count(max(first, lowest)) if profile_of(seed).name in plant.profiles)
     return (seed for seed in seeds if has_groups(draw_plan(seed).operations)) if plant.in_groups else seeds
 
 
 def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
-    """Look for a bug on the seeds of its flavours, so many at most, and none below `lowest`.
+    """Look for a bug on the seeds of its profiles, so many at most, and none below `lowest`.
 
     A plan that is made for it comes before the first seed.
     """
@@ -150,8 +150,8 @@ def hunt_on(plant: Plant, seeds: Iterable[Seed]) -> Catch:
             kinds = tuple(dict.fromkeys(finding.kind for finding in shown))
             clean = _is_clean(seed)
             seconds = round(time.monotonic() - started, 1)
-            flavour = "made for it" if isinstance(seed, str) else flavour_of(seed).name
-            return Catch(plant.name, tried, seed, flavour, kinds, shown[0].text, crashes, clean, seconds)
+            profile = "made for it" if isinstance(seed, str) else profile_of(seed).name
+            return Catch(plant.name, tried, seed, profile, kinds, shown[0].text, crashes, clean, seconds)
         if findings:
             crashes += 1
             text = findings[0].text

@@ -1,6 +1,6 @@
 """Bugs of node identity and addresses."""
 
-from simulator.flavours import FLAVOURS
+from simulator.profiles import PROFILES
 
 from planted.plant import Change, Plant
 from rewind_node.core.peer_protocol import PeerProtocol
@@ -8,7 +8,7 @@ from rewind_node.partition.appender import Appender
 from rewind_node.peers.clone_detection import CloneDetector
 from rewind_node.peers.peer_discovery import unlogged_nodes
 
-ALL = tuple(flavour.name for flavour in FLAVOURS)
+ALL = tuple(profile.name for profile in PROFILES)
 NOBODY_MEETS_ITSELF = Change(
     PeerProtocol.handle_hello,
     """

@@ -12,7 +12,7 @@ from planted.two_leaders import two_leaders_plan
 def plan_of(*faults: Fault, **shape: int) -> Plan:
     """Return a plan with these faults alone, for four nodes and one partition that is appended to all the time."""
     plan = two_leaders_plan()
-    elastic = replace(plan.shape, **{"nodes": 4, "elastic": True, "miniature": True, **shape})
+    elastic = replace(plan.shape, **{"nodes": 4, "elastic": True, "small": True, **shape})
     return replace(plan, shape=elastic, faults=faults, operations=plan.operations[::5])
 
 
@@ -48,7 +48,7 @@ def consumers(*, deadly: int) -> Plan:
     joining = Operation(len(appends) + 2, 2_000_000, 0, "member", group | member | waits)
     return replace(
         plan,
-        shape=replace(plan.shape, elastic=True, miniature=True, short=True),
+        shape=replace(plan.shape, elastic=True, small=True, short=True),
         faults=(),
         operations=(*appends, joining),
     )

@@ -12,7 +12,7 @@ from rewind_cluster import feature_levels
 Scheduled = list[tuple[int, int, str, dict[str, Any]]]  # Each has a time, a client, a kind and arguments.
 
 SHAPE = Shape(
-    flavour="one order",
+    profile="one order",
     nodes=3,
     late_nodes=0,
     partitions=2,
@@ -22,7 +22,7 @@ SHAPE = Shape(
     memberships=False,
     network=CALM,
     elastic=True,
-    miniature=True,
+    small=True,
     short=True,
     ntp=True,
 )

@@ -1,6 +1,6 @@
 """Bugs of replica placement and moves."""
 
-from simulator.flavours import FLAVOURS
+from simulator.profiles import PROFILES
 
 from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
@@ -17,7 +17,7 @@ from rewind_node.placement.replica_lifecycle import ReplicaDeletion, record_id
 from rewind_node.placement.replica_progress import complete_replicas
 from rewind_node.trackers.failure_detector import FailureDetector
 
-ALL = tuple(flavour.name for flavour in FLAVOURS)
+ALL = tuple(profile.name for profile in PROFILES)
 
 PLANTS = (
     Plant(

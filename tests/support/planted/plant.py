@@ -39,7 +39,7 @@ class Change:
 class Plant:
     """One bug. `promise`: the number of the promise in client/GUARANTEES.md that it breaks; 0 for cluster stability.
 
-    `flavours`: those of `simulator.flavours` whose seeds are likely to show it. `in_groups` limits them to seeds with
+    `profiles`: those of `simulator.profiles` whose seeds are likely to show it. `in_groups` limits them to seeds with
     consumer groups, `of_identity` to those with cloned disks and address changes, `elastic` to those whose clusters
     grow and shrink.
     """
@@ -48,7 +48,7 @@ class Plant:
     what: str
     why: str
     promise: int
-    flavours: tuple[str, ...]
+    profiles: tuple[str, ...]
     changes: tuple[Change, ...]
     in_groups: bool = False
     of_identity: bool = False

@@ -10,7 +10,7 @@ from simulator.plan import Fault, Operation, Plan, Shape
 def two_leaders_plan(seed: int = 1) -> Plan:
     """Return a plan in which leaders lose their peers, and are written to and read from while others are elected."""
     shape = Shape(
-        flavour="forsaken leaders",
+        profile="forsaken leaders",
         nodes=3,
         late_nodes=0,
         partitions=1,

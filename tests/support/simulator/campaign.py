@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TextIO
 
 from simulator.coverage import measured
-from simulator.flavours import draw_plan
+from simulator.profiles import draw_plan
 from simulator.run import Outcome, run
 
 COUNTS = ("operations", "faults", "cluster")
@@ -27,7 +27,7 @@ class SeedResult:
     """The result of one seed. `violations`: kind and text of each. `counts`: by group and name."""
 
     seed: int
-    flavour: str
+    profile: str
     violations: list[list[str]]
     trace_hash: str
     counts: dict[str, dict[str, int]]
@@ -44,7 +44,7 @@ class Totals:
 
     seeds: int = 0
     seconds: float = 0.0  # of one core
-    flavours: Counter[str] = field(default_factory=Counter)
+    profiles: Counter[str] = field(default_factory=Counter)
     counts: dict[str, Counter[str]] = field(default_factory=lambda: {group: Counter() for group in COUNTS})
     failing: list[SeedResult] = field(default_factory=list)
 
@@ -52,7 +52,7 @@ class Totals:
         """Add one seed's result."""
         self.seeds += 1
         self.seconds += result.seconds
-        self.flavours[result.flavour] += 1
+        self.profiles[result.profile] += 1
         for group, counts in result.counts.items():
             self.counts[group].update(counts)
         if result.violations:
@@ -63,7 +63,7 @@ def result_of(outcome: Outcome, seconds: float) -> SeedResult:
     """Return the result line for a run of a seed's own plan."""
     violations = [[finding.kind, finding.text] for finding in outcome.findings]
     plan = outcome.plan
-    return SeedResult(plan.seed, plan.shape.flavour, violations, outcome.trace_hash, outcome.counts, round(seconds, 3))
+    return SeedResult(plan.seed, plan.shape.profile, violations, outcome.trace_hash, outcome.counts, round(seconds, 3))
 
 
 def run_seed(seed: int, data_file: Path | None = None) -> SeedResult:

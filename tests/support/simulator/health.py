@@ -25,7 +25,7 @@ from simulator.world import World
 
 DELAY_US = 10_000_000  # as the manual states; the nodes' own limits leave room for clocks that are a tenth too slow
 SAMPLE_US = 250_000
-LOOK_US = 10_000  # at a node with a new disk: far more often than any probe
+POLL_US = 10_000  # at a node with a new disk: far more often than any probe
 ASK_US = 2_000_000  # a node that has reported a problem is asked again so much later, or when the truth changes
 
 
@@ -66,7 +66,7 @@ class Health:
         self._memberships: dict[int, tuple[int, Membership]] = {}  # the newest committed one and its index
         self._commits: dict[int, int] = {}
         self._targets: dict[tuple[int, ReplicaId], int] = {}  # the commit index when a replica was first seen behind
-        self._next_looks_us: dict[Host, int] = {}
+        self._next_polls_us: dict[Host, int] = {}
         self._weaknesses: set[Weakness] = set()  # in the last sample
         self._claims_us: dict[tuple[str, Host, Weakness], int] = {}  # since when a node has contradicted the truth
 
@@ -100,11 +100,11 @@ class Health:
                 self._note(kind, host, weakness, f"since {since_us / 1e6:.3f} s")
         world.at(world.now_us + SAMPLE_US, self.watch)
 
-    def look(self, host: Host) -> None:
+    def after_turn(self, host: Host) -> None:
         """Check after a turn that a node with a new disk is not ready before it has replaced its predecessor."""
-        if not host.predecessors or self._world.now_us < self._next_looks_us.get(host, 0):
+        if not host.predecessors or self._world.now_us < self._next_polls_us.get(host, 0):
             return
-        self._next_looks_us[host] = self._world.now_us + LOOK_US
+        self._next_polls_us[host] = self._world.now_us + POLL_US
         owed = next(self._owed(host), None)
         if owed is not None and is_ready(host):
             self._note(FALSELY_READY, host, owed, "with a new disk")

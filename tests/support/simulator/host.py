@@ -167,7 +167,7 @@ class Host(Machine):
             ),
             Plan(self.seeds or world.seeds, world.shape.partitions, world.shape.replication_factor),
             store,
-            SMALL_RUN_OPTIONS if world.shape.miniature else RaftOptions(),
+            SMALL_RUN_OPTIONS if world.shape.small else RaftOptions(),
             nonce=random.randbytes(16),
             pid=self.starts,
             pick=random.randint,
@@ -264,7 +264,7 @@ class Host(Machine):
         self.place = place
         self._listen()
 
-    def become_twin(self, original: "Host", place: str) -> None:
+    def become_clone(self, original: "Host", place: str) -> None:
         """Take a clone of another host's disk, and its configuration."""
         self._settle(place or self.place)
         self.node_name, self.seeds, self.labels = original.node_name, original.seeds, original.labels
@@ -343,7 +343,7 @@ class Host(Machine):
             self._crash_within(self._crash_step, begun_us)
         transport.dial(node.state.peers.dialled)
         self._plan_next(node)
-        for listener in world.turned:
+        for listener in world.turn_listeners:
             listener(self)
 
     def _measure_us(self) -> int:

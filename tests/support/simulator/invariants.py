@@ -96,7 +96,7 @@ class Invariants:
         self._last: dict[tuple[FaultyEngine, int], ReplicaId] = {}  # in service, by disk and partition
         self._repairing: dict[Host, tuple[int, set[int]]] = {}  # partitions under repair after the last turn, by start
         self._level = 0
-        self._lag_max = SMALL_RUN_LAG_MAX if world.shape.miniature else LAG_MAX
+        self._lag_max = SMALL_RUN_LAG_MAX if world.shape.small else LAG_MAX
 
     @property
     def findings(self) -> list[Finding]:
@@ -109,9 +109,9 @@ class Invariants:
             self._world.note("broken", what=kind, text=text)
             self._found[kind, partition] = Finding(kind, text)
 
-    def look(self, host: Host) -> None:
+    def after_turn(self, host: Host) -> None:
         """Check all invariants after a turn of a host."""
-        if host.node is None or host.node.state.map is None or host in self._world.twins:
+        if host.node is None or host.node.state.map is None or host in self._world.clones:
             return
         self._see_repairs(host)
         self._see_replicas(host)

@@ -6,7 +6,7 @@ from rewind_cluster.raft.elections import Role
 from simulator.machines import Host
 from simulator.world import World
 
-LOOK_US = 20_000  # a leadership that lasts is not missed; shorter ones serve nobody
+POLL_US = 20_000  # a leadership that lasts is not missed; shorter ones serve nobody
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Leaderships:
             for partition, replica in host.node.state.replicas.items():
                 if replica.raft.role is Role.LEADER:
                     self._saw(host, partition, replica.raft.term)
-        self._world.at(self._world.now_us + LOOK_US, self.watch)
+        self._world.at(self._world.now_us + POLL_US, self.watch)
 
     def _saw(self, host: Host, partition: int, term: int) -> None:
         newest = self._newest.get(partition)

@@ -100,7 +100,7 @@ class Network:
         self._cuts[pair] = self._cuts.get(pair, 0) + 1
         self._recheck(sender, receiver)
 
-    def mend(self, sender: "Machine", receiver: "Machine") -> None:
+    def heal(self, sender: "Machine", receiver: "Machine") -> None:
         """Remove one cut."""
         pair = sender.number, receiver.number
         left = self._cuts.get(pair, 0) - 1

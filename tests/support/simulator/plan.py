@@ -17,15 +17,15 @@ from simulator.network import NetworkProfile
 class Shape:
     """How large a run is and what circumstances it has.
 
-    `flavour` names the kind of trouble that prevails (`simulator.flavours`). `clients` counts client machines.
+    `profile` names the kind of trouble that prevails (`simulator.profiles`). `clients` counts client machines.
     `late_nodes` are not among the seeds and start later. `duration_us` is the time from the start to the last fault.
     `memberships`: replicas of data partitions are added and removed meanwhile, as a controller would. `elastic`: the
     shipped controller does that itself, with `simulator.faults.elastic`; `old_level`: the feature level that its nodes
-    begin with, 0 for the current one. `miniature`: see `simulator.small_runs`; `short`: `simulator.short_runs`.
+    begin with, 0 for the current one. `small`: see `simulator.small_runs`; `short`: `simulator.short_runs`.
     `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
     """
 
-    flavour: str
+    profile: str
     nodes: int
     late_nodes: int
     partitions: int
@@ -36,7 +36,7 @@ class Shape:
     network: NetworkProfile
     elastic: bool = False
     old_level: int = 0
-    miniature: bool = False
+    small: bool = False
     short: bool = False
     zones: int = 0
     ntp: bool = False

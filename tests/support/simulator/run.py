@@ -20,14 +20,14 @@ from simulator.health import Health
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
 from simulator.plan import Plan
-from simulator.short_timeouts import hurried
+from simulator.short_timeouts import shortened_timeouts
 from simulator.verdict import Verdict
 from simulator.world import World
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of a run. `story`: the lines of the trace, if they were kept. `counts`: by group, then by name."""
+    """The result of a run. `trace_lines` is empty unless they were kept. `counts`: by group, then by name."""
 
     plan: Plan
     history: History
@@ -36,15 +36,15 @@ class Outcome:
     counts: dict[str, dict[str, int]]
     records: Records
     leaderships: Leaderships
-    story: tuple[str, ...]
+    trace_lines: tuple[str, ...]
     simulated_us: int
 
 
-def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
+def run(plan: Plan, *, keep_trace: bool = False) -> Outcome:
     """Run a plan to its end and judge it."""
-    if plan.shape.flavour == disasters.FLAVOUR:
-        return run_generations(plan, _run_world, keep_story=keep_story)
-    return _run_world(World(plan.seed, plan.shape, keep_story=keep_story), plan, History())
+    if plan.shape.profile == disasters.PROFILE:
+        return run_generations(plan, _run_world, keep_trace=keep_trace)
+    return _run_world(World(plan.seed, plan.shape, keep_trace=keep_trace), plan, History())
 
 
 def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
@@ -56,10 +56,12 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     workload = Workload(world, plan, leaderships)
     invariants, health = Invariants(world), Health(world)
     if plan.shape.elastic:
-        world.turned += [invariants.look, health.look]
+        world.turn_listeners += [invariants.after_turn, health.after_turn]
         world.at(0, health.watch)
     try:
-        with hurried(miniature=plan.shape.miniature, short=plan.shape.short) if plan.shape.elastic else nullcontext():
+        with (
+            shortened_timeouts(small=plan.shape.small, short=plan.shape.short) if plan.shape.elastic else nullcontext()
+        ):
             findings = _course(world, plan, workload, leaderships, inherited)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
         findings = [of_exception(error)]
@@ -73,7 +75,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
         _counts(world, plan, workload, leaderships),
         workload.records,
         leaderships,
-        tuple(world.story),
+        tuple(world.trace_lines),
         world.now_us,
     )
 

@@ -1,6 +1,6 @@
 """Short runs: the cheapest seeds, for campaigns of many thousands. Seeds from `FIRST_SEED` on are short runs.
 
-They are miniatures (`simulator.small_runs`) at the current feature level. Each has one theme:
+They are small runs (`simulator.small_runs`) at the current feature level. Each has one theme:
 
 * `outage`: one fault that outlasts the delay of the health signals (`simulator.faults.outages`);
 * `disks`: three nodes, of which some get new disks in quick succession;
@@ -32,7 +32,7 @@ def theme_of(seed: int) -> str:
 
 
 def short_shape(random: Random, shape: Shape, theme: str) -> Shape:
-    """Return the shape of a miniature as a short run."""
+    """Return the shape of a small run as a short run."""
     return replace(
         shape,
         late_nodes=random.choice(LATE_NODES[theme]),

@@ -46,10 +46,10 @@ SMALL_RUN_SIZES: tuple[tuple[object, str, object], ...] = (
 
 
 @contextmanager
-def hurried(*, miniature: bool = False, short: bool = False) -> Iterator[None]:
+def shortened_timeouts(*, small: bool = False, short: bool = False) -> Iterator[None]:
     """Apply the shorter timeouts within the block."""
     with ExitStack() as stack:
-        changes = SHORT_US + SMALL_COMPACTIONS + (SMALL_RUN_SIZES if miniature else ())
+        changes = SHORT_US + SMALL_COMPACTIONS + (SMALL_RUN_SIZES if small else ())
         for owner, name, value in changes + (SHORT_RUN_US if short else ()):
             stack.enter_context(patch.object(owner, name, value))
         yield

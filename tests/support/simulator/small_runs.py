@@ -1,4 +1,4 @@
-"""Small runs (`Shape.miniature`): short runs of small elastic clusters, with faults aimed at moving replicas.
+"""Small runs (`Shape.small`): short runs of small elastic clusters, with faults aimed at moving replicas.
 
 Seeds from `FIRST_SEED` on are small runs. Their logs are short and their nodes' limits are scaled down to match
 (`simulator.short_timeouts`), so a replica is copied from the sender's disk in many messages. All checks of elastic runs
@@ -36,7 +36,7 @@ def small_shape(random: Random, shape: Shape) -> Shape:
         replication_factor=3,
         clients=2,
         duration_us=DURATION_US + RISE_US * bool(shape.old_level),
-        miniature=True,
+        small=True,
     )
 
 

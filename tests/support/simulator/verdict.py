@@ -57,12 +57,12 @@ MEMBERS_LEAVE_US = 10_000_000
 TERMS_SETTLE_US = 10_000_000
 TERMS_WATCHED_US = 6_000_000  # three of them
 SHORT_TERMS_WATCHED_US = 2_000_000  # one, in short runs
-TERMS_LOOK_US = 500_000
+TERMS_POLL_US = 500_000
 # Upgrades one after the other, some moves of each partition one after the other, hand-overs a second apart after 3 s.
 SETTLES_US = 90_000_000
-SETTLES_LOOK_US = 1_000_000
+SETTLES_POLL_US = 1_000_000
 WELL_US = 10_000_000  # a few reports, and the time for which a problem that is over may still be shown
-WELL_LOOK_US = 250_000
+WELL_POLL_US = 250_000
 COMPACTS_US = 25_000_000  # This covers the interval between snapshots, and a repair that the compaction may set off.
 
 
@@ -111,7 +111,7 @@ class Verdict:
     def _see_compactions(self) -> None:
         """Check that every replica compacts all that was deleted, and report what the checks of the whole run found."""
         world, checker = self._world, self._world.compaction_checker
-        if not world.run_while(lambda: next(self._uncompacted(), None), world.now_us + COMPACTS_US, WELL_LOOK_US):
+        if not world.run_while(lambda: next(self._uncompacted(), None), world.now_us + COMPACTS_US, WELL_POLL_US):
             for text in self._uncompacted():
                 self._found(NO_CATCH_UP, f"{text}, {COMPACTS_US // 1_000_000} s after the cluster had settled")
         for host in world.hosts:
@@ -142,12 +142,12 @@ class Verdict:
         two hosts.
         """
         world = self._world
-        founded = all(
+        bootstrapped = all(
             host.node is not None and host.node.state.bootstrap_record is not None
             for host in world.hosts
             if host.is_seed
         )
-        if founded and may_lose(world, sender) and may_lose(world, receiver):
+        if bootstrapped and may_lose(world, sender) and may_lose(world, receiver):
             world.note("kept-cut", sender=sender.name, receiver=receiver.name)
             world.network.cut(sender, receiver)
             self._cut_pair = {sender.number, receiver.number}
@@ -179,7 +179,7 @@ class Verdict:
         world, limit_us = self._world, self._world.now_us + SETTLES_US
         while next(unsettled(world), None) and world.now_us < limit_us:
             settle_down(world)
-            world.run_while(lambda: next(unsettled(world), None), world.now_us + SETTLES_LOOK_US, WELL_LOOK_US)
+            world.run_while(lambda: next(unsettled(world), None), world.now_us + SETTLES_POLL_US, WELL_POLL_US)
         for text in unsettled(world):
             self._found(UNSETTLED, f"{text}, {SETTLES_US // 1_000_000} s after the cluster served again")
 
@@ -194,7 +194,7 @@ class Verdict:
             self._see_catching_up()
         elif next(unsettled(world), None) and not self.findings:
             self._see_settling()  # the audit has found damage
-        if not world.run_while(lambda: next(self._unwell(), None), world.now_us + WELL_US, WELL_LOOK_US):
+        if not world.run_while(lambda: next(self._unwell(), None), world.now_us + WELL_US, WELL_POLL_US):
             for text in self._unwell():
                 self._found(NEVER_WELL, f"{text}, {WELL_US // 1_000_000} s after the cluster had settled")
 
@@ -318,7 +318,7 @@ class Verdict:
         before, until_us = self._terms(), self._world.now_us + self._terms_watched_us
         risen: dict[int, tuple[int, int]] = {}
         while not risen and self._world.now_us < until_us:
-            self._world.run_until(self._world.now_us + TERMS_LOOK_US)
+            self._world.run_until(self._world.now_us + TERMS_POLL_US)
             risen = {each: (before[each], term) for each, term in self._terms().items() if term != before[each]}
         return risen
 

@@ -34,19 +34,19 @@ LATE_START_US = (1_500_000, 8_000_000)
 SMALL_RUN_LATE_START_US = (2_000_000, 5_000_000)
 SHORT_LATE_START_US = (2_000_000, 3_500_000)
 SPARES = 1  # machines of an elastic cluster that stand empty, until an old disk is put into one
-LOOK_US = 10_000  # how often a condition is looked at
+POLL_US = 10_000  # how often a condition is looked at
 HASHED_LINES = 2000
 
 
 class World:
     """One run's world. Hosts have the numbers from 0 on, the seeds first; client machines those after them."""
 
-    def __init__(self, seed: int, shape: "Shape", *, keep_story: bool = False) -> None:
+    def __init__(self, seed: int, shape: "Shape", *, keep_trace: bool = False) -> None:
         self.seed = seed
         self.shape = shape
         self.now_us = 0
-        self.keep_story = keep_story
-        self.story: list[str] = []
+        self.keep_trace = keep_trace
+        self.trace_lines: list[str] = []
         self._events: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._number = 0
         self._hash = blake2b(digest_size=16)
@@ -55,13 +55,13 @@ class World:
         self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # called with nodes' log events
         self.old_disks: list[tuple[str, FaultyEngine, int]] = []  # taken out of hosts, with their nodes' names, levels
         self.lost_us: dict[str, int] = {}  # when their disks were taken away, by node ID
-        self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
+        self.turn_listeners: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.triggered: Counter[str] = Counter()  # faults that waited for a trigger and fired, by kind
         self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
         self.uncompacted = UncompactedLogs()
         self.compaction_checker = CompactionChecker(self.uncompacted)
         self.gone_checker = GoneChecker(self)
-        self.turned += (self.check_compactions, self.gone_checker.check)
+        self.turn_listeners += (self.check_compactions, self.gone_checker.check)
         self.cuts: list[CutDone] = []  # that any client or fault has requested
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
@@ -70,12 +70,12 @@ class World:
         for host in self.hosts[shape.nodes + shape.late_nodes :]:
             host.retire()
         self.seeds = tuple(host.peer_address for host in self.hosts if host.is_seed)
-        self.twins: list[Host] = []  # with copies of disks; they take part in nothing that is done to hosts
+        self.clones: list[Host] = []  # with copies of disks; they take part in nothing that is done to hosts
         self.clients = [ClientMachine(self, hosts + number, f"c{number + 1}") for number in range(shape.clients)]
 
     def start(self) -> None:
         """Start the seeds and the clients, one shortly after the other, and later the late nodes."""
-        late_us = SMALL_RUN_LATE_START_US if self.shape.miniature else LATE_START_US
+        late_us = SMALL_RUN_LATE_START_US if self.shape.small else LATE_START_US
         late_us = SHORT_LATE_START_US if self.shape.short else late_us
         for host in self.hosts[: self.shape.nodes + self.shape.late_nodes]:
             start_us = (0, START_US_MAX) if host.is_seed else late_us
@@ -83,13 +83,14 @@ class World:
         for client in self.clients:
             self.at(self._random.randint(0, START_US_MAX), client.start_machine)
 
-    def add_twin(self, original: Host, place: str = "") -> Host:
+    def add_clone(self, original: Host, place: str = "") -> Host:
         """Return a new, stopped host with a clone of another's disk, at the address `place` or at its own."""
-        number = len(self.hosts) + len(self.clients) + len(self.twins)
-        twin = Host(self, number, f"{original.name}-twin-{len(self.twins) + 1}", is_seed=False)
-        twin.become_twin(original, place)
-        self.twins.append(twin)
-        return twin
+        number = len(self.hosts) + len(self.clients) + len(self.clones)
+        # The name seeds the host's random sources, so the named seeds depend on its spelling.
+        clone = Host(self, number, f"{original.name}-twin-{len(self.clones) + 1}", is_seed=False)
+        clone.become_clone(original, place)
+        self.clones.append(clone)
+        return clone
 
     def client(self, number: int) -> ClientMachine:
         """Return a client machine, the first being 0."""
@@ -110,12 +111,12 @@ class World:
             callback(*arguments)
         self.now_us = max(self.now_us, us)
 
-    def run_while(self, condition: Callable[[], Any], limit_us: int, look_us: int = LOOK_US) -> bool:
+    def run_while(self, condition: Callable[[], Any], limit_us: int, poll_us: int = POLL_US) -> bool:
         """Let time pass as long as `condition` holds, to the time `limit_us` at most; return whether it has ended."""
         while condition():
             if self.now_us >= limit_us:
                 return False
-            self.run_until(min(limit_us, self.now_us + look_us))
+            self.run_until(min(limit_us, self.now_us + poll_us))
         return True
 
     # The trace.
@@ -123,8 +124,10 @@ class World:
     def note(self, kind: str, **facts: Any) -> None:
         """Put a line into the trace."""
         self._lines.append((self.now_us, kind, *facts.items()))
-        if self.keep_story:
-            self.story.append(f"{self.now_us / 1e6:12.6f} {kind} " + " ".join(f"{k}={v}" for k, v in facts.items()))
+        if self.keep_trace:
+            self.trace_lines.append(
+                f"{self.now_us / 1e6:12.6f} {kind} " + " ".join(f"{k}={v}" for k, v in facts.items())
+            )
         if len(self._lines) >= HASHED_LINES:
             self._hash_lines()
 

@@ -21,10 +21,10 @@ from simulator import short_runs
 from simulator.clients.deleters import Deleters
 from simulator.clients.workload import Workload
 from simulator.faults.kinds import apply
-from simulator.flavours import draw_plan
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
-from simulator.short_timeouts import hurried
+from simulator.profiles import draw_plan
+from simulator.short_timeouts import shortened_timeouts
 from simulator.verdict import Verdict
 from simulator.world import World
 
@@ -39,10 +39,10 @@ def run_with_deletions(number: int) -> tuple[list[str], Counter[str]]:
     world = World(plan.seed, plan.shape)
     leaderships, invariants = Leaderships(world), Invariants(world)
     workload, deleters = Workload(world, plan, leaderships), Deleters(world, plan.shape.duration_us)
-    world.turned.append(invariants.look)
+    world.turn_listeners.append(invariants.after_turn)
     verdict = Verdict(world, plan, workload)
     with (
-        hurried(miniature=True, short=True),
+        shortened_timeouts(small=True, short=True),
         patch.object(logging.getLogger("rewind.client"), "disabled", True),
         patch.object(retention, "STEP_US", STEP_US),
         patch.object(Settings, "__init__", partialmethod(Settings.__init__, defrag_every_us=DEFRAG_EVERY_US)),

@@ -99,7 +99,7 @@ TIMEOUT_WEIGHTS = (1, 2, 4, 5, 3)
 
 def draw_operations(random: Random, shape: Shape) -> list[Operation]:
     """Return a run's operations in the order of their times."""
-    count = random.randint(OPERATIONS_MIN, OPERATIONS_MAX) // (SMALL_RUN_DIVISOR if shape.miniature else 1)
+    count = random.randint(OPERATIONS_MIN, OPERATIONS_MAX) // (SMALL_RUN_DIVISOR if shape.small else 1)
     end_us = shape.duration_us + (0 if shape.short else TAIL_US)
     bursts_us = [random.randint(FIRST_US, end_us) for _ in range(BURSTS)]
     drawn: list[Drawn] = []
@@ -123,7 +123,7 @@ def draw_operations(random: Random, shape: Shape) -> list[Operation]:
 def draw_mark_operations(random: Random, shape: Shape) -> list[Drawn]:
     """Return a run's operations on tracking marks."""
     drawn: list[Drawn] = []
-    for _ in range(random.randint(*MARK_OPERATIONS) // (3 if shape.miniature else 1)):
+    for _ in range(random.randint(*MARK_OPERATIONS) // (3 if shape.small else 1)):
         context, row = _context(random), random.choice((0, 0, 0, 1))
         arguments = _write(random, context) | {"mark": MARKS[context][row], "step": random.choice((1, 1, 1, 5))}
         at_us, client = random.randint(FIRST_US, shape.duration_us), random.randrange(shape.clients)
@@ -141,7 +141,7 @@ def draw_mark_operations(random: Random, shape: Shape) -> list[Drawn]:
 def draw_commands(random: Random, shape: Shape) -> list[Drawn]:
     """Return appends that are repeated with the same event IDs: at once or much later, by any client."""
     drawn: list[Drawn] = []
-    for command in range(COMMANDS_FROM, COMMANDS_FROM + random.randint(*COMMANDS) // (4 if shape.miniature else 1)):
+    for command in range(COMMANDS_FROM, COMMANDS_FROM + random.randint(*COMMANDS) // (4 if shape.small else 1)):
         context, kind = _context(random), random.choice(("idempotent", "idempotent", "create"))
         stream = _stream(random, context) + ("" if kind == "idempotent" else f"-{command}")  # one is the other's prefix
         common, count = _write(random, context) | {"command": command}, random.choice((1, 1, 3))

@@ -24,7 +24,7 @@ TIMES_MS = (-3_000, -200, -1, 0, 0, 50, 300)
 
 def draw_order_operations(random: Random, shape: Shape) -> list[Drawn]:
     """Return a run's cuts and ordered readers."""
-    divisor = SMALL_RUN_DIVISOR if shape.miniature else 1
+    divisor = SMALL_RUN_DIVISOR if shape.small else 1
     aheads_ms = (None, None, -100, 0, 5_000 if random.random() < PUSH_CHANCE else 1)
     drawn = [("cut", _cut(random, shape, aheads_ms)) for _ in range(random.randint(*CUTS) // divisor)]
     drawn += [("ordered_read", _read(random)) for _ in range(random.randint(*READS) // divisor)]

@@ -126,7 +126,7 @@ class Recorder:
         self._world.note("end", client=tag[0], number=tag[1], outcome=outcome)
         return opened
 
-    def _look_for_surprise(self, tag: Tag, error: RewindError | None) -> None:
+    def _record_if_unexpected(self, tag: Tag, error: RewindError | None) -> None:
         operation = self._records.operations[tag]
         if isinstance(error, ContextNotFound) and operation.arguments["context"] == TENANT:
             return  # `histories.contexts` checks whether it was deleted
@@ -164,7 +164,7 @@ class Recorder:
         """Record how an append ended."""
         answer = append.result if append.error is None else append.error
         self._settle(tag, answer, self._world.now_us)
-        self._look_for_surprise(tag, append.error)
+        self._record_if_unexpected(tag, append.error)
 
     def _settle(self, tag: Tag, answer: Answer, ended_us: int | None) -> None:
         opened = self.open[tag]
@@ -218,7 +218,7 @@ class Recorder:
     def fail_read(self, tag: Tag, error: RewindError | None) -> None:
         """Record that a read got no answer: the history leaves it out."""
         self._end(tag, "unanswered")
-        self._look_for_surprise(tag, error)
+        self._record_if_unexpected(tag, error)
 
     def _opened_read(self, tag: Tag) -> OpenRead:
         opened = self.open[tag]
@@ -262,7 +262,7 @@ class Recorder:
         self._end(tag, "unanswered")
         if isinstance(error, ProtocolError):
             self.surprise(tag, error)  # chunks that do not join
-        self._look_for_surprise(tag, error)
+        self._record_if_unexpected(tag, error)
 
     def was_read(self, done: ReadDone) -> None:
         """Record a read that was a step of another operation."""

@@ -168,11 +168,11 @@ class ForkChecks:
         if is_prepared:
             prepare_recovery(store, record.cluster_id, Recovery(tuple(sorted(self._preparation.lost))))
             disk.engine.cut_power(world.now_us, torn=True)
-        twin = world.add_twin(world.hosts[0])
-        twin.take_disk(disk.engine, disk.name, twin.level)
-        twin.start()
-        has_exited = world.run_while(lambda: twin.up, world.now_us + EXIT_US)
-        twin.retire()
+        clone = world.add_clone(world.hosts[0])
+        clone.take_disk(disk.engine, disk.name, clone.level)
+        clone.start()
+        has_exited = world.run_while(lambda: clone.up, world.now_us + EXIT_US)
+        clone.retire()
         world.tally["lost nodes that returned"] += 1
         store = open_store(disk.engine)
         if not has_exited or stored_bootstrap_record(store) != record:

@@ -36,7 +36,7 @@ from simulator.faults.elastic import newest_map
 from simulator.findings import HALF_COPIED, TWO_HISTORIES, TWO_LEADERS, Finding, of_exception
 from simulator.host import Host
 from simulator.plan import Plan
-from simulator.short_timeouts import hurried
+from simulator.short_timeouts import shortened_timeouts
 from simulator.world import World
 
 if TYPE_CHECKING:
@@ -49,17 +49,17 @@ SNAPSHOT_MARGIN_US = 100_000  # The wall clocks differ by less.
 OLD_CLIENTS_FROM = 100_000  # This is added to the numbers of an earlier generation's clients.
 
 
-def run_generations(plan: Plan, run_world: RunWorld, *, keep_story: bool) -> "Outcome":
+def run_generations(plan: Plan, run_world: RunWorld, *, keep_trace: bool) -> "Outcome":
     """Run generations until one has a finding, or has no disaster that leaves any data."""
     outcomes: list[Outcome] = []
     previous = None
-    with hurried(miniature=True, short=True), patch.object(writer, "FULL_BLOCKS", FILE_BLOCKS):
+    with shortened_timeouts(small=True, short=True), patch.object(writer, "FULL_BLOCKS", FILE_BLOCKS):
         for number in count():
-            generation = Generation(plan, number, previous, keep_story=keep_story)
+            generation = Generation(plan, number, previous, keep_trace=keep_trace)
             findings = generation.bootstrap() if generation.has_data else None
             if findings is None or findings:
-                story = (*outcomes[-1].story, *generation.world.story)
-                outcomes[-1] = replace(outcomes[-1], findings=tuple(findings or ()), story=story)
+                trace_lines = (*outcomes[-1].trace_lines, *generation.world.trace_lines)
+                outcomes[-1] = replace(outcomes[-1], findings=tuple(findings or ()), trace_lines=trace_lines)
                 break
             outcomes.append(generation.run(run_world))
             if outcomes[-1].findings or generation.remains is None:
@@ -69,22 +69,24 @@ def run_generations(plan: Plan, run_world: RunWorld, *, keep_story: bool) -> "Ou
 
 
 def _combined(plan: Plan, outcomes: list["Outcome"]) -> "Outcome":
-    """Return the last generation's outcome, with the story and the counts of all. Its trace covers the earlier ones."""
+    """Return the last generation's outcome, with the trace and the counts of all. Its trace covers the earlier ones."""
     counts = {group: Counter[str]() for group in outcomes[0].counts}
     for outcome in outcomes:
         for group, named in outcome.counts.items():
             counts[group].update(named)
     counts["cluster"]["simulated seconds"] = outcomes[-1].simulated_us // 1_000_000
-    story = tuple(line for outcome in outcomes for line in outcome.story)
-    return replace(outcomes[-1], plan=plan, story=story, counts={group: dict(each) for group, each in counts.items()})
+    trace_lines = tuple(line for outcome in outcomes for line in outcome.trace_lines)
+    return replace(
+        outcomes[-1], plan=plan, trace_lines=trace_lines, counts={group: dict(each) for group, each in counts.items()}
+    )
 
 
 class Generation:
     """One world, from the remains of the previous generation's disaster to its own final checks."""
 
-    def __init__(self, plan: Plan, number: int, previous: "Generation | None", *, keep_story: bool) -> None:
+    def __init__(self, plan: Plan, number: int, previous: "Generation | None", *, keep_trace: bool) -> None:
         own = generation_plan(plan, number)
-        self.world = World(own.seed, own.shape, keep_story=keep_story)
+        self.world = World(own.seed, own.shape, keep_trace=keep_trace)
         self.remains: Remains | None = None
         self.past: list[OldCluster] = previous.past if previous else []  # It includes this one once it has ended.
         self.history = _possible_writes(previous.history) if previous else History()
@@ -104,7 +106,7 @@ class Generation:
             self.world.note("generation", after=self._cause, previous=previous.world.trace_hash())
             self.snapshot_time = previous.snapshot_time if self._cause == LATE_RECOVERY else self._snapshot_time()
             self._operator = Operator(self.world, self.past[-1], self._origin, self.snapshot_time)
-        self.world.turned.append(self._observe_replicas)
+        self.world.turn_listeners.append(self._observe_replicas)
 
     @property
     def _cause(self) -> str:
@@ -132,7 +134,7 @@ class Generation:
 
     def _observe_replicas(self, host: Host) -> None:
         """Check memberships and leaders after each turn of a host, and record what each leader has committed."""
-        if host.node is None or host in self.world.twins:
+        if host.node is None or host in self.world.clones:
             return
         for partition, replica in host.node.state.replicas.items():
             if 0 < (index := replica.raft.membership_index) <= host.bootstrap_record.fork_index(partition):
@@ -180,8 +182,8 @@ class Generation:
         self.history.marks += outcome.history.marks
         counts = outcome.counts | {"cluster": outcome.counts["cluster"] | world.tally}
         counts["faults"] = counts["faults"] | ({self._cause: 1} if self._cause else {})
-        story, trace_hash = tuple(world.story), world.trace_hash()
-        return replace(outcome, findings=tuple(findings), counts=counts, story=story, trace_hash=trace_hash)
+        trace_lines, trace_hash = tuple(world.trace_lines), world.trace_hash()
+        return replace(outcome, findings=tuple(findings), counts=counts, trace_lines=trace_lines, trace_hash=trace_hash)
 
     def _check(self, history: History) -> Iterator[Finding]:
         world, backups, origin = self.world, self._backups, self._origin

@@ -34,7 +34,7 @@ from simulator.plan import Fault, Operation, Plan, Shape
 from simulator.randomness import source
 
 FIRST_SEED = 1_000_001
-FLAVOUR = "disasters"
+PROFILE = "disasters"
 LOST_MAJORITY, TOTAL_LOSS, ROLLBACK = "lost-majority", "total-loss", "rollback"
 UNNOTICED_ROLLBACK, LATE_RECOVERY = "unnoticed-rollback", "late-recovery"
 DISASTERS = (LOST_MAJORITY, TOTAL_LOSS, ROLLBACK, UNNOTICED_ROLLBACK, LATE_RECOVERY)
@@ -72,12 +72,12 @@ SPARE_HOST = "old-disk"  # This fault would make a member of a host that no disa
 
 def draw_plan(seed: int, draw_short_run: Callable[[int, Shape | None], Plan]) -> Plan:
     """Return a seed's plan. `draw_short_run` returns the plan of a short seed, for another shape if one is given."""
-    random = source(seed, FLAVOUR)
+    random = source(seed, PROFILE)
     (disasters,) = random.choices(list(SEQUENCES), list(SEQUENCES.values()))
     nodes, late_nodes = random.choice(HOSTS)
     shape = replace(
         draw_short_run(_short_seed(random), None).shape,
-        flavour=FLAVOUR,
+        profile=PROFILE,
         nodes=nodes,
         late_nodes=late_nodes,
         duration_us=DURATION_US,

@@ -40,7 +40,7 @@ ADVICE_US = 1_700_000  # All seeds have answered by then. Prepared nodes listen 
 BOOTSTRAP_FAULTS_US = (300_000, 1_500_000)  # after that
 FAULT_US = 700_000
 BOOTSTRAP_US = 15_000_000
-PATIENCE_US = 3_500_000  # A bootstrap that does not wait has happened by then.
+BOOTSTRAP_WAIT_US = 3_500_000  # A bootstrap that does not wait has happened by then.
 ATTEMPTS_MAX = 4
 UNNAMED_NODE = re.compile(r"otherwise add (\S+) to --lost")
 UNUSABLE_PARTITIONS = re.compile(r"repeat recover with --accept-loss ([\d,]+)")
@@ -201,7 +201,7 @@ class Operator:
             return  # Only a survivor knows which nodes the old cluster had.
         world.seeds = tuple(host.peer_address for host in others)
         self._start(others)
-        world.run_until(world.now_us + PATIENCE_US)
+        world.run_until(world.now_us + BOOTSTRAP_WAIT_US)
         world.tally["survivors left out of the seeds"] += 1
         if any(map(_is_in_cluster, others)):
             yield Finding(SURVIVOR_IGNORED, f"the seeds bootstrapped without {forgotten.name}, which nobody named lost")

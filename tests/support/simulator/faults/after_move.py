@@ -11,7 +11,7 @@ from simulator.faults.tolerance import may_miss
 from simulator.host import Host
 from simulator.world import World
 
-LOOK_US = 100_000
+POLL_US = 100_000
 
 
 def play(it: ActiveFault) -> None:
@@ -19,11 +19,11 @@ def play(it: ActiveFault) -> None:
     world, healings = it.world, it.world.healings
     steps = FAULTS_AFTER_MOVE[it.fault.kind](it, it.random.randint(1, world.shape.partitions))
 
-    def look() -> None:
+    def poll() -> None:
         if healings == world.healings and next(steps, "over") is None:
-            world.at(world.now_us + LOOK_US, look)
+            world.at(world.now_us + POLL_US, poll)
 
-    look()
+    poll()
 
 
 def _there_and_back(it: ActiveFault, partition: int) -> Iterator[None]:
@@ -36,7 +36,7 @@ def _there_and_back(it: ActiveFault, partition: int) -> Iterator[None]:
         world.network.cut(*pair)
     yield from _move(world, partition, source, target)
     for pair in cuts:
-        world.network.mend(*pair)
+        world.network.heal(*pair)
     yield from _move(world, partition, target, source)
 
 
@@ -48,7 +48,7 @@ def _newcomer_forgets(it: ActiveFault, partition: int) -> Iterator[None]:
     if world.replica(target, partition) is not None and may_miss(world, target, partition):
         target.crash()
         target.engine.flip(RAFT, key, 0)
-        target.stay_down(LOOK_US)
+        target.stay_down(POLL_US)
 
 
 def _map_at_rest(world: World, partition: int) -> ClusterMap | None:

@@ -60,7 +60,7 @@ def crash_after_cut(it: ActiveFault) -> None:
         for host in slowed:
             host.engine.slowness = 1
         for pair in silenced if healings == world.healings else ():
-            world.network.mend(*pair)
+            world.network.heal(*pair)
         if has_rows and healings == world.healings:
             _crash_all(it, leader)
 
@@ -81,7 +81,7 @@ class CutBeforePromotion(FaultDuringMove):
     Once the learner has caught up, the two are a majority of the new voters, but not of the old ones.
     """
 
-    def _look(self, host: Host) -> None:
+    def _after_turn(self, host: Host) -> None:
         moves = () if self._over or not knows_cuts(host) else moves_led_by(host)
         move = next((move for move in moves if not move.votes and move.copied > 0), None)
         if move is None:

@@ -55,13 +55,13 @@ class Contest:
         for sender, receiver in cuts:
             network.cut(sender, receiver)
 
-        def mend() -> None:
+        def heal() -> None:
             for sender, receiver in cuts:
-                network.mend(sender, receiver)
+                network.heal(sender, receiver)
             cuts.clear()
 
-        self.later(apart_us, mend)
-        return mend
+        self.later(apart_us, heal)
+        return heal
 
 
 class ElectionFaults(Contest):

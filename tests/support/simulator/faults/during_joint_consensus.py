@@ -19,7 +19,7 @@ ABSENCES = (fault_actions.crash, fault_actions.cut_off, fault_actions.pause)
 class FaultDuringJointConsensus(FaultDuringMove):
     """One voter loses its disk while another is away, or the voters are cut in two."""
 
-    def _look(self, host: Host) -> None:
+    def _after_turn(self, host: Host) -> None:
         if self._over or host.node is None:
             return
         led = (replica.raft.membership for replica in host.node.state.replicas.values() if replica.leading)

@@ -39,7 +39,7 @@ class FaultDuringMove:
 
     def begin(self) -> None:
         """Start waiting for a move."""
-        self._world.turned.append(self._look)
+        self._world.turn_listeners.append(self._after_turn)
         self._world.at(self._world.now_us + MOVE_TIMEOUT_US, self._provoke)
 
     @property
@@ -48,12 +48,12 @@ class FaultDuringMove:
 
     def _provoke(self) -> None:
         if self._over:
-            self._world.turned.remove(self._look)
+            self._world.turn_listeners.remove(self._after_turn)
             return
         elastic.move_if_idle(self._it)
         self._world.at(self._world.now_us + ORDER_US, self._provoke)
 
-    def _look(self, host: Host) -> None:
+    def _after_turn(self, host: Host) -> None:
         move = None if self._over else next(filter(self._is_ripe, moves_led_by(host)), None)
         if move is None:
             return

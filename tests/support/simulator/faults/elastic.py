@@ -43,7 +43,7 @@ LONG_US = 6_000_000
 FROM_SHARE = 0.15  # of a run, which goes by before there is anything to change
 UPGRADE_US = 200_000
 OUTRUN_US = 2_000_000  # enough for a placement to be logged by its group, and for another leader
-OUTRUN_LOOK_US = 50_000
+OUTRUN_POLL_US = 50_000
 SUCCESSORS = "successors chosen by an operator"
 
 
@@ -160,7 +160,7 @@ def replace_disk(it: ActiveFault, down_us: int | None = None) -> None:
     """Restart a host with an empty disk under the same name. The old disk is kept."""
     host = it.host
     if host.bootstrap_record is None or it.world.bootstrap_record is None:
-        it.left_out("no cluster has been founded on it")
+        it.left_out("no cluster has been bootstrapped on it")
     elif host.node_id not in active_nodes(it.world):
         it.left_out("the cluster does not know it, or not any more")
     elif not may_lose(it.world, host) or not may_lose_at_once(it.world, host):
@@ -197,11 +197,11 @@ def crash_controller(it: ActiveFault) -> None:
     node, log, healings = leader.node, leader.node.state.control.raft.log, world.healings
     last, notice, torn = log.last_index, it.random.random() < 0.5, it.random.random() < 0.5
 
-    def look(host: Host) -> None:
+    def after_turn(host: Host) -> None:
         if healings != world.healings or leader.node is not node:
-            world.turned.remove(look)
+            world.turn_listeners.remove(after_turn)
         elif host is leader and log.last_index > last:
-            world.turned.remove(look)
+            world.turn_listeners.remove(after_turn)
             world.at(it.random.randint(world.now_us, leader.busy_us), crash)
 
     def crash() -> None:
@@ -209,7 +209,7 @@ def crash_controller(it: ActiveFault) -> None:
             leader.crash(notice=notice, torn=torn)
             leader.stay_down(it.fault.for_us)
 
-    world.turned.append(look)
+    world.turn_listeners.append(after_turn)
 
 
 def outrun(it: ActiveFault) -> None:
@@ -235,14 +235,14 @@ def outrun(it: ActiveFault) -> None:
         _order(it, "partition transfer", partition=str(partition), node=nodes[-1])
     healings, until_us = world.healings, world.now_us + OUTRUN_US
 
-    def look() -> None:
+    def poll() -> None:
         if healings != world.healings:
             return
         replica, leads = world.replica(follower, partition), world.leader(partition)
         led = world.replica(leads, partition) if leads is not None else None
         if world.now_us >= until_us:
-            world.network.mend(controller, follower)
-            world.network.mend(follower, controller)
+            world.network.heal(controller, follower)
+            world.network.heal(follower, controller)
             return
         if (
             replica is not None
@@ -255,9 +255,9 @@ def outrun(it: ActiveFault) -> None:
             led.raft.transfer(replica.raft.replica, leads.monotonic_us)
             leads.node.state.touch(led)
             leads.wake()
-        world.at(world.now_us + OUTRUN_LOOK_US, look)
+        world.at(world.now_us + OUTRUN_POLL_US, poll)
 
-    look()
+    poll()
 
 
 def upgrade(it: ActiveFault) -> None:

@@ -127,11 +127,11 @@ def _cut(it: ActiveFault, pairs: list[tuple[Machine, Machine]]) -> None:
     for sender, receiver in pairs:
         network.cut(sender, receiver)
 
-    def mend() -> None:
+    def heal() -> None:
         for sender, receiver in pairs:
-            network.mend(sender, receiver)
+            network.heal(sender, receiver)
 
-    it.finally_(mend)
+    it.finally_(heal)
 
 
 def _both_ways(pairs: list[tuple[Machine, Machine]]) -> list[tuple[Machine, Machine]]:

@@ -30,7 +30,7 @@ class FigureEight(Contest):
         """Begin to look for a leader of three voters."""
         self._first: Host | None = None
         self._second: Host | None = None
-        self._mends: list[Callable[[], None]] = []
+        self._heals: list[Callable[[], None]] = []
         self.world.listeners.append(self._heard)
         self._prepare()
 
@@ -51,7 +51,7 @@ class FigureEight(Contest):
     def _cut_off(self, host: "Host") -> None:
         self.world.note("figure 8", alone=host.name)
         others = [each for each in self.world.hosts if each is not host]
-        self._mends.append(self.part([host], others, self.APART_US))
+        self._heals.append(self.part([host], others, self.APART_US))
 
     def _heard(self, host: "Host", event: str, facts: dict[str, Any]) -> None:
         """Advance the scenario when a node becomes leader."""
@@ -64,18 +64,18 @@ class FigureEight(Contest):
         elif host is not self._first and self._second is None:
             # Cut off before it is heard, while the first is back.
             self._second = host
-            self._mend()
+            self._heal()
             self._cut_off(host)
 
     def _turn_over(self) -> None:
         """Bring the second back, and cut the first off."""
         if self.over or self._first is None or self._second is None:
             return
-        self._mend()
+        self._heal()
         self._cut_off(self._first)
         self._first = None  # that was it: whoever leads now may go on
 
-    def _mend(self) -> None:
-        for mend in self._mends:
-            mend()
-        self._mends.clear()
+    def _heal(self) -> None:
+        for heal in self._heals:
+            heal()
+        self._heals.clear()

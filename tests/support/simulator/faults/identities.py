@@ -33,7 +33,7 @@ LEFT_BEHIND_US = 2_000_000  # after the host is back elsewhere: its old machine 
 MEMBER_US = (
     3_000_000  # that an original is a member, beyond doubt: of two that became so within a second either may stay
 )
-LOOK_US = 100_000
+POLL_US = 100_000
 BORROWED = 3  # numbers from a client's next one on
 
 
@@ -74,16 +74,16 @@ def copy(it: ActiveFault) -> None:
     if not _is_known(it.world, it.host):
         it.left_out("not everybody knows the original")
         return
-    twin = it.world.add_twin(it.host)
-    twin.start()
-    it.finally_(twin.retire)
+    clone = it.world.add_clone(it.host)
+    clone.start()
+    it.finally_(clone.retire)
 
 
 def move(it: ActiveFault) -> None:
     """Restart hosts at other addresses; the old machine can start again too, with the old disk."""
     for host in it.hosts:
         if host.bootstrap_record is None or not host.up:
-            it.left_out("it is down, or no cluster has been founded on it")
+            it.left_out("it is down, or no cluster has been bootstrapped on it")
         elif [other for other in it.world.hosts if other.is_seed and not other.moves] == [host]:
             it.left_out("clients would find nobody")
         else:
@@ -96,17 +96,17 @@ def _move(it: ActiveFault, host: Host) -> None:
     host.move()
     host.stay_down(it.fault.for_us)
     if it.random.random() < 0.5:
-        twin = world.add_twin(host, before)
-        world.at(world.now_us + it.fault.for_us + LEFT_BEHIND_US, _start_known, world, host, twin, world.healings)
+        clone = world.add_clone(host, before)
+        world.at(world.now_us + it.fault.for_us + LEFT_BEHIND_US, _start_known, world, host, clone, world.healings)
 
 
-def _start_known(world: World, host: Host, twin: Host, healings: int) -> None:
+def _start_known(world: World, host: Host, clone: Host, healings: int) -> None:
     if healings != world.healings:
         return
     if _is_known(world, host):
-        twin.start()
+        clone.start()
     else:
-        world.at(world.now_us + LOOK_US, _start_known, world, host, twin, healings)
+        world.at(world.now_us + POLL_US, _start_known, world, host, clone, healings)
 
 
 def _is_known(world: World, host: Host) -> bool:

@@ -123,8 +123,8 @@ def heal_all(world: World) -> None:
     world.healings += 1
     world.network.heal_all_cuts()
     world.network.calm()
-    for twin in world.twins:
-        twin.retire()
+    for clone in world.clones:
+        clone.retire()
     for host in world.hosts:
         host.resume()
         host.spare()

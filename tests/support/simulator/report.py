@@ -10,13 +10,13 @@ from simulator.run import Outcome
 # Lines of the trace that are shown only if a finding names their operation, and those that are never shown: the
 # trace itself has them.
 OF_OPERATIONS = frozenset(("begin", "end", "pinned"))
-UNTOLD = frozenset(("down", "log", "up"))
+NEVER_SHOWN = frozenset(("down", "log", "up"))
 
 
-def story(outcome: Outcome, replay: str) -> Iterator[str]:
-    """Yield the lines of a run's story. `replay`: the command that runs it again."""
+def report_lines(outcome: Outcome, replay: str) -> Iterator[str]:
+    """Yield the lines of a run's report. `replay`: the command that runs it again."""
     plan = outcome.plan
-    yield f"seed {plan.seed}, flavour {plan.shape.flavour!r}: {_shape(plan.shape)}"
+    yield f"seed {plan.seed}, profile {plan.shape.profile!r}: {_shape(plan.shape)}"
     yield f"{counted(plan)}, {outcome.simulated_us / 1e6:.1f} simulated s"
     if plan.kept_cut is not None:
         yield f"from host n{plan.kept_cut[0] + 1} nothing reaches n{plan.kept_cut[1] + 1} at the end, and is not healed"
@@ -69,9 +69,9 @@ def _course(outcome: Outcome) -> Iterator[str]:
     named += [
         f" operation={outcome.records.operations[tag].number} " for tag in tags if tag in outcome.records.operations
     ]
-    for line in outcome.story:
+    for line in outcome.trace_lines:
         kind = line.split(maxsplit=2)[1]
-        if kind in UNTOLD or (kind in OF_OPERATIONS and not any(name in f"{line} " for name in named)):
+        if kind in NEVER_SHOWN or (kind in OF_OPERATIONS and not any(name in f"{line} " for name in named)):
             continue
         yield f"  {line}"
 

@@ -1,6 +1,6 @@
-"""Flavours: the seed's number decides which faults dominate a run, so that rare situations occur often.
+"""Fault profiles: the seed's number decides which faults dominate a run, so that rare situations occur often.
 
-A flavour weighs the kinds of faults, and decides some of the shape. The kinds that it prefers make up about three
+A profile weighs the kinds of faults, and decides some of the shape. The kinds that it prefers make up about three
 quarters of its faults, all others the rest.
 """
 
@@ -39,8 +39,8 @@ DELAYS_US = ((100, 1_500), (200, 5_000), (500, 20_000))  # one machine room, one
 
 
 @dataclass(frozen=True, slots=True)
-class Flavour:
-    """The parameters of a flavour. `late_chance`: the probability of a node that is no seed and starts later."""
+class Profile:
+    """The parameters of a profile. `late_chance`: the probability of a node that is no seed and starts later."""
 
     name: str
     prefers: tuple[str, ...] = ()
@@ -51,36 +51,36 @@ class Flavour:
     early: float = 0.0  # share of the faults that come during the bootstrap
 
 
-FLAVOURS = (
-    Flavour("everything"),
-    Flavour(
+PROFILES = (
+    Profile("everything"),
+    Profile(
         "crashes",
         ("crash", "crash-at-step", "crash-majority", "crash-all", "stop", "roll", "drop-connections", "hound"),
     ),
-    Flavour("cuts", ("cut", "cut-one-way", "cut-off", "cut-in-two", "cut-ring", "cut-client", "pause", "hound")),
-    Flavour(
+    Profile("cuts", ("cut", "cut-one-way", "cut-off", "cut-in-two", "cut-ring", "cut-client", "pause", "hound")),
+    Profile(
         "disks", ("slow-disk", "stuck-disk", "failing-disk", "full-disk", "flip-record", "flip-header", "flip-row")
     ),
-    Flavour("clocks", ("clock-fast", "clock-jump", "pause", "crash", "transfer")),
-    Flavour("founding", ("crash", "wipe", "cut", "cut-off", "crash-at-step", "pause"), late_chance=0.6, early=0.5),
-    Flavour("five nodes", nodes=(5,), late_chance=0.3),
-    Flavour(
+    Profile("clocks", ("clock-fast", "clock-jump", "pause", "crash", "transfer")),
+    Profile("founding", ("crash", "wipe", "cut", "cut-off", "crash-at-step", "pause"), late_chance=0.6, early=0.5),
+    Profile("five nodes", nodes=(5,), late_chance=0.3),
+    Profile(
         "memberships",
         ("crash", "cut-off", "transfer", "hound", "swing", "duel"),
         nodes=(3, 3, 5, 5),
         late_chance=0.6,
         memberships_chance=1.0,
     ),
-    Flavour("lossy", ("bad-network", "slow-network", "drop-connections", "cut-one-way", "transfer"), worst=0.1),
-    Flavour("elections", ("hound", "swing", "figure-8", "transfer"), nodes=(3, 5), memberships_chance=0.3),
-    Flavour("stragglers", ("late-requests", "late-answers", "roll", "drop-connections")),
-    Flavour("calm", ("transfer", "drop-connections", "pause")),
+    Profile("lossy", ("bad-network", "slow-network", "drop-connections", "cut-one-way", "transfer"), worst=0.1),
+    Profile("elections", ("hound", "swing", "figure-8", "transfer"), nodes=(3, 5), memberships_chance=0.3),
+    Profile("stragglers", ("late-requests", "late-answers", "roll", "drop-connections")),
+    Profile("calm", ("transfer", "drop-connections", "pause")),
 )
 
 
-def flavour_of(seed: int) -> Flavour:
-    """Return a seed's flavour."""
-    return Flavour(disasters.FLAVOUR) if seed >= disasters.FIRST_SEED else FLAVOURS[seed % len(FLAVOURS)]
+def profile_of(seed: int) -> Profile:
+    """Return a seed's profile."""
+    return Profile(disasters.PROFILE) if seed >= disasters.FIRST_SEED else PROFILES[seed % len(PROFILES)]
 
 
 def draw_plan(seed: int) -> Plan:
@@ -90,13 +90,13 @@ def draw_plan(seed: int) -> Plan:
 
 def _draw_plan(seed: int, shape: Shape | None = None) -> Plan:
     """Return the plan of a seed without disasters, by default for the seed's own shape."""
-    flavour = flavour_of(seed)
-    shape = shape or _shape_of(seed, flavour)
+    profile = profile_of(seed)
+    shape = shape or _shape_of(seed, profile)
     random = source(seed, "faults")
-    faults = draw_faults(random, shape, _weights(flavour))
-    if flavour.early:
+    faults = draw_faults(random, shape, _weights(profile))
+    if profile.early:
         early = [fault.at_us * EARLY_US // shape.duration_us for fault in faults]
-        hurried = random.sample(range(len(faults)), int(len(faults) * flavour.early))
+        hurried = random.sample(range(len(faults)), int(len(faults) * profile.early))
         faults = [replace(fault, at_us=early[i]) if i in hurried else fault for i, fault in enumerate(faults)]
         faults.sort(key=lambda fault: fault.at_us)
     faults = _all_faults(seed, shape, faults)
@@ -118,9 +118,9 @@ def _draw_plan(seed: int, shape: Shape | None = None) -> Plan:
     return Plan(seed, shape, tuple(faults), tuple(operations), cut)
 
 
-def _shape_of(seed: int, flavour: Flavour) -> Shape:
+def _shape_of(seed: int, profile: Profile) -> Shape:
     """Return a seed's shape. Only runs whose memberships the simulator changes itself stay at feature level 1."""
-    shape = _draw_shape(source(seed, "shape"), flavour)
+    shape = _draw_shape(source(seed, "shape"), profile)
     random = source(seed, "deployment")
     if seed >= elastic.FIRST_SEED:
         shape = elastic.elastic_shape(source(seed, "elastic shape"), shape)
@@ -146,7 +146,7 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     ordinary = [fault for fault in ordinary if fault.kind != "wipe"]
     if shape.short:
         return short_runs.draw_short_faults(source(seed, "short"), shape, short_runs.theme_of(seed), ordinary)
-    if not shape.miniature:
+    if not shape.small:
         return ordinary + elastic.draw_elastic_faults(source(seed, "elastic"), shape)
     faults = small_runs.draw_small_run_faults(source(seed, "miniature"), shape, ordinary)
     if seed >= during_joint_consensus.FIRST_SEED:
@@ -154,38 +154,38 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     return faults
 
 
-def _draw_shape(random: Random, flavour: Flavour) -> Shape:
-    nodes = random.choice(flavour.nodes)
+def _draw_shape(random: Random, profile: Profile) -> Shape:
+    nodes = random.choice(profile.nodes)
     return Shape(
-        flavour=flavour.name,
+        profile=profile.name,
         nodes=nodes,
-        late_nodes=int(random.random() < flavour.late_chance),
+        late_nodes=int(random.random() < profile.late_chance),
         partitions=random.choice((2, 2, 3, 4)),
         replication_factor=random.choice((3, 3, 5)) if nodes >= 5 else 3,
         clients=random.randint(2, 4),
         duration_us=random.randint(*DURATION_US),
-        memberships=random.random() < flavour.memberships_chance,
-        network=_draw_network(random, flavour),
+        memberships=random.random() < profile.memberships_chance,
+        network=_draw_network(random, profile),
     )
 
 
-def _draw_network(random: Random, flavour: Flavour) -> NetworkProfile:
-    if random.random() < 0.3 and flavour.worst < 0.1:
+def _draw_network(random: Random, profile: Profile) -> NetworkProfile:
+    if random.random() < 0.3 and profile.worst < 0.1:
         return CALM
-    worst = flavour.worst
+    worst = profile.worst
     delay_us = random.choice(DELAYS_US)
     return NetworkProfile(delay_us, random.uniform(0, worst), random.uniform(0, worst), random.uniform(0, 5 * worst))
 
 
-def _weights(flavour: Flavour) -> Mapping[str, float]:
-    """Return the weights of all kinds: those that the flavour prefers get their share by their usual weights."""
-    if not flavour.prefers:
+def _weights(profile: Profile) -> Mapping[str, float]:
+    """Return the weights of all kinds: those that the profile prefers get their share by their usual weights."""
+    if not profile.prefers:
         return FAULT_KINDS
-    preferred = sum(FAULT_KINDS[kind] for kind in flavour.prefers)
+    preferred = sum(FAULT_KINDS[kind] for kind in profile.prefers)
     others = sum(FAULT_KINDS.values()) - preferred
     return {
         kind: weight / preferred * PREFERRED_SHARE
-        if kind in flavour.prefers
+        if kind in profile.prefers
         else weight / others * (1 - PREFERRED_SHARE)
         for kind, weight in FAULT_KINDS.items()
     }

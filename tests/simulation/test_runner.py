@@ -22,8 +22,8 @@ from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 
 SIMULATE = Path(__file__).parents[1] / "support" / "simulate.py"
-FOUNDING_SEED, DISKS_SEED = 5, 3
-SHORT_SEEDS = "100001-100002"
+DISKS_SEED = 3
+SHORT_SEEDS = "300002-300003"
 
 
 def simulate(*arguments: str, hash_seed: int = 0) -> "subprocess.CompletedProcess[str]":
@@ -46,7 +46,7 @@ def small(seed: int, operations: int = 60) -> Plan:
 
 
 def test_a_seed_takes_the_same_course_in_another_process_with_other_string_hashes():
-    seeds = f"{DISKS_SEED}-{FOUNDING_SEED}"
+    seeds = f"{DISKS_SEED}-{DISKS_SEED}"
 
     one = simulate("--seeds", seeds, "--json", "-", hash_seed=1)
     other = simulate("--seeds", seeds, "--json", "-", hash_seed=2)

@@ -14,7 +14,6 @@ from simulator.run import run
 SEEDS_MAX = 10  # the first three show each of them; drawing runs in another way must not break this
 SHORT_SEEDS_MAX = 40
 ON_SHORT_RUNS = (
-    "deleted context takes appends",
     "deletion acknowledged and not applied",
     "follower attached without the history",
     "idempotent append compares IDs alone",
@@ -28,24 +27,17 @@ ON_SHORT_RUNS = (
 QUICK = (
     "acknowledged without the consistency check",
     "at_least ignored",
-    "attempts forgotten on takeover",
-    "backlog not extended",
-    "batch blamed on each of its events",
     "batch split over two entries",
     "checkpoint at the end of its range",
     "checkpoint only at events",
     "copy heard beside its original",
-    "delay forgotten on takeover",
-    "group checkpoint before delivery",
     "groups left out of checkpoints",
     "half-copied replica in the clients' map",
     "live voter demoted first",
     "refusal judged on a tail that vanishes",
-    "release that tells nothing",
     "resumed one too early",
     "resumed one too late",
     "session that anybody may use",
-    "streams not waited for",
     "timestamps from the wall clock",
     "two members fenced wrongly",
     "versions of a cut run",

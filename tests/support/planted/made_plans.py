@@ -1,7 +1,8 @@
-"""Plans that are made for the bugs of placement, health and consumer groups that few drawn plans show."""
+"""Plans that are made for the bugs of placement, health, contexts and consumer groups that few drawn plans show."""
 
 from dataclasses import replace
 
+from simulator.clients.operations import TENANT
 from simulator.faults import outages
 from simulator.plan import Fault, Operation, Plan
 
@@ -54,7 +55,22 @@ def consumers(*, deadly: int) -> Plan:
     )
 
 
+def deleted_tenant() -> Plan:
+    """Return a plan without faults, in which one client deletes a context that the other keeps appending to."""
+    plan = two_leaders_plan()
+    append = plan.operations[0].arguments | {"context": TENANT}
+    steps = [(2_000_000 + step * 20_000, 0, "append", append) for step in range(30)]
+    steps.insert(15, (2_290_000, 1, "delete", {"context": TENANT, "timeout_ms": 3_000}))
+    return replace(
+        plan,
+        shape=replace(plan.shape, elastic=True, small=True, short=True, duration_us=3_000_000),
+        faults=(),
+        operations=tuple(Operation(number, *step) for number, step in enumerate(steps, 1)),
+    )
+
+
 PLANS = {
+    "deleted tenant": deleted_tenant(),
     "waiting streams": consumers(deadly=0),
     "failing batches": consumers(deadly=1_000),
     "forgetting": plan_of(fault(2.5, "newcomer-forgets")),
@@ -78,6 +94,7 @@ PLANS = {
     **disaster_plans.PLANS,
 }
 SHOWN_BY = {
+    "deleted context takes appends": "deleted tenant",
     "attempts forgotten on takeover": "waiting streams",
     "backlog not extended": "waiting streams",
     "batch blamed on each of its events": "failing batches",

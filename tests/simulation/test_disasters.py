@@ -35,7 +35,7 @@ def test_a_stored_plan_takes_the_same_course_through_all_generations() -> None:
     assert again.trace_hash == first.trace_hash
 
 
-# `test_planted_placement.py` looks for all bugs that have a plan.
+# `test_planted_on_plans.py` looks for all bugs that have a plan.
 @pytest.mark.parametrize(
     "plant", [each for each in disasters.PLANTS if each.name not in SHOWN_BY], ids=lambda each: each.name
 )

@@ -143,7 +143,7 @@ def check_types(types: object) -> tuple[str, ...] | None:
     if types is None:
         return None
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
-        raise InvalidArgument(f"types {shown(types)} is no list of types: give several, or None for all")
+        raise InvalidArgument(f"types {shown(types)} is not a list of types: give several, or None for all")
     checked = tuple(dict.fromkeys(map(check_type, bounded("types", types))))
     if not 0 < len(checked) <= TYPES_MAX:
         raise InvalidArgument(f"types names {len(checked)} types: give 1 to {TYPES_MAX}, or None for all")

@@ -67,7 +67,7 @@ def read_checkpoint(checkpoint: str, origin: Origin, partitions: Collection[int]
     positions = _read("checkpoint", checkpoint, origin)
     if positions.keys() != set(partitions):
         raise InvalidArgument(
-            f"checkpoint {shown(checkpoint)} does not say where each partition of the context stands; give one "
+            f"checkpoint {shown(checkpoint)} does not have a position for each partition of the context; give one "
             "that subscribe or read_all returned"
         )
     return positions

@@ -77,7 +77,7 @@ class AppendRun(msgspec.Struct):
 
     @property
     def largest_append(self) -> int:
-        """How many events its largest append holds."""
+        """The number of events in its largest append."""
         if self.counts is None or self.parts is None:
             return max(self.counts or self.parts or (1,))
         return max(sum(self.counts[start:stop]) for start, stop in starts(self.parts, len(self.parts)))

@@ -57,7 +57,7 @@ class ContextInfo:
 
 
 class Since(NamedTuple):
-    """When a node's state was last changed, as a timestamp, and how many partitions it had replicas of then."""
+    """The timestamp of a node's last change of state, and how many partitions it had replicas of then."""
 
     timestamp: int
     partitions: int

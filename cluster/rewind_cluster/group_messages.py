@@ -277,7 +277,7 @@ class GroupDone:
 
 
 class Attempt(NamedTuple):
-    """How often an unsettled position has failed. `waiting`: it is to be delivered again later, not yet."""
+    """The failure count of an unsettled position. `waiting`: it is to be delivered again later, not yet."""
 
     position: int
     attempts: int
@@ -356,7 +356,7 @@ class GroupRow(NamedTuple):
 
     @property
     def lag(self) -> int:
-        """How many positions are not settled."""
+        """The number of unsettled positions."""
         return self.head - self.checkpoint - self.settled
 
 

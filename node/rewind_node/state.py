@@ -57,17 +57,17 @@ class State:
     log: Any
     now_us: int  # the monotonic clock at the start of this turn
     wall_us: int  # the wall clock at the same moment
-    clocks: WallClocks
-    clock: HybridClock
-    stored_clock: StoredClock
-    metrics: Metrics
-    outbox: Outbox
-    ranges: RangeReader
-    activity: Activity
-    last_backup: LastBackup
     version: str  # this program's version
+    keyring: Keyring
 
-    keyring: Keyring = field(default_factory=Keyring)
+    clocks: WallClocks = field(init=False)
+    clock: HybridClock = field(init=False)
+    stored_clock: StoredClock = field(init=False)
+    outbox: Outbox = field(init=False)
+    ranges: RangeReader = field(init=False)
+    activity: Activity = field(init=False)
+    last_backup: LastBackup = field(init=False)
+    metrics: Metrics = field(default_factory=Metrics)
     key_usage: KeyUsage = field(default_factory=KeyUsage)
     peers: Peers = field(default_factory=Peers)
     leaders: Leaders = field(default_factory=Leaders)
@@ -103,6 +103,15 @@ class State:
     storage_full: bool = False  # free disk space is below the reserve, so appends are refused
     storage_exhausted: bool = False  # the reserve is running out too
     out_of_descriptors: bool = False  # client connections have used up their share of file descriptors
+
+    def __post_init__(self) -> None:
+        self.clocks = WallClocks(self.now_us, self.wall_us)
+        self.stored_clock = StoredClock(self.store)
+        self.clock = HybridClock(self.stored_clock.durable)
+        self.outbox = Outbox(self.metrics.refusals)
+        self.ranges = RangeReader(self.store)
+        self.activity = Activity(self.metrics, self.now_us)
+        self.last_backup = LastBackup(self.store)
 
     def touch(self, replica: Replica) -> Replica:
         """Mark a replica as having work in this turn, and return it."""

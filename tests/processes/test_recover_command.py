@@ -134,10 +134,10 @@ def test_an_empty_directory_can_be_prepared_but_has_nothing_to_show(tmp_path, ol
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
-        ("--cluster ID", 2, "say what has happened"),
-        ("--cluster 12 --verify", 2, "is no cluster ID"),
-        ("--cluster ID --lost n2,", 2, "is no node's name"),
-        ("--cluster ID --verify --accept-loss -1", 2, "is no partition's number"),
+        ("--cluster ID", 2, "give the reason for the recovery"),
+        ("--cluster 12 --verify", 2, "is not a cluster ID"),
+        ("--cluster ID --lost n2,", 2, "is not a node name"),
+        ("--cluster ID --verify --accept-loss -1", 2, "is not a partition number"),
         ("--cluster ID --verify --accept-loss 2", 2, "there is no partition 2"),
         ("--cluster ID --snapshot-time yesterday", 2, "is not an ISO time"),
         ("--cluster ID --snapshot-time 2099-01-01", 2, "is in the future"),

@@ -410,103 +410,6 @@ class AsyncStore:
         )
         return self._ownership.share(AsyncContextReader(self._engine, read, old))
 
-    def subscribe(
-        self,
-        *,
-        after: After | Now = None,
-        types: Iterable[str] | None = None,
-        prefix: str = "",
-        from_leaders: bool = False,
-        timeout: float | None = None,
-        ordered: bool = False,
-        skip_expired: bool = False,
-    ) -> AsyncSubscription:
-        """Return an async iterator over the context's events after a checkpoint, past ones first, then live.
-
-        Arguments and errors are those of `Store.subscribe`, but the subscription begins only when it is entered,
-        awaited, or first asked for an event. `NOW` means that moment, and errors that need a node are raised then, as
-        is `Overloaded`.
-
-        >>> placed = await store.append("order-4", NewEvent("OrderPlaced", b"{}"))
-        >>> async with store.subscribe(prefix="order-") as subscription:
-        ...     event = await anext(subscription)
-        ...     (event.stream, event.version)
-        ('order-4', 1)
-        >>> paid = await store.append("order-4", NewEvent("OrderPaid", b""))
-        >>> async with store.subscribe(after=subscription.checkpoint) as subscription:
-        ...     (await anext(subscription)).type
-        'OrderPaid'
-        """
-        self._engine.check_open()
-        old = self._calls.old_tokens(timeout)
-        start_position = self._calls.subscribe(
-            old.convert("checkpoint", after),
-            types,
-            prefix,
-            timeout,
-            from_leaders=from_leaders,
-            ordered=ordered,
-            skip_expired=skip_expired,
-        )
-        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us, old))
-
-    def subscribe_stream(
-        self,
-        stream: str,
-        after: int | Now | None = 0,
-        *,
-        from_leaders: bool = False,
-        timeout: float | None = None,
-        skip_expired: bool = False,
-    ) -> AsyncSubscription:
-        """Return an async iterator over one stream's events with versions above `after`: past ones first, then live.
-
-        Arguments and errors are those of `Store.subscribe_stream`. Like `subscribe`, it begins on first use.
-
-        >>> result = await store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
-        >>> async with store.subscribe_stream("order-4", after=1) as subscription:
-        ...     result = await store.append("order-4", NewEvent("OrderSent", b""))
-        ...     [(await anext(subscription)).type for _ in range(2)]
-        ['OrderPaid', 'OrderSent']
-        """
-        self._engine.check_open()
-        start_position = self._calls.subscribe_stream(
-            stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired
-        )
-        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
-
-    def group(
-        self,
-        name: str,
-        *,
-        max_attempts: int = 5,
-        after: After | Now = None,
-        types: Iterable[str] | None = None,
-        prefix: str = "",
-        timeout: float | None = None,
-        skip_expired: bool = False,
-    ) -> AsyncGroup:
-        """Return a member of a consumer group: an async iterator over its deliveries, without end.
-
-        It begins when it is entered, awaited, or first asked for a delivery. Arguments are those of `Store.group`: the
-        members can be blocking or asyncio. `max_attempts`: how often an event can fail before it is parked. `after`:
-        where a new group starts. `timeout`: seconds to find that position; the iteration has no timeout.
-
-        Raises `InvalidArgument` and `DeadlineExceeded`. A checkpoint beyond the newest event is refused when it begins.
-
-        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
-        >>> async with store.group("mailer") as group:
-        ...     delivery = await anext(group)
-        ...     await delivery.ack()
-        True
-        """
-        self._engine.check_open()
-        old = self._calls.old_tokens(timeout)
-        pending_member = self._calls.group(
-            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
-        )
-        return self._ownership.adopt(AsyncGroup(self._engine, pending_member, self._target.timeout_us, old))
-
     async def version(
         self,
         stream: str,
@@ -574,7 +477,106 @@ class AsyncStore:
         self._engine.check_open()
         return self._calls.partition_of(check_stream(stream))
 
+    # ── subscriptions ────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def subscribe(
+        self,
+        *,
+        after: After | Now = None,
+        types: Iterable[str] | None = None,
+        prefix: str = "",
+        from_leaders: bool = False,
+        timeout: float | None = None,
+        ordered: bool = False,
+        skip_expired: bool = False,
+    ) -> AsyncSubscription:
+        """Return an async iterator over the context's events after a checkpoint, past ones first, then live.
+
+        Arguments and errors are those of `Store.subscribe`, but the subscription begins only when it is entered,
+        awaited, or first asked for an event. `NOW` means that moment, and errors that need a node are raised then, as
+        is `Overloaded`.
+
+        >>> placed = await store.append("order-4", NewEvent("OrderPlaced", b"{}"))
+        >>> async with store.subscribe(prefix="order-") as subscription:
+        ...     event = await anext(subscription)
+        ...     (event.stream, event.version)
+        ('order-4', 1)
+        >>> paid = await store.append("order-4", NewEvent("OrderPaid", b""))
+        >>> async with store.subscribe(after=subscription.checkpoint) as subscription:
+        ...     (await anext(subscription)).type
+        'OrderPaid'
+        """
+        self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
+        start_position = self._calls.subscribe(
+            old.convert("checkpoint", after),
+            types,
+            prefix,
+            timeout,
+            from_leaders=from_leaders,
+            ordered=ordered,
+            skip_expired=skip_expired,
+        )
+        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us, old))
+
+    def subscribe_stream(
+        self,
+        stream: str,
+        after: int | Now | None = 0,
+        *,
+        from_leaders: bool = False,
+        timeout: float | None = None,
+        skip_expired: bool = False,
+    ) -> AsyncSubscription:
+        """Return an async iterator over one stream's events with versions above `after`: past ones first, then live.
+
+        Arguments and errors are those of `Store.subscribe_stream`. Like `subscribe`, it begins on first use.
+
+        >>> result = await store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
+        >>> async with store.subscribe_stream("order-4", after=1) as subscription:
+        ...     result = await store.append("order-4", NewEvent("OrderSent", b""))
+        ...     [(await anext(subscription)).type for _ in range(2)]
+        ['OrderPaid', 'OrderSent']
+        """
+        self._engine.check_open()
+        start_position = self._calls.subscribe_stream(
+            stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired
+        )
+        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
+
     # ── consumer groups ─────────────────────────────────────────────────────────────────────────────────────────────
+
+    def group(
+        self,
+        name: str,
+        *,
+        max_attempts: int = 5,
+        after: After | Now = None,
+        types: Iterable[str] | None = None,
+        prefix: str = "",
+        timeout: float | None = None,
+        skip_expired: bool = False,
+    ) -> AsyncGroup:
+        """Return a member of a consumer group: an async iterator over its deliveries, without end.
+
+        It begins when it is entered, awaited, or first asked for a delivery. Arguments are those of `Store.group`: the
+        members can be blocking or asyncio. `max_attempts`: how often an event can fail before it is parked. `after`:
+        where a new group starts. `timeout`: seconds to find that position; the iteration has no timeout.
+
+        Raises `InvalidArgument` and `DeadlineExceeded`. A checkpoint beyond the newest event is refused when it begins.
+
+        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> async with store.group("mailer") as group:
+        ...     delivery = await anext(group)
+        ...     await delivery.ack()
+        True
+        """
+        self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
+        pending_member = self._calls.group(
+            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
+        )
+        return self._ownership.adopt(AsyncGroup(self._engine, pending_member, self._target.timeout_us, old))
 
     async def groups(self, *, timeout: float | None = None) -> list[GroupStatus]:
         """Return the context's consumer groups, sorted by name, without their members. Raises `DeadlineExceeded`.

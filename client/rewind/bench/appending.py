@@ -129,7 +129,7 @@ async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[RunStats, 
     """Run a mixed task of appends and reads."""
     appends = Appends(task.events)
     source = OperationSource(stores, task.pace.in_flight, appends, records_results=True)
-    random = Random(task.seed)  # noqa: S311 - which stream is read is no secret
+    random = Random(task.seed)  # noqa: S311 - which stream is read is not a secret
     read_share = task.reads_percent / 100
 
     def operation(number: int) -> Operation:

@@ -31,7 +31,7 @@ from rewind.errors import RewindError
 # Signals are given by name, because Windows lacks two of them.
 SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}
 GAP = "write gap"
-WATCH_S = 1.5  # Watching goes on for a while, because another gap can follow the first successful append.
+WATCH_S = 1.5  # Watching continues for a while, because another gap can follow the first successful append.
 RECOVERY_TIMEOUT_S = 60.0  # The time allowed for a node to restart, and for replicas to catch up.
 LAG_MAX = 20  # A replica counts as caught up within this many entries, because appends continue.
 POLL_S = 0.05
@@ -142,7 +142,7 @@ async def _until_writable(trickle: Trickle, led: Sequence[int], signalled_s: flo
         or time.monotonic() < signalled_s + 2 * WATCH_S
     ):
         if time.monotonic() > deadline_s:
-            raise BenchError(f"appends to partitions {led} do not go on {RECOVERY_TIMEOUT_S:.0f} s after {what}")
+            raise BenchError(f"appends to partitions {led} have not resumed {RECOVERY_TIMEOUT_S:.0f} s after {what}")
         await asyncio.sleep(POLL_S)
 
 
@@ -177,7 +177,7 @@ async def _until_caught_up(store: AsyncStore) -> None:
             down = [row["name"] for row in status["nodes"] if row["state"] != "up"]
             raise BenchError(
                 f"replicas still lag after {RECOVERY_TIMEOUT_S:.0f} s (nodes {down}, partitions {behind}); "
-                "look at `rewind status`"
+                "see `rewind status`"
             )
         await asyncio.sleep(POLL_S)
 

@@ -23,7 +23,7 @@ class Histogram:
 
     @property
     def count(self) -> int:
-        """How many latencies it holds."""
+        """The number of latencies."""
         return int(self._histogram.get_total_count())
 
     def record(self, us: int, count: int) -> None:

@@ -9,7 +9,7 @@ from rewind.events import Event
 from rewind.urls import Target
 
 KIND = "read"
-LOOK_EVERY = 20_000  # events between two memory samples
+SAMPLE_EVERY = 20_000  # events between two memory samples
 EARLY_SHARE = 10  # the early sample is taken after a tenth of the events, when buffers have their full size
 
 
@@ -34,9 +34,9 @@ def read(target: Target, task: ReadTask) -> TaskResult:
         for event in store.read_all(limit=task.events, ordered=task.ordered):
             use(event)
             count += 1
-            if count % LOOK_EVERY == 0:
+            if count % SAMPLE_EVERY == 0:
                 held = anonymous_bytes()
-                if count <= max(LOOK_EVERY, task.events // EARLY_SHARE):
+                if count <= max(SAMPLE_EVERY, task.events // EARLY_SHARE):
                     early = held
                 most = max(most, held)
         ended_s, cpu_s = time.monotonic(), time.process_time() - cpu_s

@@ -47,7 +47,7 @@ class Listener:
 
     @property
     def count(self) -> int:
-        """How many events have come."""
+        """The number of events received."""
         return self.position_times.count
 
 

@@ -62,7 +62,7 @@ class Pace:
         assert rate is not None
         if self.poisson_seed is None:
             return (self.begin_s + number / rate for number in count())
-        random = Random(self.poisson_seed)  # noqa: S311 - arrivals are no secret
+        random = Random(self.poisson_seed)  # noqa: S311 - arrivals are not a secret
         return accumulate((random.expovariate(rate) for _ in count()), initial=self.begin_s)
 
 

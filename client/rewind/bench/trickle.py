@@ -51,7 +51,7 @@ class Trickle:
 
     @property
     def acknowledged(self) -> int:
-        """How many appends were acknowledged."""
+        """The number of acknowledged appends."""
         return len(self._acknowledged)
 
     async def run(self) -> None:

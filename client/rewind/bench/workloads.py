@@ -164,7 +164,7 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
     with Fleet(bench.target.client().line(), 1) as fleet:
         (outcome,) = fleet.do([AppendTask(load.pace(0, next_start_s()), load.events_of(new_tag("read")))])
     if outcome.failures:
-        raise BenchError(f"not all events to be read could be appended: {outcome.failures}; look at `rewind status`")
+        raise BenchError(f"not all events to be read could be appended: {outcome.failures}; see `rewind status`")
 
 
 def count_events(store: Store) -> int:

@@ -1,4 +1,8 @@
-"""The blocking store: a thin shell that hands calls to the engine's thread and waits. Safe to share between threads."""
+"""The blocking store: a thin shell that hands calls to the engine's thread and waits. Safe to share between threads.
+
+This file is the public API and its reference: signatures, docstrings and tested examples. Validation and protocol logic
+are in `rewind.engine` and `rewind.core`, which the asyncio store in `rewind.aio.store` shares.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
@@ -410,144 +414,6 @@ class Store:
         self._verify(old)
         return self._ownership.share(ContextReader(self._engine, read))
 
-    def subscribe(
-        self,
-        *,
-        after: After | Now = None,
-        types: Iterable[str] | None = None,
-        prefix: str = "",
-        from_leaders: bool = False,
-        timeout: float | None = None,
-        ordered: bool = False,
-        skip_expired: bool = False,
-    ) -> Subscription:
-        """Return an iterator over the context's events after a checkpoint, past ones first, then live, without end.
-
-        `after`: None for the start; `NOW` for events appended after this returns; or a checkpoint from a subscription
-        or `read_all`. `types` and `prefix` are those of `read_all`; checkpoints advance past filtered events.
-        `from_leaders`: each partition's leader sends events as it acknowledges them. Otherwise any replica sends them,
-        some milliseconds later, and subscribers put no load on the leaders. `timeout`: seconds to find the start
-        position; the iteration has no timeout.
-
-        `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
-        `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
-
-        Raises `InvalidArgument` (also for a checkpoint beyond the newest event), `DeadlineExceeded`, or `Overloaded` if
-        the store has too many subscriptions. `EventsDeleted` and `skip_expired` are as in `read_all`.
-
-        >>> placed = store.append("order-4", NewEvent("OrderPlaced", b"{}"))
-        >>> with store.subscribe(prefix="order-") as subscription:
-        ...     event = next(subscription)
-        ...     (event.stream, event.version)
-        ('order-4', 1)
-        >>> paid = store.append("order-4", NewEvent("OrderPaid", b""))
-        >>> with store.subscribe(after=subscription.checkpoint) as subscription:
-        ...     next(subscription).type
-        'OrderPaid'
-        """
-        self._engine.check_open()
-        old = self._calls.old_tokens(timeout)
-        start_position = self._calls.subscribe(
-            old.convert("checkpoint", after),
-            types,
-            prefix,
-            timeout,
-            from_leaders=from_leaders,
-            ordered=ordered,
-            skip_expired=skip_expired,
-        )
-        self._verify(old)
-        return self._subscribe(start_position)
-
-    def _verify(self, old: OldTokens) -> None:
-        """Check that tokens from before a restore or recovery of the cluster cover no lost events."""
-        if old:
-            old.verify(self._engine.execute_all(old.requests()))
-
-    def subscribe_stream(
-        self,
-        stream: str,
-        after: int | Now | None = 0,
-        *,
-        from_leaders: bool = False,
-        timeout: float | None = None,
-        skip_expired: bool = False,
-    ) -> Subscription:
-        """Return an iterator over one stream's events with versions above `after`: past ones first, then live.
-
-        The stream need not exist, and the subscription waits for a future version. `NOW` is the stream's version when
-        the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
-        partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
-        Deleted events are skipped. At expired ones the iterator raises `EventsDeleted`, unless `skip_expired` is true;
-        `after=None` starts with the first event that is left.
-
-        Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
-
-        >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
-        >>> with store.subscribe_stream("order-4", after=1) as subscription:
-        ...     result = store.append("order-4", NewEvent("OrderSent", b""))
-        ...     [next(subscription).type for _ in range(2)]
-        ['OrderPaid', 'OrderSent']
-        """
-        self._engine.check_open()
-        return self._subscribe(
-            self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired)
-        )
-
-    def _subscribe(self, start_position: StartPosition) -> Subscription:
-        deadline_us = now_us() + start_position.timeout_us
-        for partition, newest in self._engine.execute_all(start_position.requests()):
-            start_position.accept(partition, newest)
-        state = start_position.subscription()
-        subscription = Subscription(self._engine, state, self._calls.timeout_us)
-        self._engine.check_admitted(state, max(0, deadline_us - now_us()))
-        return self._ownership.adopt(subscription)
-
-    def group(
-        self,
-        name: str,
-        *,
-        max_attempts: int = 5,
-        after: After | Now = None,
-        types: Iterable[str] | None = None,
-        prefix: str = "",
-        timeout: float | None = None,
-        skip_expired: bool = False,
-    ) -> Group:
-        """Become a member of a consumer group and return an iterator over its deliveries, without end.
-
-        Members of a group share the context's partitions, each owned by one member at a time. Delivery is at least
-        once: events that a failed member had not acknowledged are redelivered. Events of one stream come in order; one
-        that fails `max_attempts` times is parked (dead-lettered), and its stream continues. The cluster stores the
-        group's state. `after`: where a new group starts, as in `subscribe`. `types` and `prefix`, as in `read_all`,
-        should be the same for all members. `timeout`: seconds to find the start position; the iteration has no timeout.
-
-        Raises `InvalidArgument` (also for a checkpoint beyond the newest event) or `DeadlineExceeded`. If events expire
-        before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
-        logs a warning and continues.
-
-        >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
-        >>> with store.group("mailer") as group:
-        ...     delivery = next(group)
-        ...     delivery.ack()
-        True
-        """
-        self._engine.check_open()
-        old = self._calls.old_tokens(timeout)
-        pending_member = self._calls.group(
-            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
-        )
-        self._verify(old)
-        for partition, newest in self._engine.execute_all(pending_member.start_position.requests()):
-            pending_member.start_position.accept(partition, newest)
-        group = Group(
-            self._engine,
-            pending_member.resolved_spec(),
-            self._target.timeout_us,
-            pending_member.start_position.timeout_us,
-        )
-        return self._ownership.adopt(group)
-
     def version(
         self,
         stream: str,
@@ -614,7 +480,147 @@ class Store:
         self._engine.check_open()
         return self._calls.partition_of(check_stream(stream))
 
+    def _verify(self, old: OldTokens) -> None:
+        """Check that tokens from before a restore or recovery of the cluster cover no lost events."""
+        if old:
+            old.verify(self._engine.execute_all(old.requests()))
+
+    # ── subscriptions ────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def subscribe(
+        self,
+        *,
+        after: After | Now = None,
+        types: Iterable[str] | None = None,
+        prefix: str = "",
+        from_leaders: bool = False,
+        timeout: float | None = None,
+        ordered: bool = False,
+        skip_expired: bool = False,
+    ) -> Subscription:
+        """Return an iterator over the context's events after a checkpoint, past ones first, then live, without end.
+
+        `after`: None for the start; `NOW` for events appended after this returns; or a checkpoint from a subscription
+        or `read_all`. `types` and `prefix` are those of `read_all`; checkpoints advance past filtered events.
+        `from_leaders`: each partition's leader sends events as it acknowledges them. Otherwise any replica sends them,
+        some milliseconds later, and subscribers put no load on the leaders. `timeout`: seconds to find the start
+        position; the iteration has no timeout.
+
+        `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
+        `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
+
+        Raises `InvalidArgument` (also for a checkpoint beyond the newest event), `DeadlineExceeded`, or `Overloaded` if
+        the store has too many subscriptions. `EventsDeleted` and `skip_expired` are as in `read_all`.
+
+        >>> placed = store.append("order-4", NewEvent("OrderPlaced", b"{}"))
+        >>> with store.subscribe(prefix="order-") as subscription:
+        ...     event = next(subscription)
+        ...     (event.stream, event.version)
+        ('order-4', 1)
+        >>> paid = store.append("order-4", NewEvent("OrderPaid", b""))
+        >>> with store.subscribe(after=subscription.checkpoint) as subscription:
+        ...     next(subscription).type
+        'OrderPaid'
+        """
+        self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
+        start_position = self._calls.subscribe(
+            old.convert("checkpoint", after),
+            types,
+            prefix,
+            timeout,
+            from_leaders=from_leaders,
+            ordered=ordered,
+            skip_expired=skip_expired,
+        )
+        self._verify(old)
+        return self._subscribe(start_position)
+
+    def subscribe_stream(
+        self,
+        stream: str,
+        after: int | Now | None = 0,
+        *,
+        from_leaders: bool = False,
+        timeout: float | None = None,
+        skip_expired: bool = False,
+    ) -> Subscription:
+        """Return an iterator over one stream's events with versions above `after`: past ones first, then live.
+
+        The stream need not exist, and the subscription waits for a future version. `NOW` is the stream's version when
+        the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
+        partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
+        Deleted events are skipped. At expired ones the iterator raises `EventsDeleted`, unless `skip_expired` is true;
+        `after=None` starts with the first event that is left.
+
+        Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
+
+        >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
+        >>> with store.subscribe_stream("order-4", after=1) as subscription:
+        ...     result = store.append("order-4", NewEvent("OrderSent", b""))
+        ...     [next(subscription).type for _ in range(2)]
+        ['OrderPaid', 'OrderSent']
+        """
+        self._engine.check_open()
+        return self._subscribe(
+            self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired)
+        )
+
+    def _subscribe(self, start_position: StartPosition) -> Subscription:
+        deadline_us = now_us() + start_position.timeout_us
+        for partition, newest in self._engine.execute_all(start_position.requests()):
+            start_position.accept(partition, newest)
+        state = start_position.subscription()
+        subscription = Subscription(self._engine, state, self._calls.timeout_us)
+        self._engine.check_admitted(state, max(0, deadline_us - now_us()))
+        return self._ownership.adopt(subscription)
+
     # ── consumer groups ─────────────────────────────────────────────────────────────────────────────────────────────
+
+    def group(
+        self,
+        name: str,
+        *,
+        max_attempts: int = 5,
+        after: After | Now = None,
+        types: Iterable[str] | None = None,
+        prefix: str = "",
+        timeout: float | None = None,
+        skip_expired: bool = False,
+    ) -> Group:
+        """Become a member of a consumer group and return an iterator over its deliveries, without end.
+
+        Members of a group share the context's partitions, each owned by one member at a time. Delivery is at least
+        once: events that a failed member had not acknowledged are redelivered. Events of one stream come in order; one
+        that fails `max_attempts` times is parked (dead-lettered), and its stream continues. The cluster stores the
+        group's state. `after`: where a new group starts, as in `subscribe`. `types` and `prefix`, as in `read_all`,
+        should be the same for all members. `timeout`: seconds to find the start position; the iteration has no timeout.
+
+        Raises `InvalidArgument` (also for a checkpoint beyond the newest event) or `DeadlineExceeded`. If events expire
+        before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
+        logs a warning and continues.
+
+        >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> with store.group("mailer") as group:
+        ...     delivery = next(group)
+        ...     delivery.ack()
+        True
+        """
+        self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
+        pending_member = self._calls.group(
+            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
+        )
+        self._verify(old)
+        for partition, newest in self._engine.execute_all(pending_member.start_position.requests()):
+            pending_member.start_position.accept(partition, newest)
+        group = Group(
+            self._engine,
+            pending_member.resolved_spec(),
+            self._target.timeout_us,
+            pending_member.start_position.timeout_us,
+        )
+        return self._ownership.adopt(group)
 
     def groups(self, *, timeout: float | None = None) -> list[GroupStatus]:
         """Return the context's consumer groups, sorted by name, without their members. Raises `DeadlineExceeded`.

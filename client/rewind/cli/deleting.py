@@ -11,7 +11,7 @@ from rewind import arguments
 from rewind.blocking.store import Store
 from rewind.cli.events import ExpectedType, confirm, context, print_context
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import iso
+from rewind.cli.output import format_time
 from rewind.core.request_types import ReadConsistency
 from rewind.core.seek import Seek, SeekResult, seek_position, seek_time
 from rewind.events import ALL, AppendResult
@@ -90,7 +90,7 @@ def _print_result(options: Options, result: AppendResult | None, outcome: str, *
         print_json({**request, "version": 0})
     else:
         location = {"version": result.version, "partition": result.partition, "position": result.position}
-        print_json({**request, **location, "time": iso(result), "token": result.token})
+        print_json({**request, **location, "time": format_time(result), "token": result.token})
 
 
 class _CountingStore(Store):

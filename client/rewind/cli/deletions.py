@@ -27,12 +27,12 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
     """Show whether deleted, erased and expired events are gone from the files of all nodes.
 
     Exits with 1 while something that was deleted before TIME is not gone. A node removes deleted data at most once per
-    `defrag-every`: to hurry, lower that with `rewind settings`. Backups are not covered.
+    `defrag-every`: to speed it up, lower that with `rewind settings`. Backups are not covered.
     """
     try:
         limit = None if before is None else parse_time(before)
     except InvalidArgument:
-        raise click.UsageError("--before is no ISO time such as 2026-05-01T12:00:00Z") from None
+        raise click.UsageError("--before is not an ISO time such as 2026-05-01T12:00:00Z") from None
     with options.cluster() as store:
         found = store.deletions()
         # The cluster's clock defines the present, because this machine's may be behind a recent deletion's time.

@@ -11,7 +11,7 @@ from rewind.arguments import Consistency
 from rewind.blocking.subscription import Subscription
 from rewind.cli.json_values import load
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import event_fields, iso, notes, shown
+from rewind.cli.output import event_fields, format_data, format_metadata, format_time
 from rewind.cli.surviving_replicas import surviving_replicas
 from rewind.cli.terminal import print_name
 from rewind.cli.times import parse_time
@@ -90,13 +90,13 @@ def append(
                 "position": result.position,
                 "partition": result.partition,
                 "timestamp": str(result.timestamp),
-                "time": iso(result),
+                "time": format_time(result),
             }
         )
     else:
         click.echo(
             f"{stream} is at version {result.version} (partition {result.partition}, position {result.position}, "
-            f"{iso(result)})"
+            f"{format_time(result)})"
         )
 
 
@@ -141,8 +141,8 @@ def read(
             if options.as_json:
                 print_json(event_fields(event))
             else:
-                text = f"{event.type}  {shown(event.data)}{notes(event)}"
-                click.echo(f"{event.version:>6}  {iso(event)}  {text}")
+                text = f"{event.type}  {format_data(event.data)}{format_metadata(event)}"
+                click.echo(f"{event.version:>6}  {format_time(event)}  {text}")
 
 
 @click.command()
@@ -228,7 +228,7 @@ def delete_context(options: Options, name: str, yes: bool) -> None:
 def confirm(action: str, question: str) -> None:
     """Ask before an action that cannot be undone. Without a terminal, the command must be given `--yes`."""
     if not sys.stdin.isatty():
-        raise click.UsageError(f"{action} cannot be undone: say --yes")
+        raise click.UsageError(f"{action} cannot be undone: give --yes")
     click.confirm(question, abort=True, err=True)
 
 
@@ -279,10 +279,10 @@ def tail(options: Options, after: str, types: str | None, prefix: str, ordered: 
                 for event in subscription.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
                     _print_live(options, event, subscription)
         except EventsDeleted as error:
-            click.echo(f"rewind: to go on from here: --after {error.checkpoint}, or --skip-expired", err=True)
+            click.echo(f"rewind: to resume from here: --after {error.checkpoint}, or --skip-expired", err=True)
             raise
         except KeyboardInterrupt:
-            click.echo(f"rewind: to go on from here: --after {subscription.checkpoint}", err=True)
+            click.echo(f"rewind: to resume from here: --after {subscription.checkpoint}", err=True)
             raise
 
 
@@ -303,5 +303,5 @@ def _print_live(options: Options, event: Event, subscription: Subscription) -> N
     if options.as_json:
         print_json({**event_fields(event), "checkpoint": subscription.checkpoint})
     else:
-        text = f"{event.stream} {event.version}  {event.type}  {shown(event.data)}{notes(event)}"
-        click.echo(f"{iso(event)}  {text}")
+        text = f"{event.stream} {event.version}  {event.type}  {format_data(event.data)}{format_metadata(event)}"
+        click.echo(f"{format_time(event)}  {text}")

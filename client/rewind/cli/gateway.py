@@ -69,7 +69,7 @@ def gateway(
     credentials = options.target.credentials
     if credentials is not None and credentials.cluster:
         raise click.UsageError(
-            f"{credentials.name} is the cluster's key, and a gateway must have no rights of its own; "
+            f"{credentials.name} is the cluster's key, and a gateway must have no permissions of its own; "
             "give it a user without grants: rewind user add gateway"
         )
     family, address = _resolve(listen)

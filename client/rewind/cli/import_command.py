@@ -91,7 +91,7 @@ async def _import_files(importer: Importer, files: Sequence[str]) -> None:
 def _exit_code(counts: Counts, error: RewindError | None, *, interrupted: bool) -> int:
     if interrupted:
         click.echo(
-            f"rewind: interrupted: {counts.events} events acknowledged; run the same command again to go on", err=True
+            f"rewind: interrupted: {counts.events} events acknowledged; run the same command again to resume", err=True
         )
         return EXIT_INTERRUPTED
     if error is not None:

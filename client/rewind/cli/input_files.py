@@ -78,7 +78,7 @@ def _read(raw: io.FileIO) -> Iterator[bytes]:
         except (gzip.BadGzipFile, zlib.error) as error:
             raise BadLineError(f"its gzip data is damaged: {error}") from None
         except UnicodeDecodeError as error:
-            raise BadLineError(f"it begins as {error.encoding.upper()} and does not go on so: {error.reason}") from None
+            raise BadLineError(f"it begins as {error.encoding.upper()} but is malformed: {error.reason}") from None
 
 
 def _decode(file: io.BufferedIOBase) -> Iterator[bytes]:

@@ -126,7 +126,7 @@ def _parse_line(text: bytes) -> Line | dict[str, int]:
 def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:
     if "specversion" in fields and "stream" not in fields:
         raise InvalidArgument(
-            "it is a CloudEvent, which names no stream: say what is to be the stream, here the subject, with "
+            "it is a CloudEvent, which names no stream: choose the stream's field, here the subject, with "
             "`jq -c '{stream: .subject, type, data, data_base64, time, metadata: {source, id}}' FILE | rewind import -`"
         )
     if unknown := fields.keys() - known:
@@ -190,7 +190,7 @@ def _id(given: object) -> UUID | None:
         # `UUID` alone also takes what `int` does, such as "0x", "+" and "_", and makes another ID of it.
         if isinstance(given, str) and (found := UUID(given)).hex in given.replace("-", "").lower():
             return found
-    raise InvalidArgument(f"its id {shown(given)} is no UUID")
+    raise InvalidArgument(f"its id {shown(given)} is not a UUID")
 
 
 def _metadata(fields: dict[str, Any], *, is_printed: bool) -> dict[str, Any] | PackedMetadata | None:

@@ -90,7 +90,7 @@ def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
                         console.print(*lines, sep="\n", soft_wrap=True)
                 time.sleep(POLL_S)
     except KeyboardInterrupt:
-        click.echo("The work goes on: `rewind status` shows how far it is.", err=True)
+        click.echo("The work continues: `rewind status` shows how far it is.", err=True)
         return EXIT_INTERRUPTED
     click.echo("Done.", err=True)
     return 0

@@ -15,7 +15,7 @@ from rewind.cli.json_values import compact, load
 from rewind.cli.lines import data_fields, json_metadata, metadata_fields
 from rewind.cli.terminal import EscapingConsole, EscapingTable
 from rewind.errors import InvalidArgument
-from rewind.events import Event
+from rewind.events import AppendResult, Event
 from rewind_cluster.util.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
 UNWRAPPED_WIDTH = 10_000  # wider than any line
@@ -56,7 +56,7 @@ def event_fields(event: Event) -> dict[str, Any]:
         "id": str(event.id),
         **metadata_fields(event.packed_metadata),
         "timestamp": str(event.timestamp),
-        "time": iso(event),
+        "time": format_time(event),
         "position": event.position,
         "partition": event.partition,
         **({"erased": True} if event.erased else {}),
@@ -71,13 +71,12 @@ def _data_fields(data: bytes) -> dict[str, Any]:
     return fields
 
 
-def iso(event_or_result: Any) -> str:
-    """Return the time of an event or a result in ISO, in UTC."""
-    text: str = event_or_result.time.astimezone(UTC).isoformat(timespec="microseconds")
-    return text.replace("+00:00", "Z")
+def format_time(written: Event | AppendResult) -> str:
+    """Format the time of an event or an append as ISO 8601, in UTC."""
+    return written.time.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-def shown(data: bytes) -> str:
+def format_data(data: bytes) -> str:
     """Format event data for display."""
     try:
         text = data.decode()
@@ -90,7 +89,7 @@ def shown(data: bytes) -> str:
     return "'" + escape_text(text.replace("\\", "\\\\")) + "'"
 
 
-def notes(event: Event) -> str:
+def format_metadata(event: Event) -> str:
     """Format an event's metadata for display, if it has any."""
     metadata = json_metadata(event.packed_metadata)
     if metadata is None:

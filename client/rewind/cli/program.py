@@ -142,7 +142,7 @@ def _run(arguments: Sequence[str]) -> int:
     except click.ClickException as error:
         click.UsageError(escape_error(error.format_message()), getattr(error, "ctx", None)).show()
         if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in cli.params):
-            click.echo(f"It stands before the command: rewind {error.option_name} … COMMAND", err=True)
+            click.echo(f"Put it before the command: rewind {error.option_name} … COMMAND", err=True)
         elif isinstance(error, click.NoSuchOption) and not error.possibilities:
             _hint_at_dashes(error.option_name, arguments)
         return error.exit_code

@@ -89,7 +89,7 @@ class Connection:
 
     @property
     def problem(self) -> str:
-        """Why the connection is not ready, for error messages."""
+        """The reason why the connection is not ready, for error messages."""
         if self.handshake_failure is not None:
             return self.handshake_failure[1]
         connect_error = self.connect_error if self.phase is Phase.DOWN else ""

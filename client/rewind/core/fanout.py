@@ -183,14 +183,14 @@ class Index:
 
     def add(self, follower: Follower) -> None:
         """Add a follower."""
-        for key in follower.keys():  # noqa: SIM118 - it is no mapping
+        for key in follower.keys():  # noqa: SIM118 - it is not a mapping
             self._followers.setdefault(key, {})[follower] = None
         if not follower.subscription.stream:
             self._prefix_lengths[len(follower.subscription.event_filter.prefix)] += 1
 
     def remove(self, follower: Follower) -> None:
         """Remove a follower."""
-        for key in follower.keys():  # noqa: SIM118 - it is no mapping
+        for key in follower.keys():  # noqa: SIM118 - it is not a mapping
             del self._followers[key][follower]
             if not self._followers[key]:
                 del self._followers[key]

@@ -189,7 +189,7 @@ def _accept_context(message: ContextIs, _: Frames) -> Context:
 
 def _context(number: int, name: str, partition: int | None = None, max_age_us: int = 0, max_events: int = 0) -> Context:
     if type(max_age_us) is not int or type(max_events) is not int or min(max_age_us, max_events) < 0:
-        raise ProtocolError("a context's retention has a limit that is no number")
+        raise ProtocolError("a context's retention has a limit that is not a number")
     return Context(name, number, partition, timedelta(microseconds=max_age_us) or None, max_events or None)
 
 

@@ -142,7 +142,7 @@ class Writer:
 
     @property
     def missing(self) -> int:
-        """How many more appends make the next batch as large as the last one."""
+        """The number of further appends that make the next batch as large as the last one."""
         return self._last_count - len(self.waiting)
 
     def due_us(self, now_us: int) -> int:

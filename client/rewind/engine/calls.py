@@ -449,14 +449,14 @@ class Calls:
         if type(after) is int:
             if self._single_partition is None:
                 raise InvalidArgument(
-                    f"after {shown(after)} is no checkpoint, and only an ordered context has one number for a "
+                    f"after {shown(after)} is not a checkpoint, and only an ordered context has one number for a "
                     "position; give a checkpoint's text, a time, or None for the start"
                 )
             if not 0 <= after <= arguments.VERSION_MAX:
                 raise InvalidArgument(f"after {shown(after)} is not a position: give 0 or more")
             return {self._single_partition: after}
         if not isinstance(after, str):
-            raise InvalidArgument(f"after {shown(after)} is no checkpoint; give its text, a datetime, or None")
+            raise InvalidArgument(f"after {shown(after)} is not a checkpoint; give its text, a datetime, or None")
         return read_checkpoint(after, self.origin, self.partitions)
 
     @property

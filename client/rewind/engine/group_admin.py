@@ -261,7 +261,7 @@ class GroupAdmin:
         rows = {partition: row for partition, listing in listings.items() for row in listing.groups}
         members = [member for listing in listings.values() for member in listing.members]
         if not rows and not members:
-            raise InvalidArgument(f"the context has no group {name!r}: look at `rewind group list`")
+            raise InvalidArgument(f"the context has no group {name!r}: see `rewind group list`")
         return rows, members
 
     def _list(self, name: str | None) -> Steps[dict[int, Listing]]:

@@ -85,7 +85,7 @@ class PendingCalls:
 
     @property
     def consumer_count(self) -> int:
-        """How many subscriptions and groups are still referenced, closed ones included."""
+        """The number of subscriptions and groups that are still referenced, closed ones included."""
         return len(self._consumers)
 
     def register_consumer(self, consumer: Consumer) -> None:

@@ -127,7 +127,7 @@ class Engine:
         """Hand a call to the thread and return its result, in any thread but the engine's own."""
         call.done_lock = done_lock = threading.Lock()
         done_lock.acquire()
-        left_us = self._hand_over(call)
+        left_us = self._enqueue(call)
         # The I/O thread releases the lock. An exception from a signal handler ends this wait, but not the call.
         if not (done_lock.acquire(True, left_us / 1e6) or done_lock.acquire(True, self._watchdog.grace_s())):
             return self._watchdog.give_up(call)
@@ -145,14 +145,14 @@ class Engine:
         call.future = future = CallFuture()
         future.call, future.watchdog = call, self._watchdog
         future.deadline_us = now_us() + call.timeout_us
-        self._hand_over(call)
+        self._enqueue(call)
         return future
 
     def prefetch(self, request: Request) -> Reply:
         """Hand a reader's request to the thread and return its reply, which nobody has to wait for."""
         self.check_process()
         reply = Reply(request, self._watchdog)
-        self._hand_over(request)
+        self._enqueue(request)
         return reply
 
     def execute_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
@@ -160,7 +160,7 @@ class Engine:
         started = [(number, self.prefetch(request)) for number, request in requests]
         return [(number, self.wait(reply)) for number, reply in started]
 
-    def _hand_over(self, call: Call) -> int:
+    def _enqueue(self, call: Call) -> int:
         """Queue a call for the thread, and return how many microseconds are left of its timeout."""
         left_us = call.timeout_us
         try:

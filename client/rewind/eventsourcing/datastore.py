@@ -29,7 +29,7 @@ ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
 def translated(error: errors.RewindError) -> PersistenceError:
     """Return the library's error for one of the store's."""
     if isinstance(error, errors.OutcomeUnknown):  # its advice applies only to direct users of the store
-        return OperationalError("the cluster did not answer in time, and may have recorded it: read before you go on")
+        return OperationalError("the cluster did not answer in time, and may have recorded it: read before retrying")
     return ERRORS.get(type(error), OperationalError if error.retriable else ProgrammingError)(str(error))
 
 

@@ -81,7 +81,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         chosen: type[R] = given or (resolve_topic(topic) if topic else base)
         if not issubclass(chosen, base):
             module = self.env.create_keys(self.PERSISTENCE_MODULE)[0]
-            raise OSError(f"{chosen.__name__} is no {base.__name__}; derive it from that, or set {module} to its store")
+            raise OSError(f"{chosen.__name__} is not a {base.__name__}; subclass that, or set {module} to its store")
         return chosen
 
     def _make(self, recorder: type[R], purpose: str = "", *, ordered: bool = True) -> R:

@@ -122,7 +122,7 @@ class _Member:
             self._leaving.set()
 
     def _deliver(self, connection: ServiceConnection, delivery: Delivery) -> None:
-        """Post an event until the service has judged it. If the member gives up first, the next owner gets it."""
+        """Post an event until it is accepted or rejected. If the member gives up first, the next owner gets it."""
         event = delivery.event
         body, place = event_json(event, base64=self._options.base64), (event.partition, event.position)
         began_s, pause_s = time.monotonic(), PAUSE_MIN_S

@@ -42,7 +42,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """Where events are posted. `tls` is None for plain HTTP."""
+    """The endpoint to which events are posted. `tls` is None for plain HTTP."""
 
     host: str
     port: int
@@ -73,7 +73,7 @@ def parse_service(url: str, authorization: str) -> Service:
 
 
 class ServiceConnection:
-    """A connection that is kept between requests, for one thread. `silence_s`: how long the service may say nothing."""
+    """A keep-alive connection, for one thread. `silence_s`: how long the service may send nothing."""
 
     def __init__(self, service: Service, silence_s: float) -> None:
         self._service = service

@@ -1,7 +1,7 @@
 """The gateway's connections to the cluster: its own, and those that it opens with each caller's key.
 
 A *caller* is an HTTP client, identified by the secret key of its user, which it sends with each request.
-The nodes authenticate and authorize each caller, so the gateway has no rights that a caller could misuse. Its own
+The nodes authenticate and authorize each caller, so the gateway has no permissions that a caller could misuse. Its own
 connection only shows whether the cluster answers, and learns the cluster's nodes and public keys for the others.
 """
 

@@ -82,7 +82,7 @@ BACKUP = Grant(Permission.BACKUP, "")  # The empty pattern matches no context, s
 def check_pattern(text: str) -> str:
     """Return `text` if it is a name, or a prefix followed by `*`, else raise `InvalidArgumentError`."""
     if not PATTERN.match(text):
-        raise InvalidArgumentError(f"{text[:SHOWN_MAX]!r} is no name of A-Z a-z 0-9 . _ -, which may end in *")
+        raise InvalidArgumentError(f"{text[:SHOWN_MAX]!r} is not a name of A-Z a-z 0-9 . _ -, which may end in *")
     return text
 
 

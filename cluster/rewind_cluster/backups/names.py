@@ -73,7 +73,7 @@ def new_chain(cluster_time_us: int, random_bytes: RandomBytes) -> str:
 
 
 def chain_start_us(chain: str) -> int:
-    """Return the timestamp in a chain's name, or 0 if it is no valid time."""
+    """Return the timestamp in a chain's name, or 0 if it is not a valid time."""
     try:
         return _parse_time(chain[: len(NO_TIME)])
     except ValueError:

@@ -10,7 +10,7 @@ from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.util.formatting import format_bytes, listed
 
-LEVEL_HELD = "the cluster is held at its level, so that nodes can go back; to go on: rewind settings hold-level no"
+LEVEL_HELD = "the cluster is held at its level, so that nodes can go back; to continue: rewind settings hold-level no"
 
 
 def level_obstacle(cluster_map: ClusterMap, level: int) -> str:

@@ -99,7 +99,7 @@ def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
         return []
     changes: list[Change] = [SettingChange("replicas", replicas)] if replicas else []
     settings = layout.settings.change("replicas", replicas) if replicas else layout.settings
-    _check_enough_nodes_remain(layout, leaving, settings.replicas, ", or say --replicas {}")
+    _check_enough_nodes_remain(layout, leaving, settings.replicas, ", or give --replicas {}")
     lost = [each for name in names for each in _lost_disks(layout, name)]
     return [*changes, *(StateChange(each.id, NodeState.LEAVING) for each in (*leaving, *lost))]
 

@@ -87,7 +87,7 @@ class Leadership:
 
     @property
     def deadline_us(self) -> int:
-        """When `tick` is due."""
+        """The time at which `tick` is due."""
         due_us = self._deferred.deadline_us
         if self._next_heartbeat_us < due_us:
             due_us = self._next_heartbeat_us
@@ -203,7 +203,7 @@ class Leadership:
         return True
 
     def transfer_target(self) -> ReplicaId:
-        """Return a voter that has the whole log, for a leader that is no voter any more; `NOBODY` if none has it."""
+        """Return a voter that has the whole log, for a leader that is no longer a voter; `NOBODY` if none has it."""
         complete = (progress.replica for progress in self._voters if progress.match == self._log.last_index)
         return next(complete, NOBODY)
 

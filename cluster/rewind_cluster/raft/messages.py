@@ -58,7 +58,7 @@ class Append(Struct, frozen=True):
 
 
 class AppendReply(Struct, frozen=True, array_like=True):
-    """A follower's reply. `full`: its storage is full, so it accepts no events for now; that is no log mismatch.
+    """A follower's reply. `full`: its storage is full, so it accepts no events for now; that is not a log mismatch.
 
     `index` is the highest index that is known to match and is durable. If `rejected`, it is the `prev_index` that did
     not match, and `hint_index` and `hint_term` name the last earlier entry that may match.

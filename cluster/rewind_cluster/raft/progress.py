@@ -19,7 +19,7 @@ NEVER_US = -FOREVER_US
 
 
 class ProgressState(Enum):
-    """How entries are sent to a follower."""
+    """The mode in which entries are sent to a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"

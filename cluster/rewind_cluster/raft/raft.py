@@ -132,7 +132,7 @@ class Raft(Elector):
 
     @property
     def deadline_us(self) -> int:
-        """When `tick` must next be called."""
+        """The time at which `tick` must next be called."""
         return self._timer.deadline_us if self._leadership is None else self._leadership.deadline_us
 
     def peer_dropped(self, replica: ReplicaId, now_us: int) -> None:

@@ -49,7 +49,7 @@ class LookupScheduler:
 
     @property
     def deadline_us(self) -> int:
-        """When the loop should next wake up for lookups."""
+        """The time at which the loop should next wake up for lookups."""
         peers = self._state.peers
         if peers.to_links or peers.to_routes:
             return 0  # A forwarded lookup or an answer is waiting to be sent to a peer.

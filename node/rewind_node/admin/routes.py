@@ -131,7 +131,7 @@ class State:
 
     @property
     def liveness_error(self) -> str:
-        """Why the node does not count as alive; empty if it does."""
+        """The reason why the node does not count as alive; empty if it does."""
         if self.snapshot is None:
             return "the node has not reported yet"
         if self.age_s > SNAPSHOT_AGE_MAX_S:

@@ -19,18 +19,16 @@ from typing import TYPE_CHECKING, Any
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import LeaderIs
-from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, HybridClock
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import Envelope, HeartbeatReply
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.base.metrics import Activity, Metrics
 from rewind_node.clients.cuts import Cuts
 from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.config.options import Plan
-from rewind_node.connections.clients import Outbox
 from rewind_node.core.client_protocol import ClientProtocol
 from rewind_node.core.key_reload import KeyReloader
 from rewind_node.core.peer_protocol import PeerProtocol
@@ -40,7 +38,6 @@ from rewind_node.health.reports import Reporter, check_timestamps
 from rewind_node.health.status import observe
 from rewind_node.keys.keyring import Keyring
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.bootstrap import NO_REPLICAS, Bootstrapper, check_record, option_conflict
 from rewind_node.peers.peer_discovery import addresses_to_dial
 from rewind_node.placement.controller import Controller
@@ -54,9 +51,6 @@ from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.storage.store import Store
-from rewind_node.storage.stored_clock import StoredClock
-from rewind_node.trackers.last_backup import LastBackup
-from rewind_node.trackers.wall_clocks import WallClocks
 
 if TYPE_CHECKING:
     from rewind_node.partition.replica import Replica
@@ -86,29 +80,8 @@ class Node:
         keyring: Keyring | None = None,
         version: str = "",
     ) -> None:
-        stored_clock = StoredClock(store)
-        metrics = Metrics()
         self.state = State(
-            me,
-            plan,
-            store,
-            options,
-            nonce,
-            pid,
-            pick,
-            log,
-            now_us,
-            wall_us,
-            clocks=WallClocks(now_us, wall_us),
-            clock=HybridClock(stored_clock.durable),
-            stored_clock=stored_clock,
-            metrics=metrics,
-            outbox=Outbox(metrics.refusals),
-            ranges=RangeReader(store),
-            activity=Activity(metrics, now_us),
-            last_backup=LastBackup(store),
-            version=version,
-            keyring=keyring or Keyring(),
+            me, plan, store, options, nonce, pid, pick, log, now_us, wall_us, version, keyring or Keyring()
         )
         self._new_id = new_id
         self.state.log_report = report_at_start(store, nonce)
@@ -135,20 +108,25 @@ class Node:
         self._leader_balancer = LeaderBalancer(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions, self.cuts, self.throttle)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
+        self._load_cluster()
+        if self.state.stored_clock.was_corrupt:
+            self._replace_stored_clock()
+        self._update_links()
+
+    def _load_cluster(self) -> None:
+        """Rejoin the cluster that the store belongs to, if it belongs to one."""
+        state, store = self.state, self.state.store
         packed = store.node_value(BOOTSTRAP_RECORD_KEY)
-        if self.state.log_report is not None:
-            log.info("prepared to inherit the logs of a cluster", cluster=self.state.log_report.source_cluster)
+        if state.log_report is not None:
+            state.log.info("prepared to inherit the logs of a cluster", cluster=state.log_report.source_cluster)
         elif packed is not None:
             self._enter_cluster(check_record(packed))
             self._key_reloader.check_start()
-            if self.state.bootstrap_record is not None and option_conflict(plan, self.state.bootstrap_record):
+            if state.bootstrap_record is not None and option_conflict(state.plan, state.bootstrap_record):
                 text = "--partitions has no effect: the cluster's number differs and is fixed; leave the option out"
-                log.warning(text, given=plan.partitions, partitions=self.state.bootstrap_record.partitions)
+                state.log.warning(text, given=state.plan.partitions, partitions=state.bootstrap_record.partitions)
         elif store.partitions() or store.stateless_partitions():
             raise DamagedError("there are replicas but no bootstrap record: it is lost; replace this node")
-        if stored_clock.was_corrupt:
-            self._replace_stored_clock()
-        self._update_links()
 
     def _replace_stored_clock(self) -> None:
         """Advance the clock as far as a client can have pushed it, in case this node had resolved such a timestamp."""
@@ -468,5 +446,5 @@ class Node:
 
     @property
     def leads(self) -> int:
-        """How many partitions this node leads."""
+        """The number of partitions that this node leads."""
         return sum(replica.raft.role is Role.LEADER for replica in self.state.replicas.values())

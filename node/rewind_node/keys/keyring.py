@@ -28,7 +28,7 @@ KEY_HOLDER = User(ADMINISTRATOR, (), (EVERYTHING,))
 
 
 class Stage(Enum):
-    """How far the cluster has been secured, as far as this node knows."""
+    """The cluster's stage of security, as far as this node knows."""
 
     OPEN = b""
     BORN_LOCKED = b"locked"  # first started with a key and without `insecure`; the map has not confirmed it yet

@@ -33,7 +33,7 @@ TimedEvent = tuple[datetime, str, str, dict[str, Any]]  # when, stream, type, da
 
 def write_events(path: Path, seed: int = SEED) -> int:
     """Write about 20,000 events of 1,500 streams as JSON lines; return how many."""
-    random = Random(seed)  # noqa: S311 - these are no secrets
+    random = Random(seed)  # noqa: S311 - these are not secrets
     events = [timed for number in range(ACCOUNTS) for timed in _account(number, random)]
     events += [timed for number in range(ORDERS) for timed in _order(number, random)]
     # The sort is stable and the times of one stream ascend, so that each stream keeps its order.

@@ -82,12 +82,12 @@ class Histories:
 
     @property
     def streams(self) -> int:
-        """How many streams there are."""
+        """The number of streams."""
         return len(self._digests)
 
     @property
     def events(self) -> int:
-        """How many events there are."""
+        """The number of events."""
         return sum(map(len, self._digests.values())) // DIGEST_BYTES
 
     def compare(self, actual: "Histories") -> Comparison:

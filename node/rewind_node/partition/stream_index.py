@@ -91,7 +91,7 @@ class _Writing:
 
 
 def _new_table() -> Table:
-    """Return a dictionary that stores its keys' hashes, as CPython's do once they have had a key that is no string.
+    """Return a dictionary that stores its keys' hashes, as CPython's do once they have had a non-string key.
 
     Without the hashes, each collision and each resize reads names from all over memory.
     """

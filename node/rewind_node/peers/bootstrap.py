@@ -32,7 +32,7 @@ from rewind_node.peers.lineage import SeedReport, Seeds
 BOOTSTRAP_DELAY_US = 2_000_000  # members redial each 0.5 s, or within 1.5 s where the machine was unreachable
 AWAITING_MEMBERS = "this node bootstraps a new cluster in a moment, unless an existing one has it as a member"
 NEVER_BOOTSTRAPS = "--bootstrap is never, so this node only joins: name a running member in --seeds"
-NO_SEED = "this node has logs for the new cluster, but is no seed: add its peer address to --seeds on every node"
+NO_SEED = "this node has logs for the new cluster, but is not a seed: add its peer address to --seeds on every node"
 NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for the others to give it replicas"
 
 

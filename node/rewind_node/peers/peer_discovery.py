@@ -23,7 +23,7 @@ ALIVE_US = 2_500_000  # a node counts as alive this long after its last report; 
 def addresses_to_dial(state: State) -> set[str]:
     """Return the addresses to dial. Until the node has a cluster, these include its own if that is a seed."""
     if state.map is None:
-        # A recovery must not begin while a node of the old cluster runs, even one that is no seed.
+        # A recovery must not begin while a node of the old cluster runs, even one that is not a seed.
         old_nodes = state.log_report.nodes if state.log_report else ()
         return {*state.plan.seeds, *(node.peer_address for node in old_nodes if node.id != state.me.id)} - {""}
     known = state.map.nodes

@@ -68,15 +68,15 @@ def _parse(arguments: Arguments) -> Recovery:
     if arguments.undo and (has_reason or arguments.accept_loss):
         raise UsageError("--undo reverts the whole preparation: leave out the other options")
     if arguments.cluster is not None and not arguments.undo and not has_reason:
-        raise UsageError("say what has happened: --lost NODE,…, --snapshot-time TIME or --verify")
+        raise UsageError("give the reason for the recovery: --lost NODE,…, --snapshot-time TIME or --verify")
     cluster = arguments.cluster
     if cluster is not None and (len(cluster) != CLUSTER_ID_DIGITS or cluster.strip("0123456789abcdef")):
-        raise UsageError(f"--cluster: {shown(cluster)} is no cluster ID; rewind-node recover alone shows it")
+        raise UsageError(f"--cluster: {shown(cluster)} is not a cluster ID; rewind-node recover alone shows it")
     lost, partitions = _items(arguments.lost), _items(arguments.accept_loss)
     if wrong := [name for name in lost if not CONTEXT_NAME.match(name)]:
-        raise UsageError(f"--lost: {shown(wrong[0])} is no node's name; separate names by commas")
+        raise UsageError(f"--lost: {shown(wrong[0])} is not a node name; separate names by commas")
     if wrong := [text for text in partitions if text not in map(str, range(PARTITIONS_MAX + 1))]:
-        raise UsageError(f"--accept-loss: {shown(wrong[0])} is no partition's number; separate numbers by commas")
+        raise UsageError(f"--accept-loss: {shown(wrong[0])} is not a partition number; separate numbers by commas")
     snapshot_us = 0 if arguments.snapshot_time is None else parse_time_us("--snapshot-time", arguments.snapshot_time)
     if snapshot_us > time.time_ns() // 1000 + CLOCK_AHEAD_MAX_US:
         raise UsageError(f"--snapshot-time: {shown_time(snapshot_us)} is in the future; check its time zone")

@@ -44,7 +44,7 @@ def log_end(reader: TablesReader, partition: int) -> int:
 def counted_end(reader: TablesReader, partition: int) -> int:
     """Return a log's last index by the count of its rows and covered indexes.
 
-    A corrupt number of covered indexes counts as 0. The log's end is then uncertain, and the repair counts them anew.
+    A corrupt number of covered indexes counts as 0. The log's end is then uncertain, and the repair recounts them.
     """
     key = _covered_key(partition)
     value = reader.get(layout.NODE, key)

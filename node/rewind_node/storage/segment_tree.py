@@ -248,4 +248,4 @@ def _text(name: bytes) -> str:
     try:
         return name.decode()
     except UnicodeDecodeError:
-        raise DamagedError(f"an index names the stream {name.hex()}, which is no text") from None
+        raise DamagedError(f"an index names the stream {name.hex()}, which is not text") from None

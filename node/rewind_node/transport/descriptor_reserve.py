@@ -39,7 +39,7 @@ class DescriptorReserve:
 
     @property
     def _total(self) -> int:
-        """How many descriptors this process may have."""
+        """The number of descriptors that this process may have."""
         return min(self._wanted, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
 
     @property
@@ -49,7 +49,7 @@ class DescriptorReserve:
 
     @property
     def queue_max(self) -> int:
-        """How many clients may wait to be accepted.
+        """The number of clients that may wait to be accepted.
 
         The reserve must have room for twice this number. Waiting clients are accepted even after new ones are blocked,
         and so are as many more whose TCP handshake had begun. The latter receive nothing, and reconnect after ZeroMQ's

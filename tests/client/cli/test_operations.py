@@ -192,7 +192,7 @@ def test_an_interrupt_stops_the_wait_and_says_that_the_work_continues(
 
     ended = run("balance", "--wait")
 
-    assert (ended.code, ended.err) == (130, "The work goes on: `rewind status` shows how far it is.\n")
+    assert (ended.code, ended.err) == (130, "The work continues: `rewind status` shows how far it is.\n")
     assert ended.out.startswith("Partition 3 goes to node-3")
 
 

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from rewind.cli import run
-from rewind.cli.output import escape_text, notes, shown
+from rewind.cli.output import escape_text, format_data, format_metadata
 from rewind.events import Event
 
 
@@ -24,7 +24,7 @@ def test_a_text_is_shown_on_one_line_with_control_characters_escaped(text: str, 
 def test_control_characters_in_metadata_are_escaped() -> None:
     event = Event("s", 1, "T", b"", 1, 1, 1, bytes(16), msgpack.packb({"agent": "\x9b2Jcurl\x1b[0m"}))
 
-    assert notes(event) == r'  {"agent": "\x9b2Jcurl\u001b[0m"}'
+    assert format_metadata(event) == r'  {"agent": "\x9b2Jcurl\u001b[0m"}'
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_control_characters_in_metadata_are_escaped() -> None:
     ],
 )
 def test_data_is_shown_on_one_line(data: bytes, seen: str) -> None:
-    assert shown(data) == seen
+    assert format_data(data) == seen
 
 
 @pytest.mark.parametrize("name", ["-1001234567890", "-V1StGXR8", "--2024"])

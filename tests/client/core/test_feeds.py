@@ -19,12 +19,6 @@ from rewind_cluster.ranges import Consumed, EventsAre, GetPosition, Subscribe, S
 SECOND_US = 1_000_000
 
 
-@pytest.fixture
-def one(make_lab: Callable[..., Any]) -> Any:
-    """Return a core with three nodes and one partition."""
-    return make_lab(partitions=1).connect()
-
-
 def add(lab: Any, count: int = 1, kind: str = "T", stream: str = "s", data: bytes = b"") -> None:
     for _ in range(count):
         append = lab.calls.append(stream, NewEvent(kind, data), ANY, None)
@@ -498,81 +492,6 @@ def test_what_is_consumed_is_reported_at_the_latest_when_nothing_is_left(one: An
 
     assert told_early == []
     assert [message.through for message in node.hears if isinstance(message, Consumed)] == [5]
-
-
-def test_ranges_without_events_cost_no_memory_and_move_the_checkpoint(one: Any) -> None:
-    watcher = one.subscribe(types=["A"], eager=False)
-    add(one, 1, kind="A")
-    add(one, 50, kind="B")
-    one.settle()
-    before = watcher.inbox.checkpoint
-
-    (event,) = watcher.take()
-    after = watcher.inbox.checkpoint
-    add(one, 5, kind="B")
-    one.settle()
-
-    assert event.position == 1
-    assert before == "cluster-1/1/1:0"
-    assert after == "cluster-1/1/1:51"
-    assert watcher.inbox.checkpoint == "cluster-1/1/1:56"
-    assert not watcher.inbox._queue
-
-
-def test_a_range_without_events_extends_the_one_that_is_being_read(one: Any) -> None:
-    append = one.calls.append("s", [NewEvent("A", b""), NewEvent("A", b"")], ANY, None)
-    one.core.append(append, one.now_us)
-    one.run(append)
-    watcher = one.subscribe(types=["A"], eager=False)
-    one.settle()
-
-    watcher.take(1)
-    add(one, 5, kind="B")
-    one.settle()
-    between = watcher.inbox.checkpoint
-    watcher.take(1)
-
-    assert between == "cluster-1/1/1:1"
-    assert watcher.inbox.checkpoint == "cluster-1/1/1:7"
-
-
-def test_a_checkpoint_within_a_range_says_what_was_handed_out(one: Any) -> None:
-    append = one.calls.append("s", [NewEvent("A", b""), NewEvent("B", b""), NewEvent("A", b"")], ANY, None)
-    one.core.append(append, one.now_us)
-    one.run(append)
-    watcher = one.subscribe(types=["A"], eager=False)
-    one.settle()
-
-    watcher.take(1)
-
-    assert watcher.inbox.checkpoint == "cluster-1/1/1:1"
-    again = one.subscribe(after=watcher.inbox.checkpoint, types=["A"])
-    one.settle()
-    assert [(event.position, event.version) for event in again.events] == [(3, 3)]
-
-
-def test_caught_up_means_consumed_to_where_the_context_stood(lab: Any) -> None:
-    for number in range(40):
-        add(lab, stream=f"s{number}")
-    watcher = lab.subscribe(eager=False)
-    at_first = watcher.inbox.caught_up
-
-    lab.settle()
-    watcher.take(39)
-    before = watcher.inbox.caught_up
-    watcher.take()
-
-    assert not at_first
-    assert not before
-    assert watcher.inbox.caught_up
-
-
-def test_a_subscription_to_an_empty_context_is_caught_up(lab: Any) -> None:
-    watcher = lab.subscribe()
-
-    lab.settle()
-
-    assert watcher.inbox.caught_up
 
 
 def test_a_subscription_that_had_to_resubscribe_must_catch_up_again(one: Any) -> None:

@@ -160,7 +160,7 @@ def test_subscriptions_and_groups_start_after_a_time_of_any_zone(connect):
     [
         (False, 3, "only an ordered context"),
         (True, -1, "give 0 or more"),
-        (True, True, "no checkpoint"),
+        (True, True, "not a checkpoint"),
         (True, datetime.fromisoformat("2020-01-01"), "no time zone"),
         (True, datetime(2999, 1, 1, tzinfo=UTC), "in the future"),
     ],

@@ -245,7 +245,7 @@ def test_a_survivor_that_is_no_seed_says_so(lone_survivor):
     lone_survivor.start(n2, n3)
     n1.start()
 
-    assert "is no seed" in lone_survivor.reasons_to_wait(n1)
+    assert "is not a seed" in lone_survivor.reasons_to_wait(n1)
 
 
 def test_restored_seeds_all_vote_from_the_start(site, backup):

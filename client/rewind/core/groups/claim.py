@@ -161,7 +161,7 @@ class PartitionClaim:
             self.window.mark_read(last)
 
     def put_data(self, held: HeldEvent, event: Event, now_us: int) -> None:
-        """Go on with an event whose data was read again."""
+        """Continue with an event whose data was read again."""
         del self._loading[held]
         self.window.load(held, event)
         self._begin(held, now_us)
@@ -525,7 +525,7 @@ class PartitionClaim:
 
     @property
     def release_due_us(self) -> int:
-        """When to release the claim, if it is stopped."""
+        """The time at which to release the claim, if it is stopped."""
         if self.stop_by_us is None:
             return NEVER_US
         return self.stop_by_us if self.delivered and not self.releasing else 0

@@ -66,7 +66,7 @@ class Reporting:
 
     @property
     def due_us(self) -> int:
-        """When to send the next report, if none is in flight."""
+        """The time of the next report, if none is in flight."""
         return min(self._heartbeat_us, self._outcomes_due_us)
 
     @property

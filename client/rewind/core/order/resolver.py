@@ -5,7 +5,7 @@ A *resolved timestamp* is a leader's promise that its partition stamps no furthe
 
 All ordered readers of a context share a resolver, and one answer serves them all. A request asks a node to resolve
 either a given timestamp or "now", its current time. At most one of each kind is in flight to a node. Leaders are looked
-up anew for each request, so a request that waits at a failed leader does not delay the question to its successor.
+up again for each request, so a request that waits at a failed leader does not delay the question to its successor.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,7 @@
-"""Catching up: the last past event is held back until it is known to be the last, but never for long."""
+"""A subscription's receive buffer: its checkpoint, and when it reports that it has caught up.
+
+The last past event is held back until it is known to be the last, but never for long.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -49,6 +52,81 @@ def elsewhere(lab: Any, partition: int) -> tuple[str, int]:
 
 def others(lab: Any, *partitions: int) -> list[int]:
     return [each for each in lab.cluster.partitions if each not in partitions]
+
+
+def test_ranges_without_events_cost_no_memory_and_move_the_checkpoint(one: Any) -> None:
+    watcher = one.subscribe(types=["A"], eager=False)
+    add(one, "s", 1, kind="A")
+    add(one, "s", 50, kind="B")
+    one.settle()
+    before = watcher.inbox.checkpoint
+
+    (event,) = watcher.take()
+    after = watcher.inbox.checkpoint
+    add(one, "s", 5, kind="B")
+    one.settle()
+
+    assert event.position == 1
+    assert before == "cluster-1/1/1:0"
+    assert after == "cluster-1/1/1:51"
+    assert watcher.inbox.checkpoint == "cluster-1/1/1:56"
+    assert not watcher.inbox._queue
+
+
+def test_a_range_without_events_extends_the_one_that_is_being_read(one: Any) -> None:
+    append = one.calls.append("s", [NewEvent("A", b""), NewEvent("A", b"")], ANY, None)
+    one.core.append(append, one.now_us)
+    one.run(append)
+    watcher = one.subscribe(types=["A"], eager=False)
+    one.settle()
+
+    watcher.take(1)
+    add(one, "s", 5, kind="B")
+    one.settle()
+    between = watcher.inbox.checkpoint
+    watcher.take(1)
+
+    assert between == "cluster-1/1/1:1"
+    assert watcher.inbox.checkpoint == "cluster-1/1/1:7"
+
+
+def test_a_checkpoint_within_a_range_says_what_was_handed_out(one: Any) -> None:
+    append = one.calls.append("s", [NewEvent("A", b""), NewEvent("B", b""), NewEvent("A", b"")], ANY, None)
+    one.core.append(append, one.now_us)
+    one.run(append)
+    watcher = one.subscribe(types=["A"], eager=False)
+    one.settle()
+
+    watcher.take(1)
+
+    assert watcher.inbox.checkpoint == "cluster-1/1/1:1"
+    again = one.subscribe(after=watcher.inbox.checkpoint, types=["A"])
+    one.settle()
+    assert [(event.position, event.version) for event in again.events] == [(3, 3)]
+
+
+def test_caught_up_means_consumed_to_where_the_context_stood(lab: Any) -> None:
+    for number in range(40):
+        add(lab, f"s{number}")
+    watcher = lab.subscribe(eager=False)
+    at_first = watcher.inbox.caught_up
+
+    lab.settle()
+    watcher.take(39)
+    before = watcher.inbox.caught_up
+    watcher.take()
+
+    assert not at_first
+    assert not before
+    assert watcher.inbox.caught_up
+
+
+def test_a_subscription_to_an_empty_context_is_caught_up(lab: Any) -> None:
+    watcher = lab.subscribe()
+
+    lab.settle()
+
+    assert watcher.inbox.caught_up
 
 
 def test_the_last_event_waits_until_every_partition_was_heard(lab: Any) -> None:

@@ -13,7 +13,7 @@ from rewind_node.storage.errors import StorageFailedError
 def test_data_that_cannot_be_read_is_a_finding_unless_it_was_damaged_on_purpose(
     monkeypatch: pytest.MonkeyPatch, damaged: bool
 ) -> None:
-    def fail(_: Any) -> None:
+    def fail(*_: Any) -> None:
         raise StorageFailedError("its dump ended with 7")
 
     monkeypatch.setattr(verdict, "read_stored_data", fail)

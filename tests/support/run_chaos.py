@@ -14,13 +14,14 @@ import shutil
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 from chaos import report
 from chaos.faults.kinds import Capability
-from chaos.machines import NotServingError, Scratch, Shape, missing_capabilities
+from chaos.machines import PAUSE_MS, NotServingError, Scratch, Shape, missing_capabilities
 from chaos.plan import ALL_KINDS, available, draw, draw_each, rolling_upgrade, scripted
 from chaos.plants import PLANTS
 from chaos.run import play
@@ -31,7 +32,7 @@ from rewind_node.local.local_cluster import interrupt_on_termination
 RUN_S = 300.0  # of faults: some sixty, and a hundred thousand calls; the verdict takes another minute
 LARGER_EVERY = 5
 ZONES = "abc"  # at even seeds
-HUGE = (".img", ".mdb", ".clock", ".so")
+HUGE = (".img", ".mdb", ".clock", ".so", ".entries")
 
 
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))  # commands stay on their lines
@@ -42,6 +43,8 @@ HUGE = (".img", ".mdb", ".clock", ".so")
 @click.option("--each", is_flag=True, help="One run with one short fault of each kind.")
 @click.option("--kind", "wanted", multiple=True, metavar="KIND", help="Faults of this kind only; repeatable.")
 @click.option("--nodes", type=click.Choice(["3", "5"]), help="Nodes of a cluster. [default: 3; 5 at each fifth seed]")
+@click.option("--deletions/--no-deletions", default=True, help="Also delete and back up. [default: unless mixed]")
+@click.option("--pause-ms", type=click.IntRange(min=1), default=PAUSE_MS, help="A worker's mean pause between calls.")
 @click.option(
     "--with-version",
     "another",
@@ -70,6 +73,8 @@ def main(
     each: bool,
     wanted: tuple[str, ...],
     nodes: str | None,
+    deletions: bool,
+    pause_ms: int,
     another: Path | None,
     rolling: bool,
     clients_of: Path | None,
@@ -95,7 +100,7 @@ def main(
         until_s = time.monotonic() + seconds
         bug = PLANTS.get(plant or course_of or "")
         if bug is not None:
-            seed = bug.seed
+            seed, deletions = bug.seed, bug.needs_deletions
         while not done or (not (each or bug or rolling) and time.monotonic() < until_s and len(done) != runs):
             if bug is not None:
                 faults = scripted(seed, bug.course)
@@ -108,6 +113,7 @@ def main(
             spares = int(any(fault.kind.needs is Capability.MOVES for fault in faults))
             zones = "" if seed % 2 else ZONES
             shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of, zones=zones)
+            shape = replace(shape, pause_ms=pause_ms, deletions=deletions and not (another or clients_of))
             done.append(_run(seed, faults, shape, place, missing, plant or "", keep))
             if report_file is not None:
                 report.write(report_file, done, missing)

@@ -12,6 +12,7 @@ It reads commands from standard input and replies on standard output, one line e
 """
 
 import asyncio
+import os
 import sys
 import threading
 import time
@@ -22,16 +23,18 @@ from typing import Any
 
 import rewind
 from chaos.consumers import Consumer, Member, Subscriber, remember_memberships
+from chaos.deletions.workload import DeletionWorker
 from chaos.group_requests import overhear
 from chaos.journal import Journal
 from chaos.plants import having
 from chaos.shells import AsyncioShell, BlockingShell, Job, Shell, run_asyncio, run_blocking
 from chaos.work import Knowledge, Worker
-from chaos.workload_data import CONTEXTS, GROUPS
+from chaos.workload_data import CONTEXTS, GROUPS, WITH_DELETIONS
 from rewind import RewindError
 
 CLIENTS_MAX = 1000  # client IDs in one process
 WORKERS = 7
+DELETER_SPEED = 3  # The one worker that deletes makes as many calls as this many others.
 SUBSCRIBERS = 2  # in each context
 CONNECT_S = 5.0
 RETRY_S = 0.2
@@ -93,6 +96,11 @@ class Process:
             stopping = lambda: self._stopping  # noqa: E731 - asked again and again
             worker = Worker(client, shells, beliefs, self._journal, random, self._pause_s, stopping)
             jobs.append(lambda worker=worker: self._work(worker))  # type: ignore[misc]
+        if os.environ.get(WITH_DELETIONS):
+            pace = Random(f"{self._seed}/d"), self._pause_s / DELETER_SPEED, lambda: self._stopping
+            deleter = DeletionWorker(self._client, shells[CONTEXTS[0]], self._journal, *pace)
+            self._working += 1
+            jobs.append(lambda: self._work(deleter))
         for number in range(SUBSCRIBERS * len(CONTEXTS)):
             client, random = self._client + WORKERS + number, Random(f"{self._seed}/s{number}")
             kept = self._kept / f"{number}.checkpoint"
@@ -114,7 +122,7 @@ class Process:
         threading.Thread(target=self._read_commands, daemon=True).start()
         return jobs
 
-    async def _work(self, worker: Worker) -> None:
+    async def _work(self, worker: Worker | DeletionWorker) -> None:
         await worker.run()
         self._working -= 1
 

@@ -12,7 +12,7 @@ from signal import SIGCONT, SIGSTOP
 
 from chaos.client import CLIENTS_MAX
 from chaos.network import Network
-from chaos.workload_data import WITHOUT_MARKS
+from chaos.workload_data import WITH_DELETIONS, WITHOUT_MARKS
 from rewind_node.local.parent_death import dying_with_this_process
 
 TESTS = Path(__file__).parents[1]
@@ -76,6 +76,7 @@ class Fleet:
         pause_ms: int,
         bug: str,
         marks: bool = True,
+        deletions: bool = False,
     ) -> None:
         self.clients = [
             ClientProcess(f"c{number + 1}", number + 1, KINDS[number % len(KINDS)], directory)
@@ -88,6 +89,7 @@ class Fleet:
         self._pause_ms = pause_ms
         self._bug = bug
         self._variables = {"PYTHONFAULTHANDLER": "1", WITHOUT_MARKS: "" if marks else "1"}
+        self._variables[WITH_DELETIONS] = "1" if deletions else ""
 
     @property
     def journals(self) -> list[Path]:

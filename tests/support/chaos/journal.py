@@ -38,6 +38,8 @@ from histories.history import (
     SeenEvent,
 )
 
+from chaos.deletions.calls import DeletionCalls
+
 Tag = tuple[int, int]  # a client, and the number of its operation
 Line = list[Any]
 
@@ -109,6 +111,7 @@ class Journaled:
     history: History = field(default_factory=History)
     surprises: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
+    deletions: DeletionCalls = field(default_factory=DeletionCalls)
 
     @property
     def operations(self) -> int:
@@ -214,6 +217,9 @@ class _Reader:
     def surprise(self, fields: Line) -> None:
         self._told.surprises.append(fields[0])
 
+    def deletions(self, fields: Line) -> None:
+        self._told.deletions.add(*fields)
+
     # Subscriptions.
 
     def scan(self, fields: Line) -> None:
@@ -303,6 +309,7 @@ _READ: dict[str, Callable[[_Reader, Line], None]] = {
     "scanned": _Reader.scanned,
     "count": _Reader.count,
     "surprise": _Reader.surprise,
+    "deletions": _Reader.deletions,
     "scan": _Reader.scan,
     "event": _Reader.event,
     "mark": _Reader.mark,

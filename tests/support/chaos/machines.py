@@ -39,7 +39,8 @@ class Shape:
     """The size of a run. `spares`: machines for nodes that join later. `zones`: letters, given to nodes in turn.
 
     `another`: the `rewind-node` of another version, which nodes alternate with ours. `rolling`: all nodes start with
-    it. `clients_of`: the checkout of another version, which half of the clients run.
+    it. `clients_of`: the checkout of another version, which half of the clients run. `deletions`: see
+    `chaos.deletions`.
     """
 
     nodes: int = 3
@@ -51,6 +52,7 @@ class Shape:
     rolling: bool = False
     clients_of: Path | None = None
     zones: str = ""
+    deletions: bool = False
 
 
 def missing_capabilities(directory: Path) -> dict[Capability, str]:
@@ -137,10 +139,11 @@ def _build(
         nodes.append(ChaosNode(name, port, path, host=host, disk=disk, clock=clock, spare=name not in initial))
         nodes[-1].zone = shape.zones[number % len(shape.zones)] if shape.zones else ""
     in_clients = bool(bug) and PLANTS[bug].in_clients
-    program = program_with(bug) if bug and not in_clients else PROGRAM
+    in_nodes = "" if in_clients else bug
+    program = program_with(in_nodes, directory if shape.deletions else None) if in_nodes or shape.deletions else PROGRAM
     cluster = Cluster(nodes, shape.partitions, net, shim, program, shape.another, rolling=shape.rolling)
     stack.callback(cluster.kill)
-    pace = {"seed": seed, "pause_ms": shape.pause_ms, "marks": not cluster.mixed}
+    pace = {"seed": seed, "pause_ms": shape.pause_ms, "marks": not cluster.mixed, "deletions": shape.deletions}
     fleet = Fleet(shape.clients, cluster.servers, directory, net, **pace, bug=bug if in_clients else "")
     for client in fleet.clients[: shape.clients // 2]:
         client.checkout = shape.clients_of

@@ -35,6 +35,7 @@ class Bug:
     seed: int
     course: tuple[tuple[float, str, float], ...]
     in_clients: bool = False
+    needs_deletions: bool = False
 
 
 WITHOUT_JOURNAL = Change(
@@ -309,9 +310,9 @@ BUGS = (
 PLANTS = {bug.plant.name: bug for bug in BUGS}
 
 
-def program_with(name: str) -> tuple[str, ...]:
-    """Return the command of a node that has a bug."""
-    return (*NODE_PROGRAM, name)
+def program_with(name: str, entries: Path | None = None) -> tuple[str, ...]:
+    """Return the command of a node that has a bug, if `name` is not empty, and copies its log entries to `entries`."""
+    return (*NODE_PROGRAM, name, str(entries or ""))
 
 
 @contextmanager

@@ -5,6 +5,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from chaos.deletions.ending import DeletionEnding
+from chaos.deletions.operator import Operator
 from chaos.faults.kinds import Capability, Fault, World
 from chaos.harness_client import HarnessClient
 from chaos.health import HealthWatch
@@ -30,13 +32,19 @@ def play(
         stack.callback(client.close)  # before the network goes, or it dials these addresses elsewhere
         start_nodes(world)
         client.open()
+        ending = None
+        if shape.deletions:
+            operator = Operator(world.cluster, directory)
+            stack.callback(operator.stop_backups)
+            operator.start()
+            ending = DeletionEnding(world, operator, directory)
         for each in world.fleet.clients:
             world.fleet.start(each)
         world.note("the cluster serves, clients are starting")
         with HealthWatch(world) as health:
             healed_s = _inject_faults(world, list(faults), health)
         world.note("all is healed")
-        verdict = reach(world, client, [directory / "harness.journal"], healed_s)
+        verdict = reach(world, client, [directory / "harness.journal"], healed_s, ending)
         verdict.health_checked_s = health.checked_s
         for text, period_s in health.findings.items():
             verdict.findings.append(Finding("falsely well", text, *(int(each * 1e6) for each in period_s)))

@@ -4,11 +4,15 @@ The store has everything, including group state. The dump is what operators can 
 """
 
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from histories.logs import StoredLog, log_of_store, logs_of_dump, views_of
+from histories.uncompacted import EventKey, LoggedEvent, UncompactedLogs, events_of
 
 from chaos.nodes import ChaosNode
+from rewind_cluster.entry import Entry
+from rewind_cluster.errors import DamagedError
 from rewind_node.local.local_cluster import PROGRAM
 from rewind_node.partition.group_table import GroupTable
 from rewind_node.storage.data_directory import DataDirectory
@@ -18,26 +22,32 @@ from rewind_node.storage.store import Store
 
 @dataclass(slots=True)
 class StoredData:
-    """The stored data of one node. `differences` lists where its dump disagrees with its store."""
+    """The stored data of one node. `differences` lists where its dump disagrees with its store.
+
+    `logs` have the original entries in place of compacted ones. `events` are those that each partition really holds.
+    """
 
     logs: list[StoredLog] = field(default_factory=list)
     differences: list[str] = field(default_factory=list)
+    events: dict[int, dict[EventKey, LoggedEvent]] = field(default_factory=dict)
     file_bytes: int = 0
     log_bytes: int = 0  # of all entries together
 
 
-def read_stored_data(node: ChaosNode) -> StoredData:
+def read_stored_data(node: ChaosNode, entries: UncompactedLogs) -> StoredData:
     """Read a node's stored data. Raises `StorageError` or `DamagedError` if it cannot be opened."""
     holding = StoredData()
     dumped = {log.partition: log for log in _dump(node)}
     directory = DataDirectory.open(node.disk.path)
     try:
         for partition in directory.store.partitions():
-            log = _log(directory.store, partition, node.name)
+            log = _log(directory.store, partition, node.name, entries)
             holding.logs.append(log)
-            holding.log_bytes += _bytes(directory.store, log)
+            rows = _readable_entries(directory.store, partition)
+            holding.log_bytes += sum(len(entry.data) for entry in rows)
+            holding.events[partition] = {key: event for entry in rows for key, event in events_of(entry).items()}
             other = dumped.get(partition)
-            if other is None or [each.digest for each in other.entries] != [each.digest for each in log.entries]:
+            if other is None or [each.digest for each in other.entries] != [each.digest.hex() for each in rows]:
                 text = f"the dump of {node.name} shows another log of partition {partition} than its store holds"
                 holding.differences.append(text)
                 log.damage.append(text)  # a corrupt key causes this, so a corrupted node is allowed it
@@ -49,14 +59,18 @@ def read_stored_data(node: ChaosNode) -> StoredData:
     return holding
 
 
-def _log(store: Store, partition: int, name: str) -> StoredLog:
-    log = log_of_store(store, partition, name)
+def _log(store: Store, partition: int, name: str, entries: UncompactedLogs) -> StoredLog:
+    log = log_of_store(store, partition, name, originals=entries.originals)
     log.groups = views_of(GroupTable(store.groups(partition))) if partition else None
     return log
 
 
-def _bytes(store: Store, log: StoredLog) -> int:
-    return sum(len(store.entry(log.partition, entry.index)) for entry in log.entries)
+def _readable_entries(store: Store, partition: int) -> list[Entry]:
+    """Return a log's entries as they are stored, up to the first corrupt one, which `log_of_store` reports."""
+    rows: list[Entry] = []
+    with suppress(DamagedError):
+        rows.extend(map(Entry.decode, store.scan_entries(partition, 1, store.last_index(partition))))
+    return rows
 
 
 def _dump(node: ChaosNode) -> list[StoredLog]:

@@ -8,16 +8,19 @@ stopped, and `histories.checker` compares the clients' history with each node's 
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import starmap
 from pathlib import Path
 
 from histories.checker import check
 from histories.logs import StoredLog
+from histories.uncompacted import UncompactedLogs
 
+from chaos.deletions.ending import DeletionEnding, without_events_of
 from chaos.faults.kinds import World
 from chaos.harness_client import HarnessClient
 from chaos.journal import Journaled, read_journals
 from chaos.placement import Status, misplaced, voters_of
-from chaos.stored_data import read_stored_data
+from chaos.stored_data import StoredData, read_stored_data
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageError
 
@@ -36,6 +39,7 @@ MEMORY_BYTES_MAX = 512 << 20  # nodes that had served some hundred thousand call
 SHORTENED = 0.1  # the factor for these timeouts after a first finding
 POLL_S = 0.1
 TIMESTAMPS_AHEAD = "event timestamps are"
+RETENTION_PAUSED = "so retention by age is "
 FOREVER_US = 1 << 62
 
 
@@ -69,13 +73,16 @@ class Verdict:
     health_checked_s: float = 0.0  # see `HealthWatch.checked_s`
     placed: dict[int, set[str]] = field(default_factory=dict)  # the nodes that vote in each partition in the end
     strikes: list[tuple[str, bool]] = field(default_factory=list)  # see `World`
+    deletions: dict[str, int] = field(default_factory=dict)  # see `DeletionEnding.counts`
 
     def found(self, kind: str, text: str) -> None:
         """Record a finding."""
         self.findings.append(Finding(kind, text))
 
 
-def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: float) -> Verdict:
+def reach(
+    world: World, client: HarnessClient, journals: list[Path], healed_s: float, ending: DeletionEnding | None
+) -> Verdict:
     """Return the verdict on a run whose last fault was healed at the monotonic time `healed_s`."""
     verdict = Verdict(strikes=world.strikes)
     _check_service(verdict, world, client, healed_s)
@@ -89,6 +96,8 @@ def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: f
     for text in world.fleet.end(END_S):
         verdict.found("call never ends", text)
     client.close()
+    if ending is not None:
+        verdict.findings += starmap(Finding, ending.collect())
     world.cluster.supervise()
     world.cluster.stop()
     for node in world.cluster.nodes:
@@ -99,7 +108,7 @@ def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: f
         verdict.found("broke down", text)
     verdict.ends = world.cluster.ends
     verdict.lost = [f"{node.name}: {node.lost}" for node in world.cluster.nodes if node.lost]
-    _check(verdict, world, [*journals, *world.fleet.journals])
+    _check(verdict, world, [*journals, *world.fleet.journals], ending)
     return verdict
 
 
@@ -146,9 +155,10 @@ def _check_all_well(verdict: Verdict, world: World, time_factor: float) -> None:
 
 
 def _attention(world: World, status: Status | None) -> list[str]:
-    """Return a node's attention lines, without the true one about timestamps that a wall clock has carried ahead."""
+    """Return a node's attention lines, without the true ones about a wall clock that has jumped."""
     lines = status["attention"] if status else ["it does not answer"]
-    return [line for line in lines if not (world.wall_jumped and TIMESTAMPS_AHEAD in line)]
+    excused = [TIMESTAMPS_AHEAD] * world.wall_jumped + [RETENTION_PAUSED] * world.wall_changed
+    return [line for line in lines if not any(text in line for text in excused)]
 
 
 def _check_memory(verdict: Verdict, world: World) -> None:
@@ -198,14 +208,35 @@ def _behind(verdict: Verdict, world: World, since_s: float) -> Iterator[str]:
             yield f"partition {partition} on {name} has applied {own} of {commits[partition]}"
 
 
-def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
+def _check(verdict: Verdict, world: World, journals: list[Path], ending: DeletionEnding | None = None) -> None:
     verdict.told = read_journals(journals)
     for text in verdict.told.surprises:
         verdict.found("surprise", text)
-    logs: list[StoredLog] = []
+    stored = _read_nodes(verdict, world, ending.entries if ending else UncompactedLogs())
+    logs = [log for held in stored.values() for log in held.logs]
+    logs = [log for log in logs if log.node in verdict.placed.get(log.partition, {log.node})]
+    logs = _without_latent_damage(verdict, world, logs)
+    started_s = time.monotonic()
+    if not world.damaged:
+        _check_copies(verdict, world, logs)
+    if ending is not None:
+        calls = verdict.told.deletions
+        verdict.findings += starmap(Finding, ending.check(stored, logs, calls))
+        verdict.deletions = dict(ending.counts)
+        logs = [without_events_of(ending.contexts(calls), log) for log in logs]
+    for violation in check(verdict.told.history, logs, voters=world.cluster.replicas, steady=world.steady):
+        times = [(each.begun_us, each.ended_us or FOREVER_US) for each in violation.operations] or [(0, FOREVER_US)]
+        when = min(begun for begun, _ in times), max(ended for _, ended in times)
+        verdict.findings.append(Finding(violation.kind, str(violation), *when))
+    verdict.check_s = time.monotonic() - started_s
+
+
+def _read_nodes(verdict: Verdict, world: World, entries: UncompactedLogs) -> dict[str, StoredData]:
+    """Return the data of each node that can be read, and check its size and its dump."""
+    stored = {}
     for node in world.cluster.alive:
         try:
-            held = read_stored_data(node)
+            held = stored[node.name] = read_stored_data(node, entries)
         except (StorageError, DamagedError) as error:
             text = f"what {node.name} holds cannot be read: {error}"
             if node in world.damaged:  # injected corruption, on a page that the node never read
@@ -213,7 +244,6 @@ def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
             else:
                 verdict.found("broke down", text)
             continue
-        logs += [log for log in held.logs if node.name in verdict.placed.get(log.partition, {node.name})]
         verdict.sizes[node.name] = held.file_bytes, held.log_bytes
         if held.file_bytes > FILE_BYTES_MAX + FILE_SHARE_MAX * held.log_bytes:
             text = f"the data file of {node.name} has {held.file_bytes} bytes, its logs {held.log_bytes}"
@@ -221,17 +251,7 @@ def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
         for text in held.differences:
             if node not in world.damaged:
                 verdict.found("diverged replica", text)
-    logs = _without_latent_damage(verdict, world, logs)
-    started_s = time.monotonic()
-    voters = world.cluster.replicas
-    if not world.damaged:
-        _check_copies(verdict, world, logs)
-    violations = check(verdict.told.history, logs, voters=voters, steady=world.steady)
-    for violation in violations:
-        times = [(each.begun_us, each.ended_us or FOREVER_US) for each in violation.operations] or [(0, FOREVER_US)]
-        when = min(begun for begun, _ in times), max(ended for _, ended in times)
-        verdict.findings.append(Finding(violation.kind, str(violation), *when))
-    verdict.check_s = time.monotonic() - started_s
+    return stored
 
 
 def _check_copies(verdict: Verdict, world: World, logs: list[StoredLog]) -> None:

@@ -15,6 +15,7 @@ def jump(world: World, random: Random, seconds: float) -> Course:
     assert node.clock is not None
     ahead_s = random.choice((-DAY_S, DAY_S))
     world.note(f"the wall clock of {node.name} jumps by {ahead_s // DAY_S:+} day")
+    world.wall_changed = True
     world.wall_jumped |= ahead_s > 0
     node.clock.set_wall(ahead_s)
     yield seconds

@@ -16,7 +16,7 @@ from chaos.run import play
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
 
 SEED = 11
-SHAPE = Shape(pause_ms=120)  # a third of the load of `tox -e chaos`: other tests run beside it
+SHAPE = Shape(pause_ms=160, deletions=True)  # a quarter of the load of `tox -e chaos`: other tests run beside it
 CALLS_MIN = 1000
 
 
@@ -37,6 +37,7 @@ def test_real_nodes_keep_every_promise_through_one_fault_of_each_kind(
     assert not found, "\n".join(found)
     assert len(rows) == len(faults), "each fault ran and was healed"
     assert verdict.told.operations >= CALLS_MIN
+    assert verdict.deletions["recovery points"] > 0
     assert Path(scratch).exists() is False, "nothing is left behind"
 
 

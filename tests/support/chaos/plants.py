@@ -18,6 +18,7 @@ from rewind_node.core.node import Node
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.health.attention import attention
 from rewind_node.loop import turn
+from rewind_node.partition.hiding import hide_in_part
 from rewind_node.partition.replica import Replica
 from rewind_node.storage import lmdb_engine
 from rewind_node.storage.journal import Journal
@@ -305,6 +306,46 @@ BUGS = (
         ),
         2,
         ((3.0, "cannot dial out", 14.0), (20.0, "far behind", 14.0), (41.0, "disk lost, refilled slowly", 14.0)),
+    ),
+    Bug(
+        _bug(
+            "old file kept",
+            "a defragmentation keeps the old data file under another name",
+            "deleted events stay in the data directory after `gone_before` has passed them",
+            11,
+            (
+                Change(
+                    LmdbEngine._replace_file,
+                    """
+                    + (self._path / DATA_FILE).rename(self._path / f"old-{new_file.stat().st_mtime_ns}.mdb")
+                      new_file.rename(self._path / DATA_FILE)
+                    """,
+                ),
+            ),
+        ),
+        1,
+        ((10.0, "kill -9 of one", 2.0),),
+        needs_deletions=True,
+    ),
+    Bug(
+        _bug(
+            "erased events read",
+            "a read of a stream hides erased events only once they are compacted",
+            "erased data is served for some seconds after the erasure was acknowledged",
+            11,
+            (
+                Change(
+                    hide_in_part,
+                    """
+                    - if not skipped and not deletions.erased:
+                    + if not skipped:
+                    """,
+                ),
+            ),
+        ),
+        1,
+        ((15.0, "kill -9 of one", 2.0),),
+        needs_deletions=True,
     ),
 )
 PLANTS = {bug.plant.name: bug for bug in BUGS}

@@ -105,6 +105,8 @@ class DeletionWorker:
             raise
         outcome, position = (ACKNOWLEDGED, result.position) if result else (REFUSED, 0)
         self._journal.write(*record, *write._replace(ended_us=now_us(), outcome=outcome, position=position))
+        if operation != "append":
+            await self._read_stream(shell, stream)  # It precedes the compaction, so the node must hide the events.
 
     async def _append(self) -> None:
         shell, stream = await self._open(self._any_context()), self._stream()
@@ -158,7 +160,9 @@ class DeletionWorker:
     # Reads.
 
     async def _read(self) -> None:
-        shell, stream = await self._open(self._any_context()), self._stream()
+        await self._read_stream(await self._open(self._any_context()), self._stream())
+
+    async def _read_stream(self, shell: Shell, stream: str) -> None:
         is_fresh, begun_us = self._random.random() < 0.7, now_us()
         consistency = "linearizable" if is_fresh else "any"
         events, _ = await shell.read(stream, after=None, consistency=consistency, timeout=self._timeout())

@@ -59,7 +59,7 @@ class ClusterOperator(Store):
         return rows
 
     def health(self, timeout: float | None = None) -> Status:
-        """Return a status. During an upgrade, prefer a node of 0.3.0 or later: older ones report health too early."""
+        """Return a status. During an upgrade, prefer a node of 0.3.0 or later, whose health checks are stricter."""
         status: Status = dict(self.status(timeout=timeout))
         if "well" not in status:  # A node before 0.3.0 does not send this field.
             for row in status["nodes"]:

@@ -5,11 +5,13 @@ which takes 100 ms or more per value. So a large entry is split: its first `PIEC
 whole entry, and the rest into table `pieces`. The log's table thus always has one row per entry, and most entries are
 small enough to stay whole.
 
-The number of pieces depends only on the entry's size. With pages larger than 4 KiB, as on some Arm kernels, the first
-pieces fill a page each and the last ones are empty, because 4 KiB values would leave half of such a page unused.
+An entry always has as many pieces as it would need with pages of 4 KiB, so a reader can compute their number from the
+entry's size alone. Some Arm kernels have larger pages, which values of 4 KiB would leave half unused. There each piece
+takes a whole page of the entry's bytes until they run out, and the remaining pieces are empty.
 
-The entry's digest proves that its pieces are complete, belong to it, and are in order. Each piece's value also ends
-with its key, so that a corrupt key can be distinguished from the valid ones that it hides.
+The entry's digest proves that its pieces are complete, belong to it, and are in order. It does not cover their keys,
+and one corrupt key can misdirect LMDB's binary search, which then misses valid rows too (see `damaged_keys`). So each
+piece's value ends with a copy of its key: a row whose key differs from that copy is the corrupt one.
 """
 
 from collections.abc import Iterator
@@ -37,7 +39,10 @@ def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Itera
 
 
 def size_of(stored: bytes) -> int:
-    """Return the full size of an entry, given its row in the log's table."""
+    """Return the full size of an entry, given its row in the log's table.
+
+    Only a row of exactly `PIECE_BYTES` can have further pieces. Its header then gives the size, unless it is corrupt.
+    """
     if len(stored) != PIECE_BYTES or index_of(stored) is None:
         return len(stored)
     body_bytes: int = HEADER.unpack_from(stored)[_BODY_BYTES_FIELD]
@@ -56,6 +61,7 @@ def reassemble(reader: TablesReader, partition: int, index: int, stored: bytes) 
 def delete_pieces(engine: Tables, partition: int, first: int, last: int) -> None:
     """Delete the pieces of entries `first` to `last`, including rows that a corrupt key has put out of order."""
     start, stop = KEY.pack(partition, first, 0), KEY.pack(partition, last + 1, 0)
+    # Deleting a corrupt row can reveal pieces that the search has missed, so repeat until neither step finds any.
     while engine.delete_range(PIECES, start, stop) or delete_out_of_order(engine, PIECES, start, is_piece):
         pass
 

@@ -1,4 +1,8 @@
-"""Replica catch-up: a learner's backlog of appends, the transfer rate, and the sizes of logs."""
+"""Trackers for replica catch-up, in which a learner copies a partition's log from the leader.
+
+`Backlog` lets the learner's node throttle the copy. `TransferRate` measures its speed, and `Sizes` estimates how many
+bytes a log has.
+"""
 
 from collections import deque
 from collections.abc import Mapping
@@ -20,13 +24,16 @@ SAMPLES_BYTES_MAX = 512 * 1024  # limits the samples of large entries, because o
 
 
 class Backlog:
-    """A learner's queue of received appends, by which the receiver also throttles a catch-up.
+    """A queue of `Append` messages (Raft's AppendEntries) between the network and a learner's Raft core.
 
-    To Raft, the queued appends are still in flight. They are not acknowledged, so the leader stops when its
-    catch-up window is full. It sends more only to outrun a growing log; that excess is processed at once.
+    Storing a copied log competes with the node's other partitions. So the messages wait here until the throttle
+    (`placement.throttle`) delivers them, usually one *slice* at a time: the entries and bytes that `RaftOptions` allows
+    for one step of a catch-up. Queued messages are not acknowledged, so the leader pauses when its window is full.
 
-    The queue sits in front of the learner's Raft core. `ends_copy` is set when the newest queued append reaches the
-    leader's commit index, and so completes the catch-up.
+    While the log grows, the leader sends extra messages beyond that window, so that the learner still gains on it. The
+    queue does not grow with them: `step` makes room by delivering the oldest messages at once, despite the throttle.
+
+    `ends_copy` is set if the newest queued message reaches the leader's commit index, and so completes the catch-up.
     """
 
     def __init__(self, raft: Raft, options: RaftOptions) -> None:
@@ -122,6 +129,7 @@ class Sizes:
         """Return about how many bytes a replica's log holds."""
         known, before = self._at_load.get(replica.partition, (None, 0))
         if known is not replica:
+            # The estimate is of the log as it is now, so the changes since loading are taken out of it.
             before = 0
             with suppress(DamagedError):  # the scrub finds the corruption too, and starts the repair
                 before = max(0, _estimate(replica) + replica.freed_bytes - replica.logged_bytes)
@@ -130,6 +138,7 @@ class Sizes:
 
 
 def _estimate(replica: Replica) -> int:
+    """Return a log's estimated size in bytes: the mean size of sampled entries, times the number of entries."""
     last = replica.applied  # later entries may be in memory only
     size = read = 0
     for index in sample_indexes(last):

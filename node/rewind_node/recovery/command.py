@@ -2,7 +2,8 @@
 
 With `--cluster` it *prepares* a stopped node's directory: it marks the logs there as those from which a new cluster is
 to be bootstrapped (see `preparation`). Without `--cluster` it only describes the directory. A *survivor* is a node of
-the old cluster that `--lost` does not name.
+the old cluster that `--lost` does not name. The entries of a log that *count* are those that the new cluster may
+inherit: in a damaged log, none behind the damage.
 """
 
 import json
@@ -37,7 +38,12 @@ NO_CLUSTER = "the data directory {} belongs to no cluster: run this on a node th
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Arguments:
-    """The command's own options, as they were typed."""
+    """The command's own options, as they were typed.
+
+    Three of them give the reason for a recovery: `lost` names nodes whose data is gone, `snapshot_time` is for a
+    rollback to disk snapshots, and `verify` searches the logs for damage. `accept_loss` names partitions that may be
+    recovered without a voter's log.
+    """
 
     cluster: str | None
     lost: Sequence[str]
@@ -63,7 +69,7 @@ def recover(options: NodeOptions, arguments: Arguments) -> None:
 
 
 def _parse(arguments: Arguments) -> Recovery:
-    """Return the options that are stored, or raise `UsageError`."""
+    """Validate the options, and return those that a preparation stores in the directory. Raises `UsageError`."""
     has_reason = arguments.lost or arguments.snapshot_time is not None or arguments.verify
     if arguments.undo and (has_reason or arguments.accept_loss):
         raise UsageError("--undo reverts the whole preparation: leave out the other options")
@@ -88,7 +94,11 @@ def _items(given: Sequence[str]) -> list[str]:
 
 
 def _run(store: Store, options: NodeOptions, arguments: Arguments, recovery: Recovery) -> tuple[Any, list[str]]:
-    """Do what the options ask for, and return the result as JSON and as text."""
+    """Undo, prepare or only describe a recovery, and return the result as JSON and as lines of text.
+
+    `plan_recovery` checks the directory and computes the preparation without writing it, so that it can be described
+    in any case. `prepare_recovery` then writes it, but only if `--cluster` was given.
+    """
     cluster_id, before = arguments.cluster or preparation.source_cluster(store), read_prepared(store)
     if cluster_id is None:
         raise UsageError(NO_CLUSTER.format(options.data_dir))
@@ -99,6 +109,7 @@ def _run(store: Store, options: NodeOptions, arguments: Arguments, recovery: Rec
         return document, [f"this node's cluster was already recovered from cluster {cluster_id}: nothing to do"]
     prepared = preparation.plan_recovery(store, cluster_id, recovery)
     if arguments.verify:
+        # The first plan has refused a wrong directory before this slow scan. The second includes the damage found.
         damaged = preparation.find_damage(store, lambda each: click.echo(f"verifying partition {each}", err=True))
         recovery = Recovery(recovery.lost, recovery.snapshot_time, recovery.accept_loss, damaged)
         prepared = preparation.plan_recovery(store, cluster_id, recovery)
@@ -112,6 +123,7 @@ def _run(store: Store, options: NodeOptions, arguments: Arguments, recovery: Rec
 
 
 def _undo(store: Store, options: NodeOptions, cluster_id: str) -> tuple[Any, list[str]]:
+    """Revert a preparation, and return the result as `_run` does. Raises `UsageError` after the new bootstrap."""
     if preparation.source_cluster(store) != cluster_id and not preparation.is_recovered_from(store, cluster_id):
         preparation.plan_recovery(store, cluster_id, Recovery())  # This raises for another cluster's directory.
     if preparation.undo_recovery(store):
@@ -162,7 +174,7 @@ def _document(store: Store, options: NodeOptions, report: LogReport | None) -> d
 
 
 def _retentions(store: Store, report: LogReport) -> list[dict[str, Any]]:
-    """Return the retention policies that a directory knows of, which a recovery ends."""
+    """Return the old cluster's retention policies. A recovery turns them off, so the operator must set them again."""
     cluster_map = old_cluster_map(store, report.logs) if report.nodes else None
     if cluster_map is None:
         return []
@@ -178,6 +190,7 @@ def _retentions(store: Store, report: LogReport) -> list[dict[str, Any]]:
 
 
 def _description(document: dict[str, Any], report: LogReport) -> Iterator[str]:
+    """Yield the lines that name the old cluster and its nodes, and a table of where each log ends."""
     yield f"cluster    {report.source_cluster}"
     if report.nodes:
         yield f"nodes      {', '.join(sorted(node.name for node in report.nodes))}"
@@ -194,6 +207,7 @@ def _description(document: dict[str, Any], report: LogReport) -> Iterator[str]:
 
 
 def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -> Iterator[str]:
+    """Yield warnings about mistyped names and data that would be lost, and then the operator's next step."""
     known = {text for node in report.nodes for text in (node.name, node.id)}
     if report.nodes and (unknown := sorted(set(report.lost) - known)):
         yield f"warning: this directory knows no node named {listed(unknown)}; check --lost"
@@ -228,7 +242,11 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
 
 
 def _retention_command(policy: dict[str, Any]) -> str:
-    """Return the command that sets a policy. It accepts six digits, so a longer age is rounded up to a larger unit."""
+    """Return the command line that sets a retention policy again.
+
+    `--max-age` takes a count of at most six digits and a unit. The age is rounded up in each unit, so that no event
+    expires earlier than before. Of the counts that fit, the most exact one is chosen, and among equals the smallest.
+    """
     age = "never"
     if age_us := (policy["max_age_seconds"] or 0) * 1_000_000:
         ages = [(-(-age_us // unit_us), unit, unit_us) for unit, unit_us in UNITS_US.items()]

@@ -108,6 +108,7 @@ class AsyncStore:
     ) -> None:
         self._target = target
         self._tracing = tracing
+        # A store from `with_context` borrows the connections of the store that made it, its `lender`.
         self._engine = lender.engine if lender else LoopEngine(target.addresses, PROGRAM, Keychain(target.credentials))
         self._ownership = Ownership(self._engine, repr(self), lender)
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
@@ -236,6 +237,7 @@ class AsyncStore:
             self._calls.failed(append, error)
             del append  # avoids a reference cycle through the error's traceback
             raise
+        # If the outcome becomes unknown, this lets a retry by the same task be deduplicated.
         append.submitter = self._calls.deduplicator, asyncio.current_task(future.get_loop())
         if self._ownership.owner is not None:
             self._ownership.track(future)

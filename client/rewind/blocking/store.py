@@ -83,6 +83,7 @@ class Store:
     def __init__(self, target: Target, tracing: Tracing | None = None, lender: Ownership[Engine] | None = None) -> None:
         self._target = target
         self._tracing = tracing
+        # A store from `with_context` borrows the connections of the store that made it, its `lender`.
         self._engine = lender.engine if lender else Engine(target.addresses, PROGRAM, Keychain(target.credentials))
         self._ownership = Ownership(self._engine, repr(self), lender)
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
@@ -212,6 +213,7 @@ class Store:
         """
         self._engine.check_open()
         append = self._calls.append(stream, events, expected, timeout)
+        # If the outcome becomes unknown, this lets a retry by the same caller be deduplicated.
         append.submitter = self._calls.deduplicator, this_caller()
         try:
             future = self._engine.start(append)

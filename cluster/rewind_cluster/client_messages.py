@@ -148,6 +148,7 @@ class MapIs:
     level: int = FIRST  # the cluster's feature level
     ancestors: tuple[Text, ...] = ()  # the IDs of the clusters that it was restored or recovered from
     expiring: tuple[Number, ...] = ()  # the contexts that have or have had a retention policy
+    splits: tuple[Number, ...] = ()  # for each ancestor, into how many partitions each of its own was split
 
 
 @message(CLIENT_CODEC, 12)

@@ -56,6 +56,14 @@ class Events(NamedTuple):
         ids = self.ids[start * ID_BYTES : stop * ID_BYTES]
         return _new_events((ids, self.types[start:stop], self.datas[start:stop], metadatas))
 
+    def select(self, numbers: Sequence[int]) -> "Events":
+        """Return the events with these numbers, counted from 0."""
+        ids, types, datas, metadatas = self
+        if metadatas is not None and not any(metadatas := [metadatas[number] for number in numbers]):
+            metadatas = None
+        ids = b"".join([ids[number * ID_BYTES : (number + 1) * ID_BYTES] for number in numbers])
+        return _new_events((ids, [types[each] for each in numbers], [datas[each] for each in numbers], metadatas))
+
 
 class _Columns(msgspec.Struct, array_like=True, gc=False):
     """Packed events. Fields that a later version adds are ignored."""

@@ -2,7 +2,7 @@
 
     offset  size  field
          0     1  kind                1 noop, 2 membership, 3 records
-         1     1  format              1, or 2 if compacted
+         1     1  format              1, 2 if compacted, 3 if split
          2     2  reserved            0
          4     4  context             number of the context, 0 for none
          8     8  term
@@ -28,12 +28,18 @@ covers (8 bytes), its horizon (8), and the digest of the original entry (16), wh
 - A *gap* replaces adjacent entries of one term, and has no events. It has the index, the digest and the last timestamp
   of the last of them.
 
+A *split* entry replaces an entry in one of the partitions that `restore --split` has made of its own. It has only that
+partition's events, but keeps the positions, the event count and the timestamp. Its records number these events without
+holes, and its body ends with a trailer: each event's offset in the original entry (4 bytes each), the number of events
+(4), the digest of the original entry (16), and the CRC-32 of all that (4). It needs no snapshot, so its horizon is 0.
+
 The digests detect corruption by disks, memory and networks, at the speed of a memory copy. They do not protect against
 deliberate forgery: anyone who can write to a log is trusted.
 """
 
+from collections.abc import Sequence
 from enum import IntEnum
-from struct import Struct
+from struct import Struct, pack, unpack_from
 from typing import Any
 from zlib import crc32
 
@@ -51,6 +57,9 @@ ENTRY_FORMAT = 1
 COMPACTED_FORMAT = 2
 COMPACTED_PREFIX = Struct(">QQ16s")  # The first index, the horizon, and the original entry's digest.
 COMPACTED_BODY_AT = HEADER_BYTES + COMPACTED_PREFIX.size
+SPLIT_FORMAT = 3
+_OFFSET = Struct(">I")
+_SPLIT_END = Struct(">I16sI")  # A trailer ends with the number of events, the original entry's digest, and a checksum.
 DIGEST_BYTES = 16
 NO_DIGEST = bytes(DIGEST_BYTES)  # The first entry's `previous_digest`.
 
@@ -86,11 +95,22 @@ class Entry(msgspec.Struct, frozen=True):
     data: bytes
     first_index: int
     horizon: int
+    is_split: bool = False
 
     @property
     def body(self) -> memoryview:
-        """The body's bytes, without the prefix of a compacted entry, not copied."""
+        """The body's bytes, without the prefix of a compacted entry or the trailer of a split one, not copied."""
+        if self.is_split:
+            return memoryview(self.data)[HEADER_BYTES : _trailer_start(self.data)]
         return memoryview(self.data)[COMPACTED_BODY_AT if self.horizon else HEADER_BYTES :]
+
+    @property
+    def event_offsets(self) -> Sequence[int]:
+        """For each event as the records number them, its distance from the entry's first position and timestamp."""
+        if not self.is_split:
+            return range(self.event_count)
+        start = _trailer_start(self.data)
+        return unpack_from(f">{(len(self.data) - _SPLIT_END.size - start) // _OFFSET.size}I", self.data, start)
 
     @property
     def is_gap(self) -> bool:
@@ -153,6 +173,19 @@ class Entry(msgspec.Struct, frozen=True):
         """Return the gap that replaces the entries from `first_index` to this one. `body` has the records to keep."""
         return self._compacted(first_index, previous_digest, horizon, body, has_events=False)
 
+    def as_split(self, body: bytes, offsets: Sequence[int] = ()) -> "Entry":
+        """Return the split entry that replaces this one. `body` has the records, with the events at `offsets`."""
+        assert self.kind is RECORDS
+        assert not self.horizon
+        trailer = pack(f">{len(offsets) + 1}I", *offsets, len(offsets)) + self.digest
+        body = b"".join((body, trailer, CHECKSUM.pack(crc32(trailer))))
+        body_digest = digest(body)
+        place = (self.context, self.term, self.index, self.first_position, self.event_count)
+        fields = (*place, len(body), self.timestamp, body_digest, self.previous_digest)
+        sealed = HEADER.pack(RECORDS, SPLIT_FORMAT, 0, *fields) + body_digest[: CHECKSUM.size]
+        data = b"".join((sealed, CHECKSUM.pack(crc32(sealed)), body))
+        return msgspec.structs.replace(self, data=data, is_split=True)
+
     def trimmed(self, first_index: int, previous_digest: bytes = NO_DIGEST) -> "Entry":
         """Return the rest of this gap, from `first_index` on.
 
@@ -201,8 +234,10 @@ class Entry(msgspec.Struct, frozen=True):
         if stored_digest != body_digest:
             raise DamagedError(f"the body of entry {index} fails its digest")
         if entry_format != ENTRY_FORMAT or kind not in _KINDS:
+            fields = (context, term, index, first_position, event_count, timestamp, previous)
+            if entry_format == SPLIT_FORMAT and kind == RECORDS:
+                return cls(RECORDS, *fields, _unpack_trailer(data)[1], data, index, 0, is_split=True)
             if entry_format == COMPACTED_FORMAT and kind == RECORDS:
-                fields = (context, term, index, first_position, event_count, timestamp, previous)
                 first_index, horizon, original_digest = _unpack_prefix(body, index, event_count)
                 return cls(RECORDS, *fields, original_digest, data, first_index, horizon)
             raise DamagedError(f"entry {index} has unknown kind {kind} or format {entry_format}; upgrade this node")
@@ -219,6 +254,31 @@ def _unpack_prefix(body: memoryview, index: int, event_count: int) -> tuple[int,
     if not 1 <= first_index <= index < horizon or (event_count and first_index != index):
         raise DamagedError(f"the compacted entry {index} cannot begin at {first_index} and have the horizon {horizon}")
     return first_index, horizon, original_digest
+
+
+def _trailer_start(data: bytes) -> int:
+    end = len(data) - _SPLIT_END.size
+    return end - _OFFSET.size * int(_OFFSET.unpack_from(data, end)[0])
+
+
+def _unpack_trailer(data: bytes) -> tuple[int, bytes]:
+    """Return the number of events and the original digest from a split entry's trailer, or raise `DamagedError`."""
+    count, original_digest, checksum = _SPLIT_END.unpack_from(data, len(data) - _SPLIT_END.size)
+    start = _trailer_start(data)
+    if start < HEADER_BYTES or crc32(data[start : -CHECKSUM.size]) != checksum:
+        raise DamagedError("the trailer of a split entry fails its checksum")
+    return count, original_digest
+
+
+def count_holes_before(data: bytes, position: int) -> int:
+    """Return how many of a split entry's positions belong to other partitions and precede one of its events.
+
+    `position` is the one that the event would have without holes. Only header and trailer are verified.
+    """
+    number = position - read_position_and_timestamp(data)[0]
+    if not 0 <= number < _unpack_trailer(data)[0]:
+        raise DamagedError(f"a split entry has no event number {number}")
+    return int(_OFFSET.unpack_from(data, _trailer_start(data) + number * _OFFSET.size)[0]) - number
 
 
 def is_compacted(data: bytes) -> bool:

@@ -20,7 +20,7 @@ from rewind_cluster.group_messages import (
     unpack_rows_of,
     unpack_waits,
 )
-from rewind_cluster.names import CONTEXT_NUMBER_MAX
+from rewind_cluster.names import CONTEXT_NUMBER_MAX, check_stream_name
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.wire import UINT_MAX, check_shape
 
@@ -33,6 +33,7 @@ class GroupOperation(IntEnum):
     RESET = 3
     DELETE = 4
     REPLAY = 5
+    PRUNE = 6
 
 
 class Claim(NamedTuple):
@@ -91,13 +92,26 @@ class Replay(NamedTuple):
     discard: bool
 
 
-Operation = Claim | Settle | Reset | Delete | Replay
+class Prune(NamedTuple):
+    """The removal of what a split has copied into this partition although it is a sibling's. It ends the claim.
+
+    `positions` are those of failed and parked events, and `streams` those of backlogs.
+    """
+
+    context: int
+    group: str
+    positions: Sequence[int]
+    streams: Sequence[str]
+
+
+Operation = Claim | Settle | Reset | Delete | Replay | Prune
 
 _SHAPES: dict[int, tuple[type[Any], tuple[type, ...]]] = {
     GroupOperation.CLAIM: (Claim, (int, str, bytes, int, int, int)),
     GroupOperation.SETTLE: (Settle, (int, str, int, list, list, list, list, bool)),
     GroupOperation.RESET: (Reset, (int, str, int)),
     GroupOperation.DELETE: (Delete, (int, str, int)),
+    GroupOperation.PRUNE: (Prune, (int, str, list, list)),
     GroupOperation.REPLAY: (
         Replay,
         (int, str, list, bool, bool),
@@ -160,5 +174,8 @@ def _unpack(operation_type: type[Any], kinds: tuple[type, ...], payload: Sequenc
     if operation_type is Replay:
         context, group, positions, is_all, discard = fields
         return Replay(context, group, None if is_all else unpack_numbers(positions), discard)
+    if operation_type is Prune:
+        context, group, positions, streams = fields
+        return Prune(context, group, unpack_numbers(positions), list(map(check_stream_name, streams)))
     operation: Operation = operation_type(*fields)
     return operation

@@ -13,7 +13,7 @@ from msgspec import Meta
 from xxhash import xxh3_128_digest
 
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.names import CONTEXT_NUMBER_MAX, PARTITIONS_MAX
+from rewind_cluster.names import CONTEXT_NUMBER_MAX, CONTROL, PARTITIONS_MAX
 from rewind_cluster.wire import ENCODER, Number, Text
 
 ANCESTORS_MAX = 8  # Each adds a number per partition to the bootstrap record, which every peer handshake carries.
@@ -22,6 +22,7 @@ REASONS_MAX = 8  # A report needs no more reasons to wait, because any one holds
 TERM_MAX = 1 << 62  # The new cluster's terms go on from the reported ones, and must fit 64 bits.
 
 T = TypeVar("T")
+Split = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]  # This is the number of children of each data partition.
 
 
 class Ancestor(msgspec.Struct, frozen=True, array_like=True):
@@ -31,12 +32,19 @@ class Ancestor(msgspec.Struct, frozen=True, array_like=True):
     `limits`: by partition, the timestamp up to which the inherited entries are known to be the ones that the ancestor
     had committed. Its readers' checkpoints stay valid up to this *checkpoint limit*.
     `recovered`: it was replaced by a recovery, so its remaining nodes must not go on.
+    `split`: the number of this cluster's partitions that each of the ancestor's data partitions has become.
     """
 
     cluster_id: Text
     until: Number
     limits: Annotated[tuple[Number, ...], Meta(max_length=PARTITIONS_MAX + 1)]
     recovered: bool = False
+    split: Split = 1
+
+    def after_split(self, split: int) -> "Ancestor":
+        """Return this ancestor for a cluster in which each data partition is split once more."""
+        limits = (self.limits[CONTROL], *(limit for limit in self.limits[1:] for _ in range(split)))
+        return msgspec.structs.replace(self, limits=limits, split=self.split * split)
 
 
 # The oldest ancestor comes first, and the source cluster last.
@@ -146,11 +154,22 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
     reasons: Annotated[tuple[Text, ...], Meta(max_length=REASONS_MAX)] = ()
     report_id: bytes = b""
     no_retention: bool = False  # The node was restored with `--no-retention`.
+    split: Split = 1  # The node was restored with this `--split`. `partitions` and `ancestors` include its effect.
 
     @property
     def has_logs(self) -> bool:
         """Whether the node has anything that a new cluster could inherit."""
         return self.until != 0 or any(log.index for log in self.logs)
+
+
+def children(partition: int, split: int) -> range:
+    """Return the partitions that a split makes of one. Partition 0 stays as it is."""
+    return range(1) if partition == CONTROL else range((partition - 1) * split + 1, partition * split + 1)
+
+
+def parent_of(partition: int, split: int) -> int:
+    """Return the partition from which a split has made this one."""
+    return (partition - 1) // split + 1
 
 
 def logs_digest(report: LogReport | None) -> bytes:

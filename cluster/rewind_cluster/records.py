@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 from xxhash import xxh3_64_intdigest
 
 from rewind_cluster.columns import Counts, are_counts
+from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, InvalidArgumentError
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
@@ -45,6 +46,7 @@ class RecordKind(IntEnum):
     WATERMARK = 7
     SNAPSHOT = 8  # A part of the state that compaction removes from the log; see `rewind_node.partition.snapshots`.
     GONE = 9  # Deleted data is in no node's files; see `rewind_node.partition.pending_deletions`.
+    SIBLING_DELETION = 10  # A split has given the entry's deletion to another partition. The payload is empty.
     CONTEXT = 16  # A context was created. This and all later kinds occur only in partition 0.
     NODE = 17  # A node joined, or its name, addresses or feature level changed.
     LEVEL = 18  # For this and the next four kinds, see `rewind_cluster.control_records`.
@@ -264,6 +266,13 @@ def unpack_session(payload: Sequence[Any]) -> str:
     if type(payload[0]) is not str:
         raise DamagedError("a session's record names its client by something that is no text")
     return payload[0]
+
+
+def count_events(entry: Entry) -> int:
+    """Return how many events an entry holds. A compacted or split one may have more positions than that."""
+    if not entry.horizon:
+        return len(entry.event_offsets) if entry.is_split else entry.event_count
+    return sum(unpack_run(record.payload).event_count for record in iterate_body(entry.body) if record.kind == RUN)
 
 
 @native_fast_path(Record)

@@ -45,7 +45,8 @@ class Routing:
     def __init__(self) -> None:
         self.index = -1
         self.level = feature_levels.FIRST  # the cluster's feature level
-        self.ancestors: tuple[str, ...] = ()  # the IDs of the clusters that it was restored or recovered from
+        # The IDs of the clusters that it was restored or recovered from, and into how many each partition was split.
+        self.ancestors: dict[str, int] = {}
         self.expiring: frozenset[int] = frozenset()  # the contexts whose events may expire, or may have expired
         self.slots: Slots | None = None
         self.partitions: tuple[int, ...] = ()
@@ -103,12 +104,16 @@ class Routing:
         firsts = tuple(first for first, _ in ranges)
         if not firsts or firsts[0] != 0 or list(firsts) != sorted(set(firsts)) or firsts[-1] >= SLOTS:
             raise ProtocolError("the map's slots do not begin with 0, or are out of order")
+        if not all(1 <= split <= len(ranges) for split in message.splits):
+            raise ProtocolError("the map's partitions cannot be the result of its splits")
         self.slots = Slots(firsts, tuple(partition for _, partition in ranges))
         self.partitions = tuple(sorted(set(self.slots.partitions)))
         self.addresses = {node_id: address for node_id, _, address in nodes}
         self.names = {node_id: name for node_id, name, _ in nodes}
         self.replicas = {partition: tuple(node_ids) for partition, node_ids in replicas}
         self.level = message.level
-        self.ancestors = message.ancestors
+        self.ancestors = dict.fromkeys(message.ancestors, 1) | dict(
+            zip(message.ancestors, message.splits, strict=False)
+        )
         self.expiring = frozenset(message.expiring)
         self.index = message.index

@@ -3,9 +3,12 @@
 A token or checkpoint is a string with a cluster's ID and a position for each partition. This cluster has inherited the
 positions of such an *ancestor* unchanged, so an old token means the same events here, but only up to each partition's
 *checkpoint limit*. Beyond it the ancestor may have had events that were lost, and whose positions now belong to others.
+
+If the restore has split the partitions, each child has inherited its parent's positions. So an old position applies to
+all of them.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
 from rewind.core.request_types import ReadConsistency
@@ -13,6 +16,7 @@ from rewind.core.requests import Request
 from rewind.core.seek import SeekResult, seek_checkpoint_limit
 from rewind.errors import InvalidArgument, StaleCheckpoint
 from rewind.tokens import Origin, make_token, parse_token
+from rewind_cluster.lineage import children
 from rewind_cluster.names import shown
 
 T = TypeVar("T")
@@ -30,10 +34,12 @@ class OldTokens:
 
     Build the call from what `convert` returns. Before the call sends or returns anything, execute `requests` and pass
     their results to `verify`. The object is truthy while it has old tokens that are not verified yet.
+
+    `ancestors` maps each ancestor's ID to the number of children of its partitions. `partitions` are the context's.
     """
 
     def __init__(
-        self, origin: Origin, ancestors: Collection[str], partitions: Collection[int], timeout_us: int
+        self, origin: Origin, ancestors: Mapping[str, int], partitions: Collection[int], timeout_us: int
     ) -> None:
         self._origin = origin
         self._ancestors = ancestors
@@ -51,8 +57,18 @@ class OldTokens:
         origin, positions = parse_token(kind, given)
         if origin.cluster_id not in self._ancestors:
             return given
+        positions = self._in_children(positions, self._ancestors[origin.cluster_id])
         self._tokens.append(_OldToken(kind, given, origin.cluster_id, positions))
         return make_token(Origin(self._origin.cluster_id, origin.context), positions)
+
+    def _in_children(self, positions: dict[int, int], split: int) -> dict[int, int]:
+        """Return an ancestor's positions in this cluster's partitions. An ordered context is in only one child."""
+        inherited: dict[int, int] = {}
+        for parent, position in positions.items():
+            own = [child for child in children(parent, split) if child in self._partitions]
+            # A partition that the context does not have stays in the token, so that the call refuses it as usual.
+            inherited |= dict.fromkeys(own or children(parent, split)[:1], position)
+        return inherited
 
     def requests(self) -> list[tuple[int, Request]]:
         """Return the numbered requests for the checkpoint limits that the tokens must be compared with."""

@@ -28,6 +28,7 @@ from rewind_cluster.backups.sealing import Seal
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import microseconds
 from rewind_cluster.errors import TooLargeError
+from rewind_cluster.records import count_events
 
 COMPRESSION_LEVEL = 1  # Level 3 saves 3 % more, at two thirds of the speed.
 FULL_BYTES = 32 * 1024 * 1024  # With one more block of the largest size and the table, a file stays under its limit.
@@ -108,7 +109,7 @@ class ChainWriter:
         block = Block(partition, *indexes, first.timestamp, len(data), 0, stored_bytes, count_deletions(entries))
         self._blocks.append((block, compressed))
         self._blocks_bytes += stored_bytes
-        self.events += sum(entry.event_count for entry in entries)
+        self.events += sum(map(count_events, entries))
         self.entry_bytes += len(data)
 
     def finish(self, until_us: int | None, bootstrap_record: bytes) -> NewFile:

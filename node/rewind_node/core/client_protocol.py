@@ -224,6 +224,7 @@ class ClientProtocol:
             state.map.level,
             ancestors=tuple(ancestor.cluster_id for ancestor in state.map.bootstrap_record.ancestors),
             expiring=tuple(state.map.retentions),
+            splits=tuple(ancestor.split for ancestor in state.map.bootstrap_record.ancestors),
         )
 
     # Handshake.

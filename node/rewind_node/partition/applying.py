@@ -6,7 +6,8 @@ replica's own. A mismatch is corruption and is never skipped. Operations on cons
 deterministically on every replica.
 
 A compacted entry lacks events and records, so applying one makes the replica incomplete until a snapshot follows; see
-`rewind_node.partition.snapshots`. Meanwhile versions and positions may jump.
+`rewind_node.partition.snapshots`. Meanwhile versions and positions may jump. A split entry lacks only the streams of
+other partitions, so its positions have holes, but the replica stays complete.
 
 The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.stream_index`.
 `checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.
@@ -164,6 +165,8 @@ class EventIndex:
                     event_offset = self._apply_run(entry, record, event_offset, applied)
                 else:
                     self._apply_other(entry, record, applied)
+            if entry.is_split:
+                event_offset = self._count_split_positions(entry, event_offset)
             if event_offset != entry.event_count:
                 raise self._mismatch(entry, f"it holds {event_offset} events, its header says {entry.event_count}")
             if event_offset:
@@ -186,14 +189,21 @@ class EventIndex:
         applied.settled.append(self.sessions.settle(appended_outcome(run, entry, record.offset)))
         return event_offset
 
+    def _count_split_positions(self, entry: Entry, events: int) -> int:
+        """Check a split entry whose records hold so many events, and return the number of its positions."""
+        offsets = entry.event_offsets
+        if len(offsets) != events or (events and offsets[-1] >= entry.event_count):
+            raise self._mismatch(entry, f"its trailer does not fit its {events} events")
+        if entry.event_count:
+            self._skip_positions(entry, entry.context, entry.first_position - 1)
+        return entry.event_count
+
     def _apply_other(self, entry: Entry, record: Record, applied: Applied) -> None:
         """Apply a record without events."""
         if not self.snapshots.is_complete and record.kind in SNAPSHOT_STATE_KINDS:
             return
-        if record.kind == RecordKind.DELETION:
-            self.snapshots.deletion_applied(entry)
-            self.deletions.apply(entry.context, entry.index, unpack_deletion(record.payload))
-            applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
+        if record.kind in (RecordKind.DELETION, RecordKind.SIBLING_DELETION):
+            self._apply_deletion(entry, record, applied)
         elif record.kind == RecordKind.WATERMARK:
             self._apply_watermark(entry, unpack_watermark(record.payload))
         elif record.kind == RecordKind.SNAPSHOT:
@@ -209,7 +219,9 @@ class EventIndex:
             refused = SessionRun(session, sequence, 1, entry.index, record.offset, low, answer)
             applied.settled.append(self.sessions.settle(refused))
         elif record.kind == RecordKind.GROUP:
-            applied.groups.append(self.groups.apply(entry.index, record.payload, self.position))
+            applied.groups.append(
+                self.groups.apply(entry.index, record.payload, self.position, is_split=entry.is_split)
+            )
         elif record.kind == RecordKind.MARK:
             marking = unpack_marking(record.payload)
             self.marks.apply(entry.context, marking.marks)
@@ -219,6 +231,12 @@ class EventIndex:
                 f"entry {entry.index} of partition {self.partition} holds a record of the unknown kind "
                 f"{record.kind}; upgrade this node"
             )
+
+    def _apply_deletion(self, entry: Entry, record: Record, applied: Applied) -> None:
+        self.snapshots.deletion_applied(entry)  # A sibling's counts too, because inherited snapshots include it.
+        if record.kind == RecordKind.DELETION:
+            self.deletions.apply(entry.context, entry.index, unpack_deletion(record.payload))
+            applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
 
     def _apply_watermark(self, entry: Entry, watermark: Watermark) -> None:
         context = watermark.context

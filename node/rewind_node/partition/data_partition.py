@@ -51,6 +51,7 @@ from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.contexts import DELETED, group_deletions
 from rewind_node.partition.expiry import due_position
+from rewind_node.partition.group_pruning import GroupPruner
 from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.pending_deletions import Gone, pack_gone
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
@@ -105,6 +106,7 @@ class DataPartition(Replica):
         self._outbox = outbox
         self._appender: Appender | None = None
         self._group_handler: GroupRequestHandler | None = None
+        self._pruner: GroupPruner | None = None  # While this is set, the leader serves no consumer group.
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
@@ -138,12 +140,14 @@ class DataPartition(Replica):
             return False
         if self._snapshot_requested:
             return self.applied == self.raft.log.last_index and not self.raft.transferring
+        if self._pruner is not None and self._pruner.has_work and appender.blocker(may_use_reserve=True) is None:
+            return True
         return (appender.has_proposals or bool(handler.unproposed)) and not self.raft.transferring
 
     @property
     def group_handler(self) -> GroupRequestHandler | None:
         """The handler of consumer group requests, while this replica leads."""
-        return None if self.raft.transferring else self._group_handler
+        return None if self.raft.transferring or self._pruner is not None else self._group_handler
 
     # Appends.
 
@@ -202,10 +206,13 @@ class DataPartition(Replica):
         self._group_handler = GroupRequestHandler(
             self.index, self._outbox, self._appender.blocker, self._now, self.raft.log.last_index
         )
+        if GroupPruner.is_needed(self.index, self.unapplied_entries()):
+            self._pruner = GroupPruner(self.index, self._ranges, self._map, self.raft.log.last_index)
 
     def resign(self) -> None:
         """Answer all pending requests when this replica stops leading."""
         self._snapshot_requested = False
+        self._pruner = None
         if self._appender is not None:
             self._appender.resign()
             self._appender = None
@@ -235,6 +242,14 @@ class DataPartition(Replica):
             appender.close_turn(wall_us)
         if handler.unproposed and not self.raft.transferring:
             handler.close_turn(partial(appender.log_records, wall_us=wall_us))
+        if self._pruner is not None and appender.blocker(may_use_reserve=True) is None:
+            self.guard(self._prune_groups, self._pruner, appender, wall_us)
+
+    def _prune_groups(self, pruner: GroupPruner, appender: Appender, wall_us: int) -> None:
+        if pruner.is_finished:
+            self._pruner = None
+        elif pruner.has_work and (body := pruner.next_records()):
+            appender.log_records(body, wall_us)
 
     def request_snapshot(self) -> bool:
         """Request a snapshot if deletions await compaction and the pause is over; return whether one is requested."""

@@ -47,6 +47,7 @@ def remove_events(entry: Entry, deletions: Deletions, horizon: int) -> Entry:
     body: list[bytes] = []
     kept: set[tuple[str, int]] = set()
     is_changed = False
+    event_offsets = entry.event_offsets
     for record in records:
         if record.kind == RUN:
             run, events = runs[record.offset], unpack_events(record.events)
@@ -57,7 +58,7 @@ def remove_events(entry: Entry, deletions: Deletions, horizon: int) -> Entry:
                 len(offsets) < len(names) or erased[:3] != events[:3] or _metadatas(erased) != _metadatas(events)
             )
             kept.update(names[offset] for offset in offsets)
-            body += _pack_runs(run, erased, offsets)
+            body += pack_stretches(run, erased, offsets, event_offsets[run.offset : run.offset + run.event_count])
         # A deletion stays as long as its tombstone, so that no replica can miss it.
         elif record.kind == RecordKind.DELETION and unpack_deletion(record.payload)[:2] in kept:
             body.append(bytes(entry.body[record.offset : record.offset + record.length]))
@@ -86,17 +87,23 @@ def _erases(deletions: Deletions, entry: Entry, stream: str, version: int) -> bo
     return any(first <= version <= last for first, last in ranges)
 
 
-def _pack_runs(run: RecordBatch, events: Events, offsets: Sequence[int]) -> Iterator[bytes]:
-    """Yield a record for each stretch of consecutive `offsets` of a run. Events of different parts stay apart."""
+def pack_stretches(
+    run: RecordBatch, events: Events, offsets: Sequence[int], in_entry: Sequence[int]
+) -> Iterator[bytes]:
+    """Yield the records of a partial entry for those events of a run that are at `offsets`.
+
+    `in_entry` has the offset of each of the run's events in its entry. A record is a stretch of consecutive positions.
+    Events of different parts stay apart.
+    """
     names = _stream_versions(run)
     parts = [part for part, count in enumerate(run.counts or [1] * len(run.streams)) for _ in range(count)]
     # Consecutive offsets differ from their places in the list by the same amount.
-    for _, pairs in groupby(enumerate(offsets), key=lambda pair: pair[1] - pair[0]):
+    for _, pairs in groupby(enumerate(offsets), key=lambda pair: in_entry[pair[1]] - pair[0]):
         stretch = [offset for _, offset in pairs]
         by_part = [list(group) for _, group in groupby(stretch, key=parts.__getitem__)]
         streams, versions = map(list, zip(*(names[group[0]] for group in by_part), strict=True))
         counts = None if len(by_part) == len(stretch) else list(map(len, by_part))
-        batch = RecordBatch(NO_SESSION, 0, 0, run.offset + stretch[0], streams, versions, counts, None)
+        batch = RecordBatch(NO_SESSION, 0, 0, in_entry[stretch[0]], streams, versions, counts, None)
         yield pack_run(batch, pack_events(events.slice(stretch[0], stretch[-1] + 1)))
 
 
@@ -175,14 +182,14 @@ def check_compacted(original: Entry, compacted: Entry, applied: AppliedDeletions
 
 
 def _events_by_position(entry: Entry) -> dict[int, _Event]:
-    found = {}
+    found, event_offsets = {}, entry.event_offsets
     for record in iterate_body(entry.body):
         if record.kind == RUN:
             run, events = unpack_run(record.payload), unpack_events(record.events)
             columns = zip(_stream_versions(run), events.types, events.datas, _metadatas(events), strict=True)
             for offset, ((stream, version), kind, data, metadata) in enumerate(columns):
                 event_id = events.ids[offset * ID_BYTES : (offset + 1) * ID_BYTES]
-                found[entry.first_position + run.offset + offset] = _Event(
+                found[entry.first_position + event_offsets[run.offset + offset]] = _Event(
                     stream, version, kind, event_id, data, metadata
                 )
     return found

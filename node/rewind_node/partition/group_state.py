@@ -24,7 +24,7 @@ import msgpack
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.group_messages import ATTEMPTS_MAX, GROUP_WINDOW, NO_MEMBER, PARKED_MAX, Backlog, Delay, Park, Waits
-from rewind_cluster.group_records import Claim, Replay, Settle
+from rewind_cluster.group_records import Claim, Prune, Replay, Settle
 
 Range = tuple[int, int]  # first and last position
 
@@ -71,6 +71,7 @@ class GroupState:
     """One group in one partition. `epoch` is the index of the entry with the newest claim or reset.
 
     `sequence` and `blocked_below` come from the owner's newest `Waits`, its report of delays and backlogs.
+    `needs_pruning` is set while the state is the parent partition's, after a split. It affects no operation.
     """
 
     checkpoint: int
@@ -84,6 +85,7 @@ class GroupState:
     backlogs: list[Backlog] = field(default_factory=list)
     sequence: int = 0
     blocked_below: int = 0
+    needs_pruning: bool = False
 
     @property
     def replays(self) -> list[int]:
@@ -300,6 +302,16 @@ class GroupState:
                 self.parked[position] = self.parked[position]._replace(replay=1)
         return len(chosen)
 
+    def prune(self, prune: Prune, index: int) -> None:
+        """Forget the events of sibling partitions, and end the claim, whose owner belongs to the parent's cluster."""
+        for position in prune.positions:
+            self.failed.pop(position, None)
+            self.parked.pop(position, None)
+        streams = set(prune.streams)
+        self.backlogs = [backlog for backlog in self.backlogs if backlog.stream not in streams]
+        self.owner, self.epoch, self.needs_pruning = NO_MEMBER, index, False
+        self._drop_timers()
+
     # Serialization.
 
     def pack(self) -> bytes:
@@ -308,7 +320,7 @@ class GroupState:
         parked = [(position, *parked) for position, parked in self.parked.items()]
         fields = (self.checkpoint, self.owner, self.epoch, self.max_attempts, self.settled, failed, parked)
         timers = [(position, *timer) for position, timer in self.timers.items()]
-        waits = (timers, self.backlogs, self.sequence, self.blocked_below)
+        waits = (timers, self.backlogs, self.sequence, self.blocked_below, *([True] if self.needs_pruning else []))
         packed: bytes = msgpack.packb((*fields, *waits) if any(waits) else fields)
         return packed
 
@@ -330,6 +342,7 @@ class GroupState:
                 [Backlog(*row) for row in backlogs],
                 sequence,
                 blocked_below,
+                any(waits[4:5]),
             )
         except Exception as error:  # the checksum was right, so this is a bug or a later version's format
             raise DamagedError(f"a group's state cannot be read: {error}") from error

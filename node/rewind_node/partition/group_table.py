@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.group_messages import GROUPS_MAX, NO_MEMBER
-from rewind_cluster.group_records import Claim, Delete, Operation, Reset, Settle, unpack_operation
+from rewind_cluster.group_records import Claim, Delete, Operation, Prune, Reset, Settle, unpack_operation
 from rewind_node.partition.group_state import GroupState, RefusedError
 from rewind_node.storage.store import GroupRow
 
@@ -55,14 +55,20 @@ class GroupTable:
 
     # Applying.
 
-    def apply(self, index: int, payload: Sequence[Any], head: Heads) -> Outcome:
-        """Apply one record and return its outcome. `head` returns a context's newest position at this log index."""
+    def apply(self, index: int, payload: Sequence[Any], head: Heads, *, is_split: bool = False) -> Outcome:
+        """Apply one record and return its outcome. `head` returns a context's newest position at this log index.
+
+        `is_split`: the record is inherited from a partition that was split.
+        """
         operation = unpack_operation(payload)
         try:
             outcome = self._apply(operation, index, head(operation.context))
         except RefusedError as refusal:
             return Outcome(refusal.code, str(refusal))
-        self._changed.add((operation.context, operation.group))
+        key = operation.context, operation.group
+        if is_split and key in self._states:
+            self._states[key].needs_pruning = True
+        self._changed.add(key)
         return outcome
 
     def _apply(self, operation: Operation, index: int, head: int) -> Outcome:
@@ -82,6 +88,9 @@ class GroupTable:
             return Outcome(unparked=state.settle(operation, head))
         if state is None:
             raise RefusedError(Code.GROUP_NOT_FOUND, f"there is no group {operation.group} in this partition")
+        if isinstance(operation, Prune):
+            state.prune(operation, index)
+            return DONE
         return Outcome(concerned=state.replay(operation))
 
     def _find_or_create(self, operation: Claim | Reset, checkpoint: int, head: int) -> GroupState:

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 
 from rewind_cluster.client_messages import ChunkRow
-from rewind_cluster.columns import pack_events, unpack_events
+from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.deletion.erasure import erase
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import NO_SESSION, RecordBatch
 from rewind_node.partition.deletion_table import StreamDeletions
-from rewind_node.partition.selection import LoggedRun, RemovedRun, streams_and_versions
+from rewind_node.partition.selection import LoggedRun, RemovedRun, SparseRun, streams_and_versions
 
 _NONE = StreamDeletions()
 
@@ -43,8 +43,12 @@ def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> 
         raise DamagedError(f"a run of {len(streams)} events holds {events.event_count}")
     rows = [deletions.get(stream, _NONE) for stream in streams]
     events = erase(events, [offset for offset, row in enumerate(rows) if row.is_erased(versions[offset])])
+    are_deleted = [version < row.first_version for version, row in zip(versions, rows, strict=True)]
+    if isinstance(logged, SparseRun):
+        yield _thin_out(logged, events, [offset for offset, is_deleted in enumerate(are_deleted) if not is_deleted])
+        return
     start = 0
-    for is_deleted, group in groupby(version < row.first_version for version, row in zip(versions, rows, strict=True)):
+    for is_deleted, group in groupby(are_deleted):
         stop = start + len(list(group))
         position, timestamp = logged.position + start, logged.timestamp + start
         if is_deleted:
@@ -55,3 +59,14 @@ def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> 
             )
             yield LoggedRun(position, timestamp, run, pack_events(events.slice(start, stop)))
         start = stop
+
+
+def _thin_out(logged: SparseRun, events: Events, kept: list[int]) -> SparseRun | RemovedRun:
+    """Return a run that has holes already, reduced to some of its events."""
+    if not kept:
+        return RemovedRun(logged.position, logged.last_position, logged.timestamp)
+    streams, versions = streams_and_versions(logged.run)
+    columns = [streams[number] for number in kept], [versions[number] for number in kept]
+    run = RecordBatch(NO_SESSION, 0, 0, logged.run.offset, *columns, None, None)
+    packed, offsets = pack_events(events.select(kept)), logged.offsets_of(kept)
+    return SparseRun(logged.position, logged.timestamp, run, packed, offsets=offsets, length=logged.length)

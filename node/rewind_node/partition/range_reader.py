@@ -1,8 +1,8 @@
 """Reading a context's events by position: ranges for `read_all` and subscriptions.
 
 Every read verifies the entry's checksums, that the entry matches its index row, and that rows and runs have no holes up
-to the newest position, except where compaction has removed events. A mismatch raises `DamagedError`: corrupt data is
-neither served nor skipped.
+to the newest position, except where compaction or a split has removed events. A mismatch raises `DamagedError`: corrupt
+data is neither served nor skipped.
 
 A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
 read the same entries at about the same time. The cache has entries as they were logged. Deleted and erased events are
@@ -10,7 +10,7 @@ hidden on the way out of it, so a deletion need not invalidate it.
 """
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from rewind_cluster.columns import size_of
@@ -20,7 +20,7 @@ from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.records import RecordKind, iterate_body, unpack_run
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.hiding import hide_in_run
-from rewind_node.partition.selection import LoggedRun, RemovedRun, Selection
+from rewind_node.partition.selection import LoggedRun, RemovedRun, Selection, SparseRun
 from rewind_node.storage.store import PositionRow, Store
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
@@ -56,7 +56,7 @@ class Range:
     rows: list[bytes] = field(default_factory=list)  # packed `EventRow`s
     size: int = 0  # the bytes in `rows`
     events: int = 0
-    deleted: int = 0  # This counts the range's positions whose events are deleted.
+    deleted: int = 0  # This counts the range's positions whose events are deleted, or in a sibling partition.
     expired: int = 0  # This is the context's low watermark: the position of its last expired event.
     is_blocked: bool = False  # Nothing was read, because the first event is missing and must not be skipped.
     cost: int = 0
@@ -112,6 +112,13 @@ class RangeReader:
                 if not _add_matches(found, runs, selection, limits, reverse=reverse) or found.is_full(limits):
                     break
         return found
+
+    def has_event(self, index: EventIndex, context: int, position: int) -> bool:
+        """Return whether readers get an event at a position."""
+        if not index.deletions.watermark(context).position < position <= index.position(context):
+            return False
+        runs, _ = next(self._entries(index, context, position - 1, 0, reverse=False))
+        return any(isinstance(each, LoggedRun) and each.events_within(position, position) for each in runs)
 
     def position_at(self, index: EventIndex, context: int, timestamp: int) -> int:
         """Return the position of a context's last event that is stamped `timestamp` or earlier, 0 for none.
@@ -211,9 +218,14 @@ def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits,
                 continue
             return False
         low, high = (1, found.through) if reverse else (found.through + 1, logged.last_position)
+        holes = logged.count_holes(low, high) if isinstance(logged, SparseRun) else 0
+        if holes and not limits.skips_missing:
+            found.is_blocked = found.through == found.after
+            return False
         row = selection.pick(logged, low, high)
         if row is not None and not found.try_add(row, limits):
             return False
+        found.deleted += holes
         found.through = logged.position - 1 if reverse else logged.last_position
         found.last_timestamp = logged.timestamp + (0 if reverse else found.through - logged.position)
         if found.is_full(limits):
@@ -233,6 +245,8 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
         row.count,
     ):
         raise DamagedError(f"the index of position {row.first_position} leads to another entry than {row.index}")
+    if entry.is_split and len(offsets := entry.event_offsets) < entry.event_count:
+        return _unpack_sparse(entry, offsets)
     runs: Runs = []
     offset = 0
     for record in iterate_body(entry.body):
@@ -251,6 +265,26 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
     elif offset != entry.event_count:
         raise DamagedError(f"entry {entry.index} holds {offset} events, its header says {entry.event_count}")
     return runs
+
+
+def _unpack_sparse(entry: Entry, offsets: Sequence[int]) -> Runs:
+    """Return the runs of a split entry with holes. Each spans the holes before it, and the last also those after it."""
+    runs: Runs = []
+    count = start = 0
+    for record in iterate_body(entry.body) if offsets else ():
+        if record.kind != RecordKind.RUN:
+            continue
+        run = unpack_run(record.payload)
+        if run.offset != count or (count := count + run.event_count) > len(offsets):
+            raise DamagedError(f"entry {entry.index} has a run at {run.offset} that does not fit its trailer")
+        stop = entry.event_count if count == len(offsets) else offsets[count - 1] + 1
+        own = [offset - start for offset in offsets[run.offset : count]]
+        place = entry.first_position + start, entry.timestamp + start
+        runs.append(SparseRun(*place, run, record.events, offsets=own, length=stop - start))
+        start = stop
+    if count != len(offsets):
+        raise DamagedError(f"entry {entry.index} holds {count} events, its trailer says {len(offsets)}")
+    return runs or [_removed(entry, 0, entry.event_count)]
 
 
 def _removed(entry: Entry, start: int, stop: int) -> RemovedRun:

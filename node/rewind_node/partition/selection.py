@@ -7,11 +7,13 @@ A run that matches entirely is sent as it is stored. From other runs the matchin
 `data` is never parsed, and a run without matches is not unpacked beyond its types.
 """
 
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
-from rewind_cluster.columns import ID_BYTES, Events, pack_events, size_of, unpack_events, unpack_types
+from rewind_cluster.columns import pack_events, size_of, unpack_events, unpack_types
 from rewind_cluster.errors import DamagedError, TooLargeError
 from rewind_cluster.names import TYPES_MAX, check_stream_name, check_type_name
 from rewind_cluster.ranges import EventRow, pack_row
@@ -42,6 +44,50 @@ class LoggedRun:
                 EventRow(self.position, self.timestamp, None, run.streams, run.first_versions, run.counts, self.events)
             )
         return self._whole
+
+    def events_within(self, first: int, last: int) -> range:
+        """Return the numbers of the run's events at the positions `first` to `last`."""
+        count = size_of(self.run.counts, len(self.run.streams))
+        return range(max(0, first - self.position), min(count, last - self.position + 1))
+
+    def offsets_of(self, numbers: Sequence[int]) -> list[int]:
+        """Return how far some of the run's events lie beyond `position`."""
+        return list(numbers)
+
+
+@dataclass(slots=True, kw_only=True)
+class SparseRun(LoggedRun):
+    """A run of a split entry. It spans `length` positions, but has events only at the `offsets` among them."""
+
+    offsets: Sequence[int]
+    length: int
+
+    @property
+    def last_position(self) -> int:
+        """The last position that it spans."""
+        return self.position + self.length - 1
+
+    @property
+    def whole(self) -> bytes:
+        """The packed row of all its events, built once for all readers."""
+        if self._whole is None:
+            streams, versions = streams_and_versions(self.run)
+            row = EventRow(self.position, self.timestamp, self.offsets, streams, versions, None, self.events)
+            self._whole = pack_row(row)
+        return self._whole
+
+    def events_within(self, first: int, last: int) -> range:
+        """Return the numbers of the run's events at the positions `first` to `last`."""
+        return range(bisect_left(self.offsets, first - self.position), bisect_right(self.offsets, last - self.position))
+
+    def offsets_of(self, numbers: Sequence[int]) -> list[int]:
+        """Return how far some of the run's events lie beyond `position`."""
+        return [self.offsets[number] for number in numbers]
+
+    def count_holes(self, first: int, last: int) -> int:
+        """Return how many of the positions `first` to `last` it spans without having an event there."""
+        spanned = min(last, self.last_position) - max(first, self.position) + 1
+        return spanned - len(self.events_within(first, last))
 
 
 class RemovedRun(NamedTuple):
@@ -74,8 +120,7 @@ class Selection:
     def pick(self, logged: LoggedRun, first: int, last: int) -> tuple[int, bytes] | None:
         """Return the count and packed row of a run's matching events within positions `first` to `last`, or None."""
         count = size_of(logged.run.counts, len(logged.run.streams))
-        within = range(max(0, first - logged.position), min(count, last - logged.position + 1))
-        offsets = self._offsets(logged, count, within)
+        offsets = self._offsets(logged, count, logged.events_within(first, last))
         if not offsets:
             return None
         if len(offsets) == count:
@@ -116,22 +161,16 @@ def streams_and_versions(run: RecordBatch) -> tuple[list[str], list[int]]:
 def _partial_row(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
     """Return the row of some of a run's events."""
     run = logged.run
-    ids, types, datas, metadatas = unpack_events(logged.events)
-    if len(types) != count:
-        raise DamagedError(f"a run of {count} events holds {len(types)}")
+    events = unpack_events(logged.events)
+    if events.event_count != count:
+        raise DamagedError(f"a run of {count} events holds {events.event_count}")
     streams, versions = streams_and_versions(run)
-    events = Events(
-        b"".join([ids[offset * ID_BYTES : (offset + 1) * ID_BYTES] for offset in offsets]),
-        [types[offset] for offset in offsets],
-        [datas[offset] for offset in offsets],
-        None if metadatas is None else [metadatas[offset] for offset in offsets],
-    )
     return EventRow(
         logged.position,
         logged.timestamp,
-        list(offsets),
+        logged.offsets_of(offsets),
         [streams[offset] for offset in offsets],
         [versions[offset] for offset in offsets],
         None,
-        pack_events(events),
+        pack_events(events.select(offsets)),
     )

@@ -45,12 +45,18 @@ _pack = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Snapshot).decode
 
 
-def pack_snapshot(snapshot: Snapshot, first_index: int) -> Iterator[bytes]:
-    """Yield the bodies of a snapshot's entries, the first of which gets index `first_index`."""
+def pack_snapshot(snapshot: Snapshot, first_index: int, parts: int = 0) -> Iterator[bytes]:
+    """Yield the bodies of a snapshot's entries, the first of which gets index `first_index`.
+
+    They are as few as possible, unless their number is given as `parts`.
+    """
     packed = _pack(snapshot)
-    for start in range(0, len(packed), PART_BYTES):
-        stop = start + PART_BYTES
-        yield pack_record(RecordKind.SNAPSHOT, (first_index, stop >= len(packed)), packed[start:stop])
+    size = -(-len(packed) // parts) if parts else PART_BYTES
+    parts = parts or -(-len(packed) // size)
+    for number in range(1, parts + 1):
+        yield pack_record(
+            RecordKind.SNAPSHOT, (first_index, number == parts), packed[(number - 1) * size : number * size]
+        )
 
 
 def unpack_part(payload: Sequence[Any]) -> tuple[int, bool]:
@@ -71,10 +77,15 @@ def read_snapshot(store: Store, partition: int, first: int, last: int) -> Snapsh
         if record is None or not is_part or unpack_part(record.payload) != (first, entry.index == last):
             raise DamagedError(f"entry {entry.index} of partition {partition} is no part of the snapshot at {last}")
         parts.append(record.events)
+    return decode_snapshot(b"".join(parts), f"at {last} of partition {partition}")
+
+
+def decode_snapshot(packed: bytes, where: str) -> Snapshot:
+    """Return the snapshot in the joined bytes of its parts, or raise `DamagedError`, which says `where` it is."""
     try:
-        return _decode(b"".join(parts))
+        return _decode(packed)
     except msgspec.MsgspecError as error:
-        raise DamagedError(f"the snapshot at {last} of partition {partition} cannot be read: {error}") from error
+        raise DamagedError(f"the snapshot {where} cannot be read: {error}") from error
 
 
 class SnapshotState:

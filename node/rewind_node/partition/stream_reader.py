@@ -13,7 +13,14 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 from rewind_cluster.client_messages import ChunkRow, Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
-from rewind_cluster.entry import HEADER_BYTES, Entry, is_compacted, read_position_and_timestamp
+from rewind_cluster.entry import (
+    HEADER_BYTES,
+    SPLIT_FORMAT,
+    Entry,
+    count_holes_before,
+    is_compacted,
+    read_position_and_timestamp,
+)
 from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX
@@ -25,6 +32,7 @@ from rewind_node.partition.hiding import hide_in_part
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
+_SPLIT = bytes([SPLIT_FORMAT])  # An entry's second byte is its format.
 FINGERPRINT_BYTES = ID_BYTES + 16  # A pending version conflict keeps each event's ID and hash, not the event.
 
 
@@ -47,6 +55,7 @@ class StoredRun:
     """A record of appends, verified and unpacked: the parts of one stream are often found in one record."""
 
     def __init__(self, data: bytes, offset: int, length: int) -> None:
+        self.split_entry = data if data[1:2] == _SPLIT else None
         position, timestamp = read_position_and_timestamp(data)
         record = unpack_record(data[HEADER_BYTES + offset : HEADER_BYTES + offset + length])
         if record.kind != RecordKind.RUN:
@@ -121,7 +130,8 @@ class StoredRuns:
         runs, key = self._runs, (index, offset)
         if key in runs:
             run = runs[key] = runs.pop(key) or StoredRun(store.entry(partition, index), offset, length)
-            return run.part(stream, first_version, event_count)
+            part = run.part(stream, first_version, event_count)
+            return part if run.split_entry is None else _after_holes(part, run.split_entry)
         if self._partial is not None and self._partial[0] == index:
             return self._partial[1].part(stream, row)
         data = store.entry(partition, index)
@@ -133,7 +143,14 @@ class StoredRuns:
             del runs[next(iter(runs))]
         runs[key] = None
         self.opened_bytes += length
-        return read_part(data, offset, length, stream, first_version, event_count)
+        part = read_part(data, offset, length, stream, first_version, event_count)
+        return _after_holes(part, data) if data[1] == SPLIT_FORMAT else part
+
+
+def _after_holes(part: ChunkRow, data: bytes) -> ChunkRow:
+    """Return a part of a split entry with its true position and timestamp, which its record does not have."""
+    holes = count_holes_before(data, part.position)
+    return ChunkRow(part.first_version, part.position + holes, part.timestamp + holes, part.events)
 
 
 class Part(NamedTuple):

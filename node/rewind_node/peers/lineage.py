@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from msgspec import structs
+
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import NO_DIGEST
@@ -59,6 +61,13 @@ class Seeds:
         if len({report.until for report in reports.values() if report.until}) > 1:
             times = {node: shown_time(microseconds(report.until)) for node, report in reports.items() if report.until}
             return f"the seeds were restored to different times: {self._by_value(times)}; give all the same --until"
+        splits = {node: report.split for node, report in reports.items() if report.partitions}
+        if len(set(splits.values())) > 1:
+            shown = {node: f"--split {split}" if split > 1 else "not split" for node, split in splits.items()}
+            return (
+                f"the seeds' logs are split differently: {self._by_value(shown)}; restore all with the same --split, "
+                "into empty directories"
+            )
         return ""
 
     def _by_value(self, values: Mapping[str, str]) -> str:
@@ -125,11 +134,10 @@ class Seeds:
         fork_points = tuple(self._fork_point(empty, partition) for partition in partitions)
         until = max(report.until for report in reports)
         limits = tuple(self._checkpoint_limit(partition) for partition in partitions)
-        older = [
-            Ancestor(each.cluster_id, each.until, tuple(map(min, each.limits, limits)), each.recovered)
-            for each in source.ancestors
-        ]
-        newest = Ancestor(source.source_cluster, until, limits, any(report.recovers for report in reports))
+        older = [structs.replace(each, limits=tuple(map(min, each.limits, limits))) for each in source.ancestors]
+        newest = Ancestor(
+            source.source_cluster, until, limits, any(report.recovers for report in reports), source.split
+        )
         lineage = Lineage(
             ancestors=(*older, newest)[-ANCESTORS_MAX:],
             fork_points=fork_points,

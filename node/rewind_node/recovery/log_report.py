@@ -85,6 +85,7 @@ def read_log_report(store: Store, prepared: Prepared) -> LogReport:
         snapshot_time=recovery.snapshot_time,
         accept_loss=recovery.accept_loss,
         no_retention=prepared.no_retention,
+        split=restore.split if restore else 1,
     )
 
 

@@ -21,14 +21,14 @@ from rewind_cluster.backups.errors import BackupError, MissingExtraError, NewerF
 from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.names import shown
+from rewind_cluster.names import PARTITIONS_MAX, shown
 from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
 from rewind_node.restore.logs import revert_to_finished
 from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.output import Output
-from rewind_node.restore.state import Restored, Undone, descends_from, finished_restore
+from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.errors import UnknownFormatError
 from rewind_node.storage.prepared import put_prepared, read_prepared, stored_bootstrap_record
@@ -57,6 +57,7 @@ class Arguments:
     force: bool
     follow: bool
     no_retention: bool = False
+    split: int = 1
     as_json: bool
 
 
@@ -64,9 +65,15 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
     """Restore into a node's data directory. Errors have the exit codes of the command."""
     if arguments.follow and arguments.until is not None:
         raise UsageError("--follow applies each new recovery point, so it cannot be combined with --until")
+    if not 1 <= arguments.split <= PARTITIONS_MAX:
+        raise UsageError(f"--split: each partition can become 1 to {PARTITIONS_MAX}, not {shown(arguments.split)}")
     until_us = None if arguments.until is None else parse_time_us("--until", arguments.until)
     options = RestoreOptions(
-        cluster_id=arguments.cluster, only=_parse_only(arguments.only), share=_share_of(node), force=arguments.force
+        cluster_id=arguments.cluster,
+        only=_parse_only(arguments.only),
+        share=_share_of(node),
+        force=arguments.force,
+        split=arguments.split,
     )
     output = Output(as_json=arguments.as_json, follows=arguments.follow)
     check_owner(node.data_dir)
@@ -134,8 +141,9 @@ def _already_done(store: Store, options: RestoreOptions, until_us: int | None) -
     """Return the result if exactly this restore has been done, so that a pod restarts without the repository."""
     if options.cluster_id is None or until_us is None:
         return None
-    if descends_from(store, options.cluster_id, until_us) and (record := stored_bootstrap_record(store)):
+    if descends_from(store, options.cluster_id, until_us, options.split) and (record := stored_bootstrap_record(store)):
         return Restored(options.cluster_id, until_us, record.partitions, (), 0, 0, Undone())
+    check_split(store, options.split)
     revert_to_finished(store, options.cluster_id, until_us)
     done = finished_restore(store)
     if done is None or (done.source_cluster, done.until_us) != (options.cluster_id, until_us):

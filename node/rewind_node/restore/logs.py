@@ -5,22 +5,29 @@ All seeds that are restored to one time must get equal logs, so a stored log alw
 stamped one above its predecessor, so it may be later than the restored time without showing it. Such entries *wait* in
 `Progress` until an entry of records follows them.
 
+With a split, each log is fed from its parent's (see `splitting`). The parts of a snapshot are split together, so they
+wait too, until the last has come.
+
 A *run* is one execution of a restore. Every commit leaves a state from which a later run resumes.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 
 from msgspec.structs import replace
 
 from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL
+from rewind_cluster.records import count_events
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
+from rewind_node.restore.splitting import Splitter, is_unfinished_snapshot
 from rewind_node.restore.state import Progress, commit_progress, last_timestamp, read_progress
-from rewind_node.storage.prepared import read_prepared
+from rewind_node.storage.prepared import Restore, read_prepared
 from rewind_node.storage.store import ReplicaState, Store
 
 COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and one fsync for so much costs little.
@@ -45,10 +52,17 @@ class RestoredLogs:
     """The logs of some partitions in a store. `commit` must store `progress` and commit the store.
 
     Opening them removes any entries after the timestamp `until`, which an interrupted run to a later time has left.
+    `restore` says how the backup's partitions are split.
     """
 
     def __init__(
-        self, store: Store, partitions: Iterable[int], until: int, progress: Progress, commit: Callable[[], None]
+        self,
+        store: Store,
+        partitions: Iterable[int],
+        until: int,
+        progress: Progress,
+        commit: Callable[[], None],
+        restore: Restore,
     ) -> None:
         self._store = store
         self._progress = progress
@@ -56,37 +70,67 @@ class RestoredLogs:
         self._uncommitted_bytes = 0
         self._rows = 0
         self._logs: dict[int, _Log] = {}
+        self._split = restore.split
         for partition in partitions:
             self._open(partition, until)
+        self._splitter = None
+        if restore.split > 1:
+            control_log = stored_entries(store, CONTROL, 1) if CONTROL in self._logs else ()
+            self._splitter = Splitter(restore.partitions, restore.split, chain.from_iterable(control_log))
 
     @property
-    def ends(self) -> dict[int, LogEnd]:
-        """The last entry that was added to each log."""
-        return {partition: log.end for partition, log in self._logs.items()}
+    def partitions(self) -> list[int]:
+        """The partitions of these logs."""
+        return list(self._logs)
+
+    @property
+    def source_ends(self) -> dict[int, LogEnd]:
+        """For each of the backup's partitions that is needed, the last entry that all its children have."""
+        longest_first = sorted(self._logs.items(), key=lambda item: item[1].end.index, reverse=True)
+        return {parent_of(partition, self._split): log.end for partition, log in longest_first}
 
     def add(self, partition: int, entries: list[Entry], until: int) -> None:
-        """Add those of some consecutive entries that are new and begin at or before the timestamp `until`.
+        """Add those of a backup partition's consecutive entries that are new and not stamped after `until`.
 
         Raises `HistoryError` if they do not continue the log, and `DamagedError` if they cannot be applied.
         """
+        entries = [entry for entry in entries if entry.timestamp <= until]
+        # The children nearly always lack the same entries, which are then split only once.
+        splits: dict[int, dict[int, list[Entry]]] = {}
+        for child in children(partition, self._split):
+            if child not in self._logs or not (ready := self._take_ready(child, entries)):
+                continue
+            if self._splitter is not None:
+                first = ready[0].first_index
+                if first not in splits:
+                    splits[first] = self._splitter.split(partition, ready)
+                ready = splits[first][child]
+            self._append(child, ready)
+
+    def _take_ready(self, partition: int, entries: list[Entry]) -> list[Entry]:
+        """Move a log's end over some entries, and return those that can be stored now."""
         log = self._logs[partition]
         try:
-            new = log.end.continuation([entry for entry in entries if entry.timestamp <= until])
+            new = log.end.continuation(entries)
             log.end = log.end.after(new)
         except DamagedError as error:
-            raise HistoryError(f"in partition {partition}, {error}") from None
+            raise HistoryError(f"in partition {parent_of(partition, self._split)}, {error}") from None
         # The first `count` new entries end with the last entry of records. They are stored, and the rest wait.
-        count = next((place for place in range(len(new), 0, -1) if new[place - 1].kind is RECORDS), 0)
+        count = next((place for place in range(len(new), 0, -1) if self._may_end_log(new[place - 1])), 0)
         waiting = self._progress.waiting
-        stored = [*map(Entry.decode, waiting.pop(partition, ())), *new[:count]] if count else []
+        ready = [*map(Entry.decode, waiting.pop(partition, ())), *new[:count]] if count else []
         if count < len(new):
             waiting.setdefault(partition, []).extend(entry.data for entry in new[count:])
-        if not stored:
-            return
-        self._store.append_entries(partition, stored)
-        self._apply(log, stored)
-        size = sum(len(entry.data) for entry in stored)
-        self._progress.events += sum(entry.event_count for entry in stored)
+        return ready
+
+    def _may_end_log(self, entry: Entry) -> bool:
+        return entry.kind is RECORDS and not (self._split > 1 and is_unfinished_snapshot(entry))
+
+    def _append(self, partition: int, entries: list[Entry]) -> None:
+        self._store.append_entries(partition, entries)
+        self._apply(self._logs[partition], entries)
+        size = sum(len(entry.data) for entry in entries)
+        self._progress.events += sum(map(count_events, entries))
         self._progress.entry_bytes += size
         self._commit_if_due(size)
 
@@ -122,14 +166,14 @@ class RestoredLogs:
         while last := store.last_index(partition):
             entry = Entry.decode(store.entry(partition, last))
             # A compacted entry cannot be the last, because its snapshot follows it.
-            if entry.kind is RECORDS and entry.timestamp <= until and not entry.horizon:
+            if self._may_end_log(entry) and entry.timestamp <= until and not entry.horizon:
                 return entry
             index = entry.first_index
             if store.known_state(partition).applied >= index:
                 self._put_state(partition, 0)  # This makes `_open` drop and rebuild the index.
             store.truncate(partition, index)
             self._progress.waiting.pop(partition, None)
-            self._progress.events -= entry.event_count
+            self._progress.events -= count_events(entry)
             self._progress.entry_bytes -= len(entry.data)
             self._commit_if_due(len(entry.data))
         return None
@@ -185,19 +229,22 @@ def revert_to_finished(store: Store, cluster_id: str, until_us: int) -> None:
     if (prepared.source_cluster, progress.finished_us) == (cluster_id, until_us):
         row = replace(prepared.restore, until=last_timestamp(until_us))
         commit = partial(commit_progress, store, cluster_id, row, progress)
-        truncate_to_finished(store, progress, partial(commit, finished=False)).finish()
+        truncate_to_finished(store, progress, partial(commit, finished=False), row).finish()
         commit(finished=True)
 
 
-def truncate_to_finished(store: Store, progress: Progress, commit: Callable[[], None]) -> RestoredLogs:
+def truncate_to_finished(
+    store: Store, progress: Progress, commit: Callable[[], None], restore: Restore
+) -> RestoredLogs:
     """Delete the entries and partitions that were added since the last finished run, and return that run's logs."""
     added = sorted(set(store.partitions()) - set(progress.finished_partitions))
-    RestoredLogs(store, added, 0, progress, commit)  # Opening empties them, and corrects the totals.
+    RestoredLogs(store, added, 0, progress, commit, restore)  # Opening empties them, and corrects the totals.
     for partition in added:
         progress.waiting.pop(partition, None)
         while not store.drop_partition(partition, SLICE_BYTES):
             pass
-    logs = RestoredLogs(store, progress.finished_partitions, last_timestamp(progress.finished_us), progress, commit)
+    until = last_timestamp(progress.finished_us)
+    logs = RestoredLogs(store, progress.finished_partitions, until, progress, commit, restore)
     progress.since_us = min(progress.since_us, progress.finished_us)
     return logs
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.bootstrap import odd
-from rewind_cluster.names import CONTROL
+from rewind_cluster.names import CONTROL, PARTITIONS_MAX
 from rewind_node.exits import UsageError
 from rewind_node.storage.prepared import read_prepared
 from rewind_node.storage.store import Store
@@ -41,12 +41,23 @@ class RestoreOptions:
     only: Collection[int] | None = None
     share: Share | None = None
     force: bool = False
+    split: int = 1
+
+    def partitions_after_split(self, count: int) -> int:
+        """Return the number of partitions of the new cluster, given that of the backup. Raises `UsageError`."""
+        if count * self.split > PARTITIONS_MAX:
+            raise UsageError(
+                f"--split {self.split} would make {count * self.split} partitions of the backup's {count}, and the "
+                f"limit is {PARTITIONS_MAX}: give at most {PARTITIONS_MAX // count}"
+            )
+        return count * self.split
 
     def partitions(self, store: Store, count: int) -> set[int]:
         """Return the partitions to restore into a store, of a cluster that has `count`. Raises `UsageError`."""
         if self.only is not None:
             if max(self.only, default=0) > count:
-                raise UsageError(f"--only: there is no partition {max(self.only)}; the backup has 0 to {count}")
+                owner = "backup" if self.split == 1 else "split cluster"
+                raise UsageError(f"--only: there is no partition {max(self.only)}; the {owner} has 0 to {count}")
             return {CONTROL, *self.only}
         prepared = read_prepared(store)
         # After `rewind-node recover`, this node stands in for a lost one. The other seeds keep their logs and restore

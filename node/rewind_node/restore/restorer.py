@@ -36,6 +36,7 @@ from rewind_node.restore.state import (
     Restored,
     Undone,
     check_directory,
+    check_split,
     commit_progress,
     finished_restore,
     last_timestamp,
@@ -95,6 +96,7 @@ class Restorer:
         executor: Executor | None = None,
     ) -> None:
         check_directory(store, options.cluster_id, None)
+        check_split(store, options.split)
         self.catalog = Catalog(repository, options.cluster_id)
         self._store = store
         self._options = options
@@ -147,27 +149,37 @@ class Restorer:
     def _copy(self, source: Source, until_us: int) -> None:
         until = last_timestamp(until_us)
         record = BootstrapRecord.unpack(source.last_file.table.bootstrap_record)
+        count, split = self._options.partitions_after_split(record.partitions), self._options.split
         # The partitions of an earlier run are continued too, because all logs must end at the same time.
         earlier = self._store.partitions() if self._progress.entry_bytes else ()
-        partitions = sorted({*self._options.partitions(self._store, record.partitions), *earlier})
+        partitions = sorted({*self._options.partitions(self._store, count), *earlier})
         goes_back = self._row is not None and until < self._row.until
-        self._row = Restore(record.partitions, tuple(record.ancestors), until)
+        self._row = Restore(count, tuple(each.after_split(split) for each in record.ancestors), until, split=split)
         if self._progress.since_us > until_us:  # An interrupted run to a later time has stored compacted entries.
             self._logs = None
             if self._progress.finished_us:  # The finished logs stay, because the repository may not have them any more.
-                truncate_to_finished(self._store, self._progress, self._commit)
+                truncate_to_finished(self._store, self._progress, self._commit, self._row)
             else:
                 self._progress = Progress()
         self._progress.since_us = max(self._progress.since_us, source.last_file.header.since_us)
         if self._logs is None or goes_back:
             self._logs = self._open_logs(partitions, until)
-        ends = self._logs.ends
-        plan = source.plan(ends, until)
-        self._check_room(plan.entry_bytes)
-        self._observer.started(self.catalog.cluster_id, until_us, partitions, plan.entry_bytes)
-        for name, block, entries in source.read(plan, ends, until):
-            self._add(self._logs, name, block.partition, entries, until)
-            self._observer.advanced(block.entry_bytes)
+        self._copy_entries(source, self._logs, until_us)
+
+    def _copy_entries(self, source: Source, logs: RestoredLogs, until_us: int) -> None:
+        until, ends, split = last_timestamp(until_us), logs.source_ends, self._options.split
+        # A split reads partition 0 first, because it must know which contexts are ordered.
+        passes = [ends] if split == 1 else [{CONTROL: ends.pop(CONTROL)}, ends]
+        plans = [source.plan(each, until) for each in passes]
+        entry_bytes = sum(plan.entry_bytes for plan in plans)
+        # Of a parent's bytes, only the children that this node restores take room.
+        share = (len(logs.partitions) - 1) / (len(ends) * split) if split > 1 and ends else 1
+        self._check_room(round(entry_bytes * share))
+        self._observer.started(self.catalog.cluster_id, until_us, logs.partitions, entry_bytes)
+        for plan, each in zip(plans, passes, strict=True):
+            for name, block, entries in source.read(plan, each, until):
+                self._add(logs, name, block.partition, entries, until)
+                self._observer.advanced(block.entry_bytes)
 
     def _open_logs(self, partitions: Sequence[int], until: int) -> RestoredLogs:
         store = self._store
@@ -177,7 +189,8 @@ class Restorer:
                 while not store.drop_partition(partition, SLICE_BYTES):
                     pass
         self._commit()
-        return RestoredLogs(store, partitions, until, self._progress, self._commit)
+        assert self._row is not None
+        return RestoredLogs(store, partitions, until, self._progress, self._commit, self._row)
 
     def _add(self, logs: RestoredLogs, name: FileName, partition: int, entries: list[Entry], until: int) -> None:
         if partition == CONTROL:
@@ -196,7 +209,7 @@ class Restorer:
             raise UsageError(f"no backup covers {shown_time(until_us)}: cluster {self.catalog.cluster_id} began later")
         self._progress.undone = self._find_undone(until_us)
         self._progress.finished_us = until_us
-        self._progress.finished_partitions = tuple(self._logs.ends)
+        self._progress.finished_partitions = tuple(self._logs.partitions)
         self._logs.finish()
         self._commit(finished=True)
         restored = finished_restore(self._store)

@@ -14,7 +14,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.lineage import decode
 from rewind_cluster.util.formatting import shown_time
-from rewind_node.exits import ForeignClusterError
+from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import Restore, put_restore, read_prepared, stored_ancestors, stored_bootstrap_record
 from rewind_node.storage.store import Store
@@ -100,10 +100,11 @@ def finished_restore(store: Store) -> Restored | None:
     )
 
 
-def descends_from(store: Store, cluster_id: str, until_us: int) -> bool:
+def descends_from(store: Store, cluster_id: str, until_us: int, split: int = 1) -> bool:
     """Return whether a directory belongs to a cluster that began with exactly this restore, or to a descendant."""
+    # A descendant may have been split further.
     return any(
-        (ancestor.cluster_id, ancestor.until) == (cluster_id, last_timestamp(until_us))
+        (ancestor.cluster_id, ancestor.until, ancestor.split % split) == (cluster_id, last_timestamp(until_us), 0)
         for ancestor in stored_ancestors(store)
     )
 
@@ -127,6 +128,17 @@ def check_directory(store: Store, cluster_id: str | None, until_us: int | None) 
     has_entries = any(store.engine.count(layout.log_table(partition)) for partition in logs)
     if has_entries or (owner and cluster_id not in (None, owner)):
         raise _occupied(store, f"cluster {owner}" if owner else "logs of an unknown cluster")
+
+
+def check_split(store: Store, split: int) -> None:
+    """Raise `UsageError` if an earlier run has stored entries with another `--split`."""
+    prepared = read_prepared(store)
+    if prepared and prepared.restore and prepared.restore.split != split and read_progress(store).entry_bytes:
+        earlier = prepared.restore.split
+        raise UsageError(
+            f"the data directory holds a restore {f'with --split {earlier}' if earlier > 1 else 'without --split'}, "
+            "which cannot be changed: repeat that to go on, or restore into an empty directory"
+        )
 
 
 def _occupied(store: Store, contents: str) -> ForeignClusterError:

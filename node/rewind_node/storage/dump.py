@@ -211,6 +211,7 @@ class _ReplicaDump:
 
 
 def _appends(entry: Entry) -> Iterator[Line]:
+    event_offsets, has_holes = entry.event_offsets, entry.horizon or entry.is_split
     for record in iterate_body(entry.body):
         if record.kind != RecordKind.RUN:
             continue
@@ -222,7 +223,7 @@ def _appends(entry: Entry) -> Iterator[Line]:
                 "stream": stream,
                 "version": version,
                 "ids": [str(UUID(bytes=ids[at * ID_BYTES : (at + 1) * ID_BYTES])) for at in range(start, stop)],
-                **({"position": entry.first_position + run.offset + start} if entry.horizon else {}),
+                **({"position": entry.first_position + event_offsets[run.offset + start]} if has_holes else {}),
             }
 
 

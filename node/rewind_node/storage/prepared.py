@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.errors import DamagedError, ProtocolError
-from rewind_cluster.lineage import Ancestor, Ancestors, decode
+from rewind_cluster.lineage import Ancestor, Ancestors, Split, decode
 from rewind_cluster.wire import ENCODER, Number, Text
 from rewind_node.storage.layout import LEVEL_5_RECORDS, NODE
 from rewind_node.storage.store import Store
@@ -26,7 +26,8 @@ NODE_ID_KEY = "node-id"
 class Restore(msgspec.Struct, frozen=True, array_like=True):
     """A restore of the source cluster's backup up to the timestamp `until`. A node starts only once it is `finished`.
 
-    `partitions` and `ancestors` are the source cluster's. `progress` is the restore's own note for resuming.
+    `partitions` and `ancestors` are the source cluster's, after each partition is made into `split` ones.
+    `progress` is the restore's own note for resuming.
     """
 
     partitions: Number
@@ -34,6 +35,7 @@ class Restore(msgspec.Struct, frozen=True, array_like=True):
     until: Number
     finished: bool = False
     progress: bytes = b""
+    split: Split = 1
 
 
 class Recovery(msgspec.Struct, frozen=True, array_like=True):

@@ -87,9 +87,9 @@ OF_BACKUPS = (
         "seeds that are restored to one time differ if the backup grows meanwhile",
         DURABILITY,
         (
-            RestoredLogs.add,
+            RestoredLogs._take_ready,
             """
-            - count = next((place for place in range(len(new), 0, -1) if new[place - 1].kind is RECORDS), 0)
+            - count = next((place for place in range(len(new), 0, -1) if self._may_end_log(new[place - 1])), 0)
             + count = len(new)
             """,
         ),

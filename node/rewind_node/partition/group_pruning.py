@@ -1,0 +1,80 @@
+"""The pruning of consumer groups after a split: the leader removes what belongs to sibling partitions.
+
+Each child of a split partition inherits all its parent's group operations, and so the parent's whole group state. For
+acknowledgements that is right, because a position means the same in every child. But each failed or parked event and
+each backlog must stay in only one child. Replicas cannot decide that on their own, because they compact their logs at
+different times. So the leader decides, and logs a `Prune` for each group before it serves any.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.entry import Entry
+from rewind_cluster.group_records import Prune, pack_operation
+from rewind_cluster.names import slot
+from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.group_state import GroupState
+from rewind_node.partition.range_reader import RangeReader
+
+LOOKUPS_PER_TURN = 32  # Each lookup may read an entry of a megabyte.
+
+
+class GroupPruner:
+    """The pruning during one term of leadership. `inherited_index` is the last log index when that began."""
+
+    def __init__(self, index: EventIndex, ranges: RangeReader, cluster_map: ClusterMap, inherited_index: int) -> None:
+        self._index = index
+        self._ranges = ranges
+        self._map = cluster_map
+        self._inherited_index = inherited_index
+        self._steps: Iterator[bytes] | None = self._prune_all()
+
+    @staticmethod
+    def is_needed(index: EventIndex, unapplied: Iterable[Entry]) -> bool:
+        """Return whether a group may need pruning once a new leader has applied its whole log."""
+        return any(entry.is_split for entry in unapplied) or _has_unpruned_groups(index)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `next_records` can make progress. An earlier leader's entries may have pruned some groups."""
+        return self._steps is not None and self._index.applied >= self._inherited_index
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether all groups are pruned in the applied state."""
+        return self._steps is None and not _has_unpruned_groups(self._index)
+
+    def next_records(self) -> bytes:
+        """Do one turn's work, and return the records to log, perhaps none. Raises `DamagedError`."""
+        assert self._steps is not None
+        records = [record for _, record in zip(range(LOOKUPS_PER_TURN), self._steps, strict=False)]
+        if len(records) < LOOKUPS_PER_TURN:
+            self._steps = None
+        return b"".join(records)
+
+    def _prune_all(self) -> Iterator[bytes]:
+        """Yield no bytes after each lookup, and a record after each group."""
+        for (context, group), state in list(self._index.groups.items()):
+            if not state.needs_pruning:
+                continue
+            missing = []
+            for position in sorted({*state.failed, *state.parked}):
+                if not self._ranges.has_event(self._index, context, position):
+                    missing.append(position)
+                yield b""
+            yield pack_operation(Prune(context, group, missing, self._foreign_backlogs(context, state)))
+
+    def _foreign_backlogs(self, context: int, state: GroupState) -> list[str]:
+        """Return the streams of a group's backlogs that are in other partitions.
+
+        A stream whose events have all expired keeps its backlog, by which the group learns that it has missed them.
+        """
+        known = self._map.contexts.get(context)
+        if known is not None and known.partition is not None:
+            return []
+        streams = [backlog.stream for backlog in state.backlogs if not self._index.head(context, backlog.stream)]
+        return [stream for stream in streams if self._map.partition_of_slot(slot(stream)) != self._index.partition]
+
+
+def _has_unpruned_groups(index: EventIndex) -> bool:
+    return any(state.needs_pruning for _, state in index.groups.items())

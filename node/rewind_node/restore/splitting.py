@@ -1,0 +1,221 @@
+"""Splitting: the entries of a backup's partition, the *parent*, are reduced to those of each of its *children*.
+
+Slots are assigned in ranges, and K times as many ranges subdivide them exactly. So each child has one parent. Its log
+has the parent's indexes, terms, timestamps, positions and digests, but only its own streams and marks.
+
+| in the parent                 | in each child                                                                   |
+|-------------------------------|---------------------------------------------------------------------------------|
+| events, deletions, marks      | those of its slots. All of an ordered context goes to one child                 |
+| consumer group operations     | all, because they name positions. See `rewind_node.partition.group_pruning`     |
+| sessions and refusals         | none, because no client of the old cluster can go on in the new one             |
+| snapshots                     | the state that these records give, so that they still pass a replica's check    |
+| watermarks, gaps, other kinds | unchanged                                                                       |
+
+A child's entry depends only on the parent's entry, or on all parts of a snapshot. So a run can resume anywhere, and all
+seeds get equal logs.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from rewind_cluster.columns import Events, pack_events, starts, unpack_events
+from rewind_cluster.deletion.records import unpack_deletion
+from rewind_cluster.entry import RECORDS, Entry
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.group_records import unpack_operation
+from rewind_cluster.lineage import children
+from rewind_cluster.names import CONTROL, SLOTS, slot
+from rewind_cluster.records import (
+    NO_SESSION,
+    RUN,
+    Marking,
+    Record,
+    RecordBatch,
+    RecordKind,
+    iterate_body,
+    pack_record,
+    pack_run,
+    unpack_marking,
+    unpack_run,
+)
+from rewind_node.partition.applying import unpack_control
+from rewind_node.partition.entry_compaction import pack_stretches
+from rewind_node.partition.group_state import GroupState
+from rewind_node.partition.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
+from rewind_node.storage.layout import GroupRow
+
+_SIBLING_DELETION = pack_record(RecordKind.SIBLING_DELETION, ())
+_OF_SESSIONS = (RecordKind.SESSION, RecordKind.REFUSAL)
+_FOR_ALL = (RecordKind.WATERMARK, RecordKind.GONE, RecordKind.SIBLING_DELETION)
+
+
+@dataclass(slots=True)
+class _Body:
+    """A child's records of one entry, and the offsets of their events in that entry."""
+
+    records: list[bytes] = field(default_factory=list)
+    offsets: list[int] = field(default_factory=list)
+
+
+class Splitter:
+    """The split of a cluster into `partitions`, of which each parent has `split`. Methods raise `DamagedError`.
+
+    `control_log` has the entries of partition 0 that are restored already. Later ones must be split before the entries
+    of the contexts that they create.
+    """
+
+    def __init__(self, partitions: int, split: int, control_log: Iterable[Entry]) -> None:
+        self._partitions = partitions
+        self._split = split
+        records = (record for entry in control_log for record in unpack_control(entry))
+        self._ordered = {payload[0] for kind, payload in records if kind == RecordKind.CONTEXT and payload[2]}
+
+    def split(self, parent: int, entries: Sequence[Entry]) -> dict[int, list[Entry]]:
+        """Return each child's version of consecutive entries, which must not end within a snapshot."""
+        if parent == CONTROL:
+            return {CONTROL: list(map(self._move_ordered_contexts, entries))}
+        rows: list[Sequence[Entry]] = []  # Each row has one entry's versions, by child.
+        parts: list[tuple[Entry, Record]] = []
+        for entry in entries:
+            part = _snapshot_part(entry)
+            first, is_last = (0, False) if part is None else unpack_part(part.payload)
+            if parts and parts[0][0].index != first:
+                rows += self._abandon(parts)
+                parts = []
+            if part is None:
+                rows.append(self._split_entry(entry))
+                continue
+            parts.append((entry, part))
+            if is_last:
+                rows += self._split_snapshot(parts) if parts[0][0].index == first else self._abandon(parts)
+                parts = []
+        assert not parts
+        return dict(zip(children(parent, self._split), map(list, zip(*rows, strict=True)), strict=True))
+
+    def _owner(self, context: int, name: str) -> int:
+        """Return which of a parent's children, counted from 0, gets a stream or a mark."""
+        if context in self._ordered:
+            return context % self._split
+        return slot(name) * self._partitions // SLOTS % self._split
+
+    def _group_owners(self, context: int) -> Sequence[int]:
+        return [self._owner(context, "")] if context in self._ordered else range(self._split)
+
+    def _move_ordered_contexts(self, entry: Entry) -> Entry:
+        """Return an entry of partition 0 in which each new ordered context is in a child of its partition."""
+        records, is_changed = [], False
+        for record in iterate_body(entry.body) if entry.kind is RECORDS else ():
+            if record.kind == RecordKind.CONTEXT and record.payload[2]:
+                number, name, parent, *later = record.payload
+                self._ordered.add(number)
+                child = children(parent, self._split)[self._owner(number, "")]
+                records.append(pack_record(record.kind, (number, name, child, *later)))
+                is_changed = True
+            else:
+                records.append(_bytes_of(entry, record))
+        return entry.as_split(b"".join(records)) if is_changed else entry
+
+    # Entries of data partitions.
+
+    def _split_entry(self, entry: Entry) -> Sequence[Entry]:
+        records = list(iterate_body(entry.body)) if entry.kind is RECORDS else []
+        if not entry.event_count and all(record.kind in _FOR_ALL for record in records):
+            return [entry] * self._split
+        bodies = [_Body() for _ in range(self._split)]
+        event_offsets = entry.event_offsets
+        for record in records:
+            if record.kind == RUN:
+                self._split_run(entry, record, event_offsets, bodies)
+            else:
+                for child, packed in self._split_record(entry, record):
+                    bodies[child].records.append(packed)
+        if entry.horizon:
+            return [entry.as_partial(b"".join(body.records), entry.horizon) for body in bodies]
+        return [entry.as_split(b"".join(body.records), body.offsets) for body in bodies]
+
+    def _split_run(self, entry: Entry, record: Record, event_offsets: Sequence[int], bodies: list[_Body]) -> None:
+        run, events = unpack_run(record.payload), unpack_events(record.events)
+        in_entry = event_offsets[run.offset : run.offset + run.event_count]
+        if not len(in_entry) == run.event_count == events.event_count:
+            raise DamagedError(f"entry {entry.index} has a run that does not fit its events")
+        parts_by_child: dict[int, list[int]] = {}
+        for part, stream in enumerate(run.streams):
+            parts_by_child.setdefault(self._owner(entry.context, stream), []).append(part)
+        bounds = None if run.counts is None else list(starts(run.counts, len(run.streams)))
+        for child, parts in parts_by_child.items():
+            body = bodies[child]
+            numbers = parts if bounds is None else [number for part in parts for number in range(*bounds[part])]
+            if entry.horizon:
+                body.records += pack_stretches(run, events, numbers, in_entry)
+            else:
+                body.records.append(_pack_parts(run, parts, events.select(numbers), len(body.offsets)))
+                body.offsets += [in_entry[number] for number in numbers]
+
+    def _split_record(self, entry: Entry, record: Record) -> Iterator[tuple[int, bytes]]:
+        """Yield the children that get something of a record without events, each with its record."""
+        packed, everyone = _bytes_of(entry, record), range(self._split)
+        if record.kind == RecordKind.DELETION:
+            owner = self._owner(entry.context, unpack_deletion(record.payload).stream)
+            yield from ((child, packed if child == owner else _SIBLING_DELETION) for child in everyone)
+        elif record.kind == RecordKind.MARK:
+            by_child: dict[int, dict[str, int]] = {}
+            for name, value in unpack_marking(record.payload).marks.items():
+                by_child.setdefault(self._owner(entry.context, name), {})[name] = value
+            for child, marks in by_child.items():
+                yield child, pack_record(RecordKind.MARK, Marking(NO_SESSION, 0, 0, marks))
+        elif record.kind == RecordKind.GROUP:
+            yield from ((child, packed) for child in self._group_owners(unpack_operation(record.payload).context))
+        elif record.kind in _FOR_ALL:
+            yield from ((child, packed) for child in everyone)
+        elif record.kind not in _OF_SESSIONS:
+            raise DamagedError(
+                f"entry {entry.index} holds a record of the unknown kind {record.kind}; upgrade this node"
+            )
+
+    # Snapshots.
+
+    def _split_snapshot(self, parts: Sequence[tuple[Entry, Record]]) -> list[Sequence[Entry]]:
+        first = parts[0][0].index
+        snapshot = decode_snapshot(b"".join(record.events for _, record in parts), f"at {parts[-1][0].index}")
+        by_child = [pack_snapshot(self._reduce(snapshot, child), first, len(parts)) for child in range(self._split)]
+        return [[entry.as_split(body) for body in bodies] for (entry, _), *bodies in zip(parts, *by_child, strict=True)]
+
+    def _reduce(self, snapshot: Snapshot, child: int) -> Snapshot:
+        groups = [_unpruned(row) for row in snapshot.groups if child in self._group_owners(row.context)]
+        marks = [row for row in snapshot.marks if self._owner(row.context, row.name) == child]
+        return replace(snapshot, sessions=[], owners={}, groups=groups, marks=marks)
+
+    def _abandon(self, parts: Sequence[tuple[Entry, Record]]) -> list[Sequence[Entry]]:
+        """Return empty parts for a snapshot that nobody reads: it was never finished, or its start is compacted."""
+        bodies = (pack_record(RecordKind.SNAPSHOT, (unpack_part(record.payload)[0], False)) for _, record in parts)
+        return [[entry.as_split(body)] * self._split for (entry, _), body in zip(parts, bodies, strict=True)]
+
+
+def is_unfinished_snapshot(entry: Entry) -> bool:
+    """Return whether an entry is a part of a snapshot, and not its last."""
+    part = _snapshot_part(entry)
+    return part is not None and not unpack_part(part.payload)[1]
+
+
+def _snapshot_part(entry: Entry) -> Record | None:
+    record = next(iterate_body(entry.body), None) if entry.kind is RECORDS and not entry.event_count else None
+    return record if record is not None and record.kind == RecordKind.SNAPSHOT else None
+
+
+def _bytes_of(entry: Entry, record: Record) -> bytes:
+    return bytes(entry.body[record.offset : record.offset + record.length])
+
+
+def _pack_parts(run: RecordBatch, parts: Sequence[int], events: Events, offset: int) -> bytes:
+    """Return the record of some parts of a run, which have these events and follow `offset` others."""
+    streams, versions = [run.streams[part] for part in parts], [run.first_versions[part] for part in parts]
+    counts = None if run.counts is None else [run.counts[part] for part in parts]
+    return pack_run(RecordBatch(NO_SESSION, 0, 0, offset, streams, versions, counts, None), pack_events(events))
+
+
+def _unpruned(row: GroupRow) -> GroupRow:
+    state = GroupState.unpack(row.state)
+    state.needs_pruning = True
+    return row._replace(state=state.pack())

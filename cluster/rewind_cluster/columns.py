@@ -148,7 +148,7 @@ def _read(packed: bytes | memoryview) -> Events:
 def check_events(packed: bytes, count: int) -> Events:
     """Decode the `count` events that a client sent, and validate every rule and limit.
 
-    Raises `ProtocolError` for bytes that are no events, `InvalidArgumentError` or `TooLargeError` for events outside
+    Raises `ProtocolError` for bytes that are not events, `InvalidArgumentError` or `TooLargeError` for events outside
     the rules.
     """
     events = unpack_columns(packed, count)

@@ -5,8 +5,7 @@ The source cluster and the clusters that it descends from in turn are the *ances
 *prepared* seed (one on which `rewind-node recover` or `restore` has run) describes its logs in a *log report*.
 """
 
-from collections.abc import Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -189,17 +188,6 @@ def unpack_report(packed: bytes) -> LogReport | None:
     if lengths - {report.partitions + 1} or (report.has_logs and not report.partitions):
         raise ProtocolError("a log report does not fit its number of partitions")
     return report
-
-
-def pack_ancestors(ancestors: Sequence[Ancestor]) -> bytes:
-    """Return the bytes of a cluster's ancestors, as a backup keeps them."""
-    return ENCODER.encode(ancestors)
-
-
-def unpack_ancestors(packed: bytes) -> tuple[Ancestor, ...]:
-    """Return the ancestors in untrusted bytes, none for no bytes, or raise `ProtocolError`."""
-    kind: Any = Ancestors
-    return decode("a cluster's ancestors", packed, kind) if packed else ()
 
 
 def decode(what: str, packed: bytes, kind: type[T]) -> T:

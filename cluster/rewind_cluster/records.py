@@ -203,7 +203,7 @@ def unpack_run(payload: Sequence[Any]) -> RecordBatch:
     if type(payload) is RecordBatch:
         return payload
     if type(payload) is not list or len(payload) < RUN_FIELDS:
-        raise DamagedError(f"a record of appends is no array of {RUN_FIELDS} or more")
+        raise DamagedError(f"a record of appends is not an array of {RUN_FIELDS} or more")
     run = RecordBatch._make(payload[:RUN_FIELDS])
     if (
         set(map(type, run[:RUN_INTEGER_FIELDS])) != _INTEGERS_ONLY
@@ -235,7 +235,7 @@ def _can_be_keys(streams: list[str]) -> bool:
 def unpack_refusal(payload: Sequence[Any]) -> Refusal:
     """Return a refusal from its record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < REFUSAL_FIELDS:
-        raise DamagedError(f"a refusal's record is no array of {REFUSAL_FIELDS} or more")
+        raise DamagedError(f"a refusal's record is not an array of {REFUSAL_FIELDS} or more")
     of_mark, is_deleted, *_ = [*payload, None, None][REFUSAL_FIELDS:]
     refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, is_deleted is True))
     if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:6]))) != _INTEGERS_ONLY:
@@ -248,10 +248,10 @@ def unpack_refusal(payload: Sequence[Any]) -> Refusal:
 def unpack_marking(payload: Sequence[Any]) -> Marking:
     """Return the marks that an append has set from their record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < MARKING_FIELDS:
-        raise DamagedError(f"a record of marks is no array of {MARKING_FIELDS} or more")
+        raise DamagedError(f"a record of marks is not an array of {MARKING_FIELDS} or more")
     marking = Marking(*payload[:MARKING_FIELDS])
     if set(map(type, marking[:3])) != _INTEGERS_ONLY or min(marking[:3]) < 0:
-        raise DamagedError("a record of marks names a session or an append by something that is no number")
+        raise DamagedError("a record of marks names a session or an append by something that is not a number")
     try:
         check_marks(marking.marks)
     except InvalidArgumentError as error:
@@ -264,7 +264,7 @@ def unpack_session(payload: Sequence[Any]) -> str:
     if not payload:
         return ""
     if type(payload[0]) is not str:
-        raise DamagedError("a session's record names its client by something that is no text")
+        raise DamagedError("a session's record names its client by something that is not text")
     return payload[0]
 
 

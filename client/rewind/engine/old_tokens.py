@@ -92,7 +92,7 @@ class OldTokens:
             if valid != token.positions:
                 text = (
                     f"{token.kind} {shown(token.text)} is from before this cluster was restored or recovered, and may "
-                    "cover events that were lost: rebuild what was derived from them, or accept repeats and go on from"
+                    "cover events that were lost: rebuild what was derived from them, or accept repeats and resume from"
                 )
                 raise StaleCheckpoint(text, make_token(self._origin, valid))
         self._tokens = []

@@ -38,7 +38,7 @@ class RefusedError(ClusterError):
 
 
 class Failures(NamedTuple):
-    """How often an unsettled position has failed, and whether it waits to be delivered again."""
+    """The failure count of an unsettled position, and whether it waits to be delivered again."""
 
     attempts: int
     waiting: bool
@@ -94,7 +94,7 @@ class GroupState:
 
     @property
     def settled_count(self) -> int:
-        """How many positions beyond the checkpoint are settled."""
+        """The number of settled positions beyond the checkpoint."""
         return sum(last - first + 1 for first, last in self.settled)
 
     @property

@@ -75,7 +75,7 @@ def read_snapshot(store: Store, partition: int, first: int, last: int) -> Snapsh
         record = next(iterate_body(entry.body), None)
         is_part = record is not None and record.kind == RecordKind.SNAPSHOT
         if record is None or not is_part or unpack_part(record.payload) != (first, entry.index == last):
-            raise DamagedError(f"entry {entry.index} of partition {partition} is no part of the snapshot at {last}")
+            raise DamagedError(f"entry {entry.index} of partition {partition} is not part of the snapshot at {last}")
         parts.append(record.events)
     return decode_snapshot(b"".join(parts), f"at {last} of partition {partition}")
 

@@ -164,7 +164,7 @@ class _ReplicaDump:
                 for key, data in self._reader.scan(self._table, layout.U64.pack(index), layout.NUMBERS_END):
                     found = layout.index_of_key(key)
                     if found < index:
-                        raise DamagedError(f"entry {found} stands behind entry {index - 1}")
+                        raise DamagedError(f"entry {found} follows entry {index - 1}")
                     if found != index and read_first_index(data, found) != index:
                         yield self._damage(index, DamagedError(f"entries {index} to {found - 1} are missing"))
                     yield from self._entry(found, data)

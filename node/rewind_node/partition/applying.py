@@ -354,6 +354,13 @@ class EventIndex:
         checkpoint = self._checkpoint
         if checkpoint is None or not self.streams.write(rows_max):
             return False
+        with self._store.engine.atomically():  # Half a checkpoint would not match the stored applied index.
+            self._finish_checkpoint(checkpoint)
+        self.checkpointed = checkpoint.index
+        self._checkpoint = None
+        return True
+
+    def _finish_checkpoint(self, checkpoint: Checkpoint) -> None:
         self.positions.write()
         self.snapshots.put(checkpoint.snapshots)
         if checkpoint.replaces_tables:
@@ -369,9 +376,6 @@ class EventIndex:
         if checkpoint.marks:
             self._store.put_marks(self.partition, checkpoint.marks)
         self.streams.finish_checkpoint(checkpoint.index, checkpoint.expired)
-        self.checkpointed = checkpoint.index
-        self._checkpoint = None
-        return True
 
 
 def unpack_control(entry: Entry) -> list[tuple[int, Sequence[Any]]]:

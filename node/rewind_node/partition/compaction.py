@@ -238,7 +238,10 @@ class Compaction:
         return remove_events(entry, self._deletions[entry.context], self.horizon)
 
     def _merge_positions(self, entry: Entry) -> None:
-        """Merge the row of an entry that has become a gap with adjacent rows that lead to gaps too."""
+        """Merge the row of an entry that has become a gap with adjacent rows that lead to gaps too.
+
+        None of them lies beyond the walk, because the row of the tombstone that deleted the entry comes first.
+        """
         store, partition, context = self._store, self._partition, entry.context
         own = self._row_at(context, entry.first_position)
         rows = [own]
@@ -249,8 +252,9 @@ class Compaction:
                 rows.append(row)
         first, count = min(row.first_position for row in rows), sum(row.count for row in rows)
         if len(rows) > 1 and count <= ROW_POSITIONS_MAX:
-            store.delete_positions(partition, context, first, first + count)
-            store.put_positions(partition, context, [PositionRow(first, count, max(row.index for row in rows))])
+            with store.engine.atomically():
+                store.delete_positions(partition, context, first, first + count)
+                store.put_positions(partition, context, [PositionRow(first, count, max(row.index for row in rows))])
 
     # Reading the log.
 

@@ -20,6 +20,7 @@ different number of entries than was counted, because it may have lost an unknow
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -235,8 +236,9 @@ class Repair:
     def _restore_entries(self, entries: Sequence[Entry]) -> None:
         if entries[0].is_trimmed:
             entries = [entries[0].trimmed(entries[0].first_index, self._check.digest), *entries[1:]]
-        if any(entry.horizon for entry in entries):
+        if horizon := max(entry.horizon for entry in entries):
             self._store.raise_format(LEVEL_5_RECORDS)
+            self._raise_horizon(horizon)
         for entry in entries:
             try:
                 self._check.advance(entry)
@@ -245,6 +247,12 @@ class Repair:
                 raise ProtocolError(f"what the leader sent does not fit: {error}") from error
             self._put(entry)
         self.wanted = None
+
+    def _raise_horizon(self, horizon: int) -> None:
+        """Add a horizon to the checkpoint. After a crash the entries up to there are not applied again to reveal it."""
+        with suppress(DamagedError):  # A corrupt row keeps the replica from loading, and a recovery then reads the log.
+            row = self._store.snapshot_row(self.partition)
+            self._store.put_snapshot_row(self.partition, row._replace(horizon=max(row.horizon, horizon)))
 
     def _put(self, entry: Entry) -> None:
         if entry.first_index > self._store.farthest_index(self.partition):

@@ -20,7 +20,7 @@ Everything happens on one thread. There are no long read transactions, because o
 """
 
 import contextlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -144,6 +144,21 @@ class LmdbEngine(LmdbWriter):
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
         """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
         self._write("replace_run", table, after, count, items)
+
+    @contextlib.contextmanager
+    def atomically(self) -> Iterator[None]:
+        """Undo the writes of the block if it raises `DamagedError`, by replaying the transaction without them."""
+        kept = len(self._changes)
+        try:
+            yield
+        except DamagedError:
+            if len(self._changes) > kept:
+                del self._changes[kept:]
+                self._writes += 1
+                if self._defragmentation is not None:  # Its file has got the writes too.
+                    self._defragmentation.abandon()
+                self._restart()
+            raise
 
     def create_table(self, name: str) -> None:
         """Create a table unless it exists."""

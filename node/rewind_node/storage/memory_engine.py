@@ -6,6 +6,7 @@ that log and a crash replays it backwards. Both take time for the writes since t
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.tables import KEY_BYTES_MAX, Pair, check_append
@@ -170,6 +171,16 @@ class MemoryEngine:
         self.delete_run(table, after, count)
         self.put(table, items)
 
+    @contextmanager
+    def atomically(self) -> Iterator[None]:
+        """Undo the writes of the block if it raises `DamagedError`."""
+        kept = len(self._undo)
+        try:
+            yield
+        except DamagedError:
+            self._undo_after(kept)
+            raise
+
     def create_table(self, name: str) -> None:
         """Create a table unless it exists."""
         if name not in self._tables:
@@ -191,15 +202,18 @@ class MemoryEngine:
 
     def crash(self) -> None:
         """Lose everything since the last commit, as a process that is killed does."""
+        self._undo_after(0)
+
+    def _undo_after(self, kept: int) -> None:
         self._writes += 1
-        for name, key, before in reversed(self._undo):
+        for name, key, before in reversed(self._undo[kept:]):
             if not key:
                 del self._tables[name]
             elif before is None:
                 self._tables[name].remove(key)
             else:
                 self._tables[name].set(key, before)
-        self._undo.clear()
+        del self._undo[kept:]
 
     def close(self) -> None:
         """Drop uncommitted writes. The engine can be used again, like files that are reopened."""

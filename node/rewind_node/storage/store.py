@@ -10,6 +10,7 @@ Its rules:
 * A *gap*, which replaces a range of compacted entries, is one row under its last index. A lookup of any index that it
   covers finds it.
 * A *tombstone* here marks a replica that is deleted or being deleted; see `dropping`.
+* A write that meets corruption halfway leaves nothing behind, because the node goes on and commits.
 * An iterator must be finished or dropped before the next write.
 """
 
@@ -115,8 +116,7 @@ class Store:
             return
         valid = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
         occurrences = Counter(key for key, _ in valid)
-        self.engine.delete_run(layout.RAFT, b"", len(rows))
-        self.engine.put(layout.RAFT, sorted(pair for pair in valid if occurrences[pair[0]] == 1))
+        self.engine.replace_run(layout.RAFT, b"", len(rows), sorted(row for row in valid if occurrences[row[0]] == 1))
 
     def create_partition(self, partition: int) -> None:
         """Create the table for a partition's log. The replica exists only once its state is stored."""
@@ -252,11 +252,12 @@ class Store:
                 pieces += further_pieces(partition, entry, self.engine.page_value_bytes)
                 data = data[:PIECE_BYTES]
             rows.append((U64.pack(entry.index), data))
-        self.engine.append(layout.log_table(partition), rows)
-        if pieces:
-            self.engine.put(layout.PIECES, pieces)
-        if covered:
-            self._set_counted_end(partition, counted_end(self.engine, partition) + covered)
+        with self.engine.atomically():
+            self.engine.append(layout.log_table(partition), rows)
+            if pieces:
+                self.engine.put(layout.PIECES, pieces)
+            if covered:
+                self._set_counted_end(partition, counted_end(self.engine, partition) + covered)
 
     def _set_counted_end(self, partition: int, end: int) -> None:
         """Store how many indexes have no row because of gaps, given that the log ends at `end`."""
@@ -268,10 +269,11 @@ class Store:
 
     def truncate(self, partition: int, first_index: int) -> None:
         """Delete the entries from `first_index` on, which must not lie inside a gap."""
-        self.engine.delete_range(layout.log_table(partition), U64.pack(first_index), layout.NUMBERS_END)
-        self._recount_after_truncation(partition, first_index - 1)
-        if self._in_pieces:
-            delete_pieces_from(self.engine, partition, first_index)
+        with self.engine.atomically():
+            self.engine.delete_range(layout.log_table(partition), U64.pack(first_index), layout.NUMBERS_END)
+            self._recount_after_truncation(partition, first_index - 1)
+            if self._in_pieces:
+                delete_pieces_from(self.engine, partition, first_index)
 
     def rows_from(self, partition: int, index: int, count: int) -> list[bytes]:
         """Return up to `count` entries from `index` on, in stored order, regardless of their keys."""
@@ -282,10 +284,11 @@ class Store:
     def drop_rows_from(self, partition: int, index: int) -> None:
         """Delete the rows from entry `index` on, by position, regardless of their keys."""
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
-        self.engine.delete_run(table, before, self.engine.count(table))
-        self._recount_after_truncation(partition, index - 1)
-        if self._in_pieces:
-            delete_pieces_from(self.engine, partition, index)
+        with self.engine.atomically():
+            self.engine.delete_run(table, before, self.engine.count(table))
+            self._recount_after_truncation(partition, index - 1)
+            if self._in_pieces:
+                delete_pieces_from(self.engine, partition, index)
 
     def replace_entry(self, partition: int, entry: Entry) -> None:
         """Replace corrupt or lost entries with a good copy. Only a gap may reach beyond the log's end."""
@@ -305,16 +308,17 @@ class Store:
         """
         table, first, last = layout.log_table(partition), entries[0].first_index, entries[-1].index
         end = max(counted_end(self.engine, partition), last)
-        if first < last:
-            self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
-        size = PIECE_BYTES if self._in_pieces else None
-        self.engine.put(table, [(U64.pack(entry.index), entry.data[:size]) for entry in entries])
-        if self._in_pieces:
-            delete_pieces(self.engine, partition, first, last)
-            page_bytes = self.engine.page_value_bytes
-            pieces = [piece for entry in entries for piece in further_pieces(partition, entry, page_bytes)]
-            self.engine.put(layout.PIECES, pieces)
-        self._set_counted_end(partition, end)
+        with self.engine.atomically():
+            if first < last:
+                self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
+            size = PIECE_BYTES if self._in_pieces else None
+            self.engine.put(table, [(U64.pack(entry.index), entry.data[:size]) for entry in entries])
+            if self._in_pieces:
+                delete_pieces(self.engine, partition, first, last)
+                page_bytes = self.engine.page_value_bytes
+                pieces = [piece for entry in entries for piece in further_pieces(partition, entry, page_bytes)]
+                self.engine.put(layout.PIECES, pieces)
+            self._set_counted_end(partition, end)
 
     # Positions
 

@@ -13,6 +13,7 @@ contract suite checks both.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from rewind_node.storage.errors import AppendOrderError
@@ -123,6 +124,13 @@ class Tables(TablesReader, Protocol):
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
         """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
+        ...
+
+    def atomically(self) -> AbstractContextManager[None]:
+        """Return a block whose writes are all undone if it raises `DamagedError`. It must not commit.
+
+        A node outlives corruption, so it would otherwise commit the writes that came before the error.
+        """
         ...
 
     def create_table(self, name: str) -> None:

@@ -1,6 +1,7 @@
 """Random mixtures of compaction, catch-up, repair and crashes, and the planted bugs that they or a script must show."""
 
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from histories.uncompacted import UncompactedLogs
@@ -10,6 +11,9 @@ from planted.compaction_scripts import lab
 from planted.plant import planted
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.raft.log import RaftLog
+from rewind_node.partition.compaction import Compaction
+from rewind_node.partition.deletion_table import DeletionTable
 from rewind_node.partition.entry_compaction import CompactionError
 from rewind_node.partition.snapshots import pack_snapshot
 
@@ -36,6 +40,57 @@ def test_a_snapshot_below_the_horizon_does_not_make_a_replica_complete():
     complete = [replica.index.apply(entry) and replica.index.snapshots.is_complete for entry in entries]
 
     assert complete == [False, False, False, False, True]
+
+
+def test_a_pass_that_later_gaps_overtake_finds_no_corruption():
+    author, logs = Author(Random(1)), UncompactedLogs()
+    ahead, behind = ModelReplica(author, logs), ModelReplica(author, logs)
+
+    def expire_new_events():
+        while author.index.position(1) == author.index.deletions.watermark(1).position:
+            author.events()
+        while author.index.position(1) > author.index.deletions.watermark(1).position:
+            author.watermark()
+        author.log(*pack_snapshot(author.index.snapshot(), len(author.entries) + 1))
+        logs.record(author.entries)
+
+    def catch_up(replica, log):
+        replica.receive(log, 99)
+        replica.apply(99)
+        replica.checkpoint()
+        replica.checkpoint()
+
+    expire_new_events()
+    catch_up(behind, RaftLog(author.store.log_store(1)))
+    behind.compaction = Compaction(behind.store, behind.index, 0)
+    expire_new_events()
+    catch_up(ahead, RaftLog(author.store.log_store(1)))
+    while not ahead.compacted:
+        ahead.compact()
+    catch_up(behind, ahead.log)
+
+    while behind.compacted < ahead.compacted:
+        behind.compact()
+
+    behind.check()
+
+
+def test_a_checkpoint_that_meets_corruption_halfway_leaves_the_previous_one():
+    author, logs = Author(Random(1)), UncompactedLogs()
+    replica = ModelReplica(author, logs)
+    author.events()
+    logs.record(author.entries)
+    replica.receive(RaftLog(author.store.log_store(1)), 1)
+    replica.apply(1)
+    replica.checkpoint()
+
+    with patch.object(DeletionTable, "write", side_effect=DamagedError("a page")), pytest.raises(DamagedError):
+        replica.checkpoint()
+    replica.store.commit()
+    replica.crash()
+    replica.apply(1)
+
+    replica.check()
 
 
 @pytest.mark.parametrize("plant", IN_MODEL, ids=lambda plant: plant.name)

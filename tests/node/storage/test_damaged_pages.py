@@ -139,3 +139,26 @@ def test_rows_that_cannot_be_put_where_they_belong_stay_where_they_were(
     store.engine.close()
 
     assert after == before
+
+
+@pytest.mark.parametrize("method", ["rewrite_entries", "append_entries", "truncate", "drop_rows_from"])
+def test_a_log_is_unchanged_by_a_write_that_meets_a_corrupt_page_halfway(tmp_path: Path, log: Any, method: str) -> None:
+    entries = [log.entry(bytes([number]) * 4100) for number in range(100)]  # Each has a small second piece.
+    store = Store(LmdbEngine.open(tmp_path))
+    store.raise_format(layout.LEVEL_5_RECORDS)
+    filled(store, entries)
+    last_piece = store.engine.last(layout.PIECES)
+    store.engine.close()
+    lead_astray(tmp_path, last_piece)
+    store = Store(LmdbEngine.open(tmp_path))
+    before = store.engine.run("log:1", b"", len(entries))
+    gap = entries[-1].as_gap(90, entries[89].previous_digest, horizon=200)
+    argument = {"rewrite_entries": [gap], "append_entries": [log.entry(bytes(5000))]}.get(method, 90)
+
+    with pytest.raises(DamagedError):
+        getattr(store, method)(PARTITION, argument)
+    store.commit()
+    after, last_index = store.engine.run("log:1", b"", len(entries) + 1), store.farthest_index(PARTITION)
+    store.engine.close()
+
+    assert (after == before, last_index) == (True, len(entries))

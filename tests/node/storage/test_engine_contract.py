@@ -263,6 +263,26 @@ def test_a_run_is_replaced_by_other_pairs(engine: Tables) -> None:
     assert engine.get("t", b"b") == b"new"
 
 
+def test_a_block_that_meets_corruption_leaves_only_the_writes_before_it(machine: Any, engine: Tables) -> None:
+    def write_and_fail() -> None:
+        with engine.atomically():
+            engine.delete_range("t", b"a", b"e")
+            engine.put("t", [(b"e", b"new"), (b"f", b"6")])
+            engine.get("missing", b"a")
+
+    engine.put("t", A_TO_E[:3])
+    engine.commit()
+    with engine.atomically():
+        engine.put("t", A_TO_E[3:])
+
+    with pytest.raises(DamagedError):
+        write_and_fail()
+    engine.commit()
+
+    assert list(engine.scan("t", b"", b"z")) == A_TO_E
+    assert list(machine.crash().scan("t", b"", b"z")) == A_TO_E
+
+
 def test_tables_do_not_see_each_other(engine: Tables) -> None:
     engine.create_table("u")
     engine.put("t", [(b"a", b"1")])

@@ -5,8 +5,12 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.raft.membership import Member, Membership
 from rewind_node.partition.repair import LogCheck, Repair
+from rewind_node.partition.snapshots import SnapshotState
+from rewind_node.recovery.log_report import read_log_report
 from rewind_node.storage import layout
+from rewind_node.storage.prepared import Prepared
 from rewind_node.storage.store import ReplicaState
 
 STATE = ReplicaState(7, 3, 9, 0, b"members", 0, b"former", 0)
@@ -144,6 +148,23 @@ def test_a_repair_waits_for_a_leader_that_has_compacted_less(store, entries):
     assert repair(store, entries, compacted=8).wanted == 3
     assert repair(store, [gap_of(entries, 3, 7)], compacted=9).done
     assert store.known_state(1).compacted == 9
+
+
+def test_a_crash_during_a_repair_does_not_hide_the_horizon_of_a_gap_that_replaced_applied_entries(store, log):
+    entries = [log.entry() for _ in range(10)]
+    members = Membership({STATE.replica: Member("n1", voter=True)}).pack()
+    store.put_replica_state(1, replace(STATE, applied=10, membership=members))
+    store.append_entries(1, entries)
+    store.engine.put("log:1", [(layout.U64.pack(4), b"no entry")])
+    running = Repair(store, 1, "corrupt")
+    while running.wanted is None:
+        running.work()
+
+    running.received(4, [gap_of(entries, 4, 6).data], HORIZON)
+
+    assert not SnapshotState(store, 1).is_complete
+    (end,) = read_log_report(store, Prepared("old")).logs
+    assert (end.index, end.incomplete) == (3, True)
 
 
 def test_a_trimmed_gap_is_not_attached_to_the_tail_of_a_deposed_leader(store, log):

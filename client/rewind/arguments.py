@@ -107,6 +107,7 @@ def check_time(time: datetime, name: str = "after") -> int:
     if time.utcoffset() is None:
         raise InvalidArgument(f"{name} {time} has no time zone: give it tzinfo=UTC, or .astimezone() for local time")
     time_us = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    # A timestamp is the microseconds, followed by `COUNTER_BITS` bits of a logical counter. All those are set here.
     return min(max(0, ((time_us + 1) << COUNTER_BITS) - 1), TIMESTAMP_MAX)
 
 

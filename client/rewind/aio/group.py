@@ -3,7 +3,8 @@
 `ack`, `nack` and `park` take effect at once. Awaiting them is optional.
 
 The member runs on a thread, as in the blocking store. Otherwise a blocked event loop would stop its heartbeats, and
-other members would repeat its work. That thread has its own client core (`LoopEngine.for_groups`).
+other members would repeat its work. That thread has its own client core (`LoopEngine.for_groups`). The thread and the
+application's tasks share a `Deliveries` object, and the thread sets the event `_changed` whenever that has changed.
 """
 
 import asyncio
@@ -188,6 +189,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         await self._close(self._timeout_us, error, guess=True)
 
     async def _begin(self) -> None:
+        """Find the start position, and join the group on the member's thread, unless that is done already."""
         async with self._start_lock:
             if self._joined or self._deliveries.ended:
                 return
@@ -201,6 +203,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             if not self._deliveries.ended:
                 thread = engine.for_groups()
                 groups = thread.core.groups
+                # Without a `close`, the member leaves when its event loop has closed or this object is collected.
                 leave = partial(thread.run_in_core, partial(groups.abandon, self._deliveries))
                 self._deliveries.changed = _LoopNotifier(self._changed, leave).notify
                 self._deliveries.finalizer = weakref.ref(self, lambda _: leave())
@@ -249,7 +252,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         wait_us = check_poll(max_events, timeout, self._timeout_us)
         self._engine.check_loop()
         self._deliveries.check_open()
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # A loop of polls that never wait must not starve other tasks.
         if not self._joined:
             await self._begin()
         with suppress(TimeoutError):
@@ -266,7 +269,8 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         return []
 
     def _deliver(self, held: HeldEvent) -> AsyncDelivery:
-        # Events written in response to this one must get later timestamps, although another core writes them.
+        # Events that are appended in response to this one must get later timestamps. The store's core sends those
+        # appends, so its hybrid clock must catch up with that of the member's core, which has received the event.
         self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
         return AsyncDelivery(self, self._deliveries, held, self._changed, min(VERDICT_WAIT_US, self._timeout_us))
 
@@ -284,7 +288,11 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         await self._close(timeout_us, sys.exception(), guess=False)
 
     async def _close(self, timeout_us: int, error: BaseException | None, *, guess: bool) -> None:
-        if not self._engine.is_ours:
+        """Leave the group. `error` is the exception in progress, if any; the events that caused it count as failed.
+
+        `guess`: if its traceback shows no event, blame the first unsettled delivery of each partition.
+        """
+        if not self._engine.is_ours:  # A forked child must not end its parent's membership.
             return
         self._deliveries.fail(error, AsyncDelivery, guess=guess)
         self._deliveries.end(None)

@@ -1,5 +1,8 @@
 """The readers of the asyncio store: the async versions of `rewind.blocking.readers`.
 
+A reader sends the requests that its `read` or `listing` asks for, and passes the replies back. That object from
+`rewind.core` does no I/O, and keeps the position.
+
 An error or a cancellation does not end a reader: the next call continues where it was.
 
 `old` has the caller's tokens from before a restore or recovery of the cluster. If there are any, a reader fetches
@@ -83,7 +86,7 @@ class AsyncContextReader(AsyncIterator[Event]):
             try:
                 self._replies.append((partition, self._engine.prefetch(request)))
             except BaseException:
-                self._read.put_back(partition)
+                self._read.put_back(partition)  # The next call requests this chunk again.
                 raise
 
     async def __anext__(self) -> Event:
@@ -91,7 +94,7 @@ class AsyncContextReader(AsyncIterator[Event]):
             if self._old:
                 self._old.verify(await self._engine.execute_all(self._old.requests()))
             self._prefetch()
-            if not self._replies or self._read.full:
+            if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
                 raise StopAsyncIteration
             self._engine.check_loop()
             await self._accept_next()

@@ -1,4 +1,9 @@
-"""The asyncio store: the same names as the blocking store's, awaitable, on the event loop that connects."""
+"""The asyncio store: the same names as the blocking store's, awaitable, on the event loop that connects.
+
+This file is the public API. `_calls` validates arguments and builds requests, `_engine` sends them, and `_ownership`
+keeps the connections open while the store or one of its readers is referenced. In each read, `old` collects the tokens
+from before a restore or recovery of the cluster, which must be verified before the read begins.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Generator, Iterable, Mapping
@@ -56,7 +61,11 @@ def connect_async(
 
 
 class Connecting:
-    """A pending connection. Await it, or use it in `async with`, to get the `AsyncStore`."""
+    """A pending connection. Await it, or use it in `async with`, to get the `AsyncStore`.
+
+    Only `AsyncStore.with_context` passes `lender` and `timeout_us`. The new store then borrows the lender's
+    connections, and has `timeout_us` to look up its context.
+    """
 
     def __init__(
         self,
@@ -138,7 +147,7 @@ class AsyncStore:
         return Connecting(target, self._tracing, self._ownership, self._calls.timeout(timeout))
 
     def __copy__(self) -> Self:
-        return self
+        return self  # A copy would use the same connections anyway.
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(NOT_PICKLED)
@@ -692,6 +701,7 @@ class AsyncStore:
         >>> scratch in await store.contexts()
         False
         """
+        # The request needs the number of the context, so the contexts are listed first, within the same timeout.
         listing = self._calls.contexts(timeout)
         await self._engine.start(listing)
         await self._engine.start(self._calls.delete_context(name, listing, now_us()))

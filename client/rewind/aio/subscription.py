@@ -75,6 +75,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         await self.close()
 
     async def _begin(self) -> "_AsyncBuffer | None":
+        """Find the start position and subscribe, once. Return the buffer, or None if closed before the start."""
         async with self._start_lock:
             if self._buffer is None and not self._closed:
                 self._engine.check_open()
@@ -91,6 +92,7 @@ class AsyncSubscription(AsyncIterator[Event]):
             return
         engine, subscriptions = self._engine, self._engine.core.subscriptions
         state = self._start_position.subscription()
+        # Each consumed batch is reported to the core, which then lets the node send more (flow control).
         inner = make_buffer(state, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch)))
         state.consumer = buffer = _AsyncBuffer(inner)
         engine.register_consumer(buffer, partial(subscriptions.add, state))
@@ -142,7 +144,7 @@ class AsyncSubscription(AsyncIterator[Event]):
 
     async def close(self) -> None:
         """End the iteration, in whichever task it waits. Closing again has no effect."""
-        if not self._engine.is_ours:
+        if not self._engine.is_ours:  # A forked child must not end its parent's subscription.
             return
         self._engine.check_loop()
         self._closed = True
@@ -162,6 +164,7 @@ class _AsyncBuffer:
 
     def put(self, batch: Batch) -> None:
         self.inner.put(batch)
+        # A batch without events matters only if it may release an event that the buffer holds back.
         if batch.rows.count or self.inner.is_holding:
             self._changed.set()
 
@@ -175,7 +178,7 @@ class _AsyncBuffer:
         while not self.inner.ended:
             if events := self.inner.poll(max_events):
                 return events
-            held_us = self.inner.wait_us(now_us())  # how long an event is still held back, see `caught_up`
+            held_us = self.inner.wait_us(now_us())  # `Subscription.caught_up` says why an event is held back.
             if left_us <= 0:
                 break
             wait_us = left_us if held_us is None else min(left_us, held_us)

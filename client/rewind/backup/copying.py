@@ -54,8 +54,9 @@ class Copier:
     def copy(self, cut: LogCut, on_progress: OnProgress) -> Steps[LogCut]:
         """Copy the logs up to a cut, and return it. The last entries stay in memory until `write_recovery_point`.
 
-        Compacted entries can be restored only together with a later snapshot. If a log was compacted during the copy,
-        that snapshot may lie beyond the cut. A later cut is then copied and returned.
+        Compacted entries can be restored only together with a later snapshot entry, whose index is the log's `horizon`.
+        If a log was compacted during the copy, that snapshot may lie beyond the cut. A later cut is then copied and
+        returned.
         """
         while True:
             yield from self._copy_up_to(cut, on_progress)
@@ -66,6 +67,7 @@ class Copier:
                 raise BackupError("a log ends before a snapshot that it had: run again, and see `rewind status`")
 
     def _copy_up_to(self, cut: LogCut, on_progress: OnProgress) -> Steps[None]:
+        """Read the missing entries of several partitions at once, with one read in flight for each, and write them."""
         ends = [end.index for end in self.writer.ends]
         waiting = deque(partition for partition, index in enumerate(cut.indexes) if ends[partition] < index)
         reads: deque[tuple[int, Future[LogChunk]]] = deque()
@@ -106,7 +108,11 @@ class Copier:
             self._bootstrap_record = chunk.bootstrap_record
 
     def _write_file(self, until_us: int | None) -> Steps[None]:
-        """Start to write the next file, but only once its parent is stored, so that a crash leaves no hole."""
+        """Start to write the next file, but only once its parent is stored, so that a crash leaves no hole.
+
+        The *parent* is the chain's previous file. `until_us` is the new file's recovery point, or None if the file is
+        written only because it is full.
+        """
         # Every file holds the bootstrap record, which arrives only with entries of partition 0.
         if self._bootstrap_record is None:
             self._bootstrap_record = (yield from wait(self._source.read_log(CONTROL, 1, 1))).bootstrap_record

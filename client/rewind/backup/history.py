@@ -82,7 +82,7 @@ def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd]) -> Steps[Non
 
 
 def _is_same_history(source: Source, partition: int, entry: Entry, end: LogEnd) -> Steps[bool]:
-    """Compare the backup's last entry with the cluster's entry that covers its index."""
+    """Compare the backup's last entry with the cluster's `entry` that covers its index, which may be a gap."""
     if entry.index == end.index:
         return entry.digest == end.digest
     if not entry.first_index <= end.index < entry.index or entry.term != end.term:

@@ -2,8 +2,8 @@
 
 A *chain* is a full backup with its increments. It is *complete* once the full backup has finished.
 `verified-TIME` says that a complete chain was intact, and `damaged-TIME` that it was not. `TIME` is the verifying
-machine's clock in microseconds. Since that clock may be wrong, markers are never ordered by it: a damaged marker counts
-until a successful verification deletes it.
+machine's clock in microseconds. Since that clock may be wrong, markers are never ordered by it: a damaged marker stays
+valid until a successful verification deletes it.
 """
 
 import re

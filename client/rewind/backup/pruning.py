@@ -1,4 +1,4 @@
-"""Pruning: deleting the chains that a newer one has replaced for at least `--keep`.
+"""Pruning: deleting the chains that a newer one replaced at least `--keep` ago.
 
 A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events.
 These rules keep the last good copy, also while other runs work in the same repository:
@@ -26,7 +26,10 @@ from rewind_cluster.backups.repository import Repository
 
 
 def choose_successor(chains: Sequence[Chain], now_us: int, keep_us: int) -> Chain | None:
-    """Return the chain that makes all older ones unnecessary, or None if there is nothing to prune."""
+    """Return the chain that makes all older ones unnecessary, or None if there is nothing to prune.
+
+    `chains` are sorted oldest first. The first is no candidate, because no chain is older.
+    """
     for chain in reversed(chains[1:]):
         first_us = chain.first_point_us
         if first_us and max(0, now_us - first_us) >= keep_us and not markers.is_known_damaged(chain):
@@ -52,10 +55,13 @@ class Pruner:
         self._warn = warn
 
     def prune(self, chains: Sequence[Chain], successor: Chain, cut: LogCut) -> Steps[list[str]]:
-        """Delete the chains that are older than a verified successor, and return their names."""
+        """Delete the chains that are older than a verified successor, and return their names.
+
+        All are checked before any is deleted. `continued` collects the chains that the cluster's logs continue.
+        """
         older = chains[: chains.index(successor)]
         continued = list(chains[len(older) :])
-        for chain in reversed(older):  # Without its key, a chain is checked by means of a newer one.
+        for chain in reversed(older):  # Newest first, because a chain without its key is checked against newer ones.
             with self._warning_if_kept(chain):
                 yield from self._check_history(chain, continued, cut)
                 continued.append(chain)

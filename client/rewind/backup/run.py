@@ -105,7 +105,11 @@ class Backup:
         self._listing_us = 0  # Increments need no survey until this monotonic time.
 
     def run(self, *, full: bool = False) -> Steps[None]:
-        """Reach and report a recovery point, or raise `BackupError` or `RewindError`. `full` starts a new chain."""
+        """Reach and report a recovery point, or raise `BackupError` or `RewindError`. `full` starts a new chain.
+
+        Only an increment reports a recovery point. So a full backup takes two passes of the loop: the first writes the
+        new chain, and the second surveys again and adds an increment. `copied` is the full backup, once it is written.
+        """
         if not full and self._runtime.monotonic_us() < self._listing_us and (yield from self._continue_current()):
             return
         self._listing_us = 0
@@ -156,7 +160,10 @@ class Backup:
         return file if _is_intact(chains[-1], file) and file.key == self._key else None
 
     def _check_complete(self, chains: Sequence[Chain], cut: LogCut, *, may_lack_key: bool) -> Steps[BackupFile | None]:
-        """Check the history against the newest file that can be read. Return it if increments can continue it."""
+        """Check the history against the newest file that can be read. Return it if increments can continue it.
+
+        `may_lack_key`: a new chain is written anyway, so a chain whose secret is missing is skipped, not an error.
+        """
         for chain in reversed(chains):
             try:
                 file = yield from open_newest_file(self._runtime, self._repository, chain, self._policy.keys)
@@ -232,7 +239,7 @@ class Backup:
 
     def _show_progress(self, progress: Progress) -> Steps[None]:
         self._listener.progress(progress)
-        yield from ()
+        yield from ()  # This makes it a generator, as `OnProgress` requires.
 
     # Increments.
 
@@ -271,7 +278,8 @@ class Backup:
         copier, cut = yield from self._copy_increment(cut)
         writer, base = copier.writer, copier.base
         assert base is not None
-        # Later files of this chain, its markers and all newer chains sort after the base file.
+        # Later files of this chain, its markers and all newer chains sort after the base file. The listing begins
+        # after the given path, so dropping that path's last character includes the base file itself.
         listing = partial(self._repository.list_files, writer.cluster_id, base.path[:-1])
         chains = chains_in((yield from wait(self._runtime.call(listing))))
         newest = next((chain for chain in reversed(chains) if chain.listed_until_us), None)
@@ -295,6 +303,7 @@ class Backup:
     def _finish(self, survey: _Survey, point: RecoveryPoint) -> Steps[None]:
         """Prune, warn, report the recovery point, and schedule the next survey."""
         now_us, keep_us = self._now_us(survey.cut), self._policy.keep_us
+        # The next survey is due after the usual interval, or earlier if a full backup or a pruning becomes due.
         due_us = [now_us + LISTING_INTERVAL_US, self._next_full_us(survey)]
         if keep_us is not None:
             prunable_us = (chain.first_point_us + keep_us for chain in survey.chains[1:] if chain.first_point_us)

@@ -24,7 +24,7 @@ from rewind_cluster.ranges import WHOLE_LOG
 from rewind_cluster.wire import Frame
 
 READS_IN_FLIGHT = 8  # Eight reads of about 1 MiB keep several nodes busy while this process compresses.
-READ_TIMEOUT_MIN_US = 60_000_000  # With `copy-share 1%`, a busy node may pause for 5 s before each read.
+READ_TIMEOUT_MIN_US = 60_000_000  # The throttle `copy-share 1%` lets a busy node pause for 5 s before each read.
 REPORT_TIMEOUT_US = 2_000_000
 
 
@@ -112,7 +112,7 @@ class Source:
         timestamp = ((time_us + 1) << COUNTER_BITS) - 1
         sent = {node_id: self._runtime.send(_report_request(node_id, timestamp)) for node_id in routing.addresses}
         awaited = [future for node_id, future in sent.items() if node_id in leaders]
-        yield from awaited
+        yield from awaited  # Unlike `wait`, this waits for each future without raising its error.
         return any(future.exception() is None for future in awaited)
 
 

@@ -39,6 +39,7 @@ def summarize(repository: Repository, chain: Chain) -> Summary:
 
 
 def _candidates(chain: Chain) -> Iterator[FileName]:
+    """Yield the files whose header may be read, best first: those with the newest recovery point, then all others."""
     if chain.until_us:
         yield from chain.points_covering(chain.until_us)
     yield from sorted(chain.sizes, reverse=True)

@@ -64,6 +64,7 @@ class Verifier:
         vanished = [problem.path for problem in verdict.problems if isinstance(problem, MissingFileError)]
         if vanished and (yield from self._is_being_pruned(chain, vanished)):
             return None
+        # A renamed last file leaves no hole, because no child names it. So headers are compared with file names.
         renamed = yield from wait(self._runtime.call(partial(renamed_files, self._repository, chain)))
         named = {problem.path for problem in verdict.problems}
         verdict.problems += [problem for problem in (*renamed, *chain.holes) if problem.path not in named]
@@ -93,7 +94,9 @@ class Verifier:
         """Read all files, also those after a damaged one, so that one verification names them all."""
         chain = verdict.chain
         children = Counter(name.parent for name in chain.sizes)
-        # The log ends of an intact file are kept under its ID until all its children have been read.
+        # A file's entries must continue its parent's, so the parent's last entry of each log (its `ends`) is needed.
+        # `intact` has them by file ID, for files with no damage up to them, until all their children have been read.
+        # A file can have several children, because concurrent runs make branches.
         intact: dict[str, Sequence[LogEnd]] = {}
         done, total = 0, chain.stored_bytes
         for name, size in sorted(chain.sizes.items()):
@@ -129,6 +132,7 @@ class Verifier:
         chains = yield from list_chains(self._runtime, self._repository, chain.cluster_id)
         left = {name.path for each in chains if each.name == chain.name for name in each.sizes if name in chain.sizes}
         has_successor = any(each.name > chain.name and each.until_us for each in chains)
+        # Paths sort by age, so this asks whether every file that is left is older than all that have vanished.
         return has_successor and max(left, default="") < min(vanished)
 
     def _leave_marker(self, verdict: Verdict) -> Steps[None]:

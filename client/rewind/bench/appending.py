@@ -32,7 +32,11 @@ READ_EVENTS_MAX = 100  # A read gets a stream's newest events, as an application
 
 
 class Appends:
-    """The choice of the next stream, and `heads`: the highest acknowledged position of each partition."""
+    """The state of an append load: it chooses each append's stream and expected version, and records the results.
+
+    `batch`: the events that every append sends. `heads`: the highest acknowledged position of each partition.
+    `recent`: the streams last appended to, which a mixed load reads.
+    """
 
     def __init__(self, events: EventSpec, position_times: PositionTimes | None = None) -> None:
         self._events = events

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 SUFFIXES = (".png", ".svg")
 INCHES = (11.0, 4.5)
 DPI = 120
-NINES_MAX = 5.0  # The x axis counts the nines in a quantile, up to 99.999 %.
+NINES_MAX = 5.0  # The x axis counts the nines in a quantile: 1 is 90 %, 2 is 99 %, and 5 is 99.999 %.
 POINTS = 200
 LABELS_MAX = 20  # At most this many bars get their run's number as a label.
 TICKS = {0.0: "0 %", 1.0: "90 %", 2.0: "99 %", 3.0: "99.9 %", 4.0: "99.99 %", 5.0: "99.999 %"}
@@ -69,6 +69,7 @@ def _draw_latencies(axes: "Axes", timed: Mapping[str, Histogram], per_run: Seque
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
     axes.yaxis.set_minor_formatter(NullFormatter())
     axes.set_xticks(list(TICKS), list(TICKS.values()))
+    # A sample of n latencies resolves log10(n) nines. The axis ends one nine beyond the largest sample.
     axes.set_xlim(0.0, min(NINES_MAX, math.log10(10 * max(2, *(each.count for each in timed.values())))))
     axes.set_ylabel("ms")
     axes.grid(visible=True, which="both", alpha=0.25)
@@ -83,13 +84,14 @@ def _curve(histogram: Histogram) -> tuple[list[float], list[float]]:
 
 
 def _draw_bars(axes: "Axes", bars: dict[str, list[float]], run: str) -> None:
+    # The bars of one run stand side by side, and together fill 0.8 of the distance to the next run.
     width = 0.8 / len(bars)
     for column, ((name, values), colour) in enumerate(zip(bars.items(), _colours(len(bars)), strict=True)):
         at = [number + column * width for number in range(len(values))]
         drawn = axes.bar(at, values, width * 0.95, color=colour, label=name)
         axes.bar_label(drawn, [f"{value:,.0f}" for value in values], padding=2, fontsize="small")
     runs = len(next(iter(bars.values())))
-    labelled = range(0, runs, -(-runs // LABELS_MAX))
+    labelled = range(0, runs, math.ceil(runs / LABELS_MAX))
     axes.set_xticks([number + 0.4 - width / 2 for number in labelled], [f"{number + 1}" for number in labelled])
     axes.set_xlabel(run)
     axes.margins(y=0.15)

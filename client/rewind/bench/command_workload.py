@@ -73,6 +73,7 @@ class Commands:
                     version = await connection.append_after(stream, version, self._data)
                 self._idle.append((stream, 0))
 
+        # The tasks share the iterator `numbers`, so each stream is filled by one of them.
         await asyncio.gather(*map(fill_some, islice(cycle(self._connections), FILL_IN_FLIGHT)))
 
     async def run(self, pace: Pace) -> RunStats:
@@ -93,6 +94,7 @@ class Commands:
             while len(versions) < EVENTS_READ:  # Other stores may answer from a replica that lags.
                 versions = await connection.read_after(stream, after)
             await connection.append_after(stream, versions[-1], self._data)
+            # The stream has one more event now, so the next command skips the oldest of the 20 just read.
             after = versions[-EVENTS_READ]
         finally:
             self._idle.append((stream, after))

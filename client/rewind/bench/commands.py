@@ -1,6 +1,7 @@
 """The subcommands of `rewind bench`: they turn options into plans, run them, and print the findings.
 
-Options are checked before anything runs. Progress goes to standard error, results to standard output.
+Options are checked before anything runs. Progress goes to standard error, results to standard output. The upper-case
+decorators are options that several subcommands share, and `given` has a subcommand's option values by name.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -135,6 +136,7 @@ def command(options: Options, /, **given: Any) -> int:
 @pass_options
 def read(options: Options, /, **given: Any) -> int:
     """Catch up: read a context from its start into Python objects."""
+    # This load appends the missing events. Only its event size, batch size and streams are used.
     fill = _load(given | {"in_flight": 1, "seconds": 1.0, "rate": None, "expected": "any"})
     plan = ReadPlan(given["clients"], given["events"], given["decode"], fill, given["ordered"])
     return _measure(options, "read", given, lambda bench: workloads.read(bench, plan))
@@ -218,6 +220,7 @@ def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
 def _measure(
     options: Options, workload: str, given: Mapping[str, Any], runs: Callable[[Bench], list[MeasuredRun]]
 ) -> int:
+    """Run a workload whose figures come from client processes, and print the findings. Return the exit code."""
     settings = _settings(given)
 
     def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Findings:

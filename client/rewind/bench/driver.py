@@ -24,7 +24,8 @@ from rewind.errors import OutcomeUnknown, RewindError
 LATE_MAX_S = 1.0
 GC_THRESHOLDS = (50_000, 20, 100)  # At the default of 700, the collector keeps scanning the operations in flight.
 
-# The kind, the number of events, and an awaitable that starts it and returns its future.
+# An operation is its kind (such as "append"), its number of events, and an awaitable that starts it and returns the
+# future of its result.
 Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]
 Connection = TypeVar("Connection")
 
@@ -43,7 +44,11 @@ def paced_loop() -> asyncio.AbstractEventLoop:
 
 
 class RunStats:
-    """The statistics of a run's operations: latencies, counts and failures."""
+    """The statistics of a run's operations: latencies, counts and failures.
+
+    `done` and `events` count the successful operations and their events, by kind. `not_begun`: the operations that the
+    rate called for, but that could not start before the run was over.
+    """
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
@@ -119,6 +124,7 @@ class Driver:
 
     async def run(self, operation: Callable[[int], Operation]) -> RunStats:
         """Start operations numbered from 0, wait until all have completed, and return the statistics."""
+        # All callbacks share one context, because asyncio would otherwise copy it for each operation.
         pace, stats, ended, context = self._pace, self.stats, self._ended, copy_context()
         await self._sleep_until(pace.begin_s)
         stats.began_s = self._loop.time()

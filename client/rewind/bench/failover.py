@@ -1,8 +1,9 @@
 """Repeated leader failures: how long clients cannot write to each partition, and whether acknowledged events are lost.
 
-A round signals a leader node and measures, for every partition that it led, the longest time without an acknowledged
-append after the signal. A supervisor must restart a killed node (`rewind-node dev` and systemd do). A node stopped with
-SIGSTOP is always resumed here. The next round begins when every replica has caught up.
+A round signals a leader node and measures the *write gap* of every partition that it led: the longest time without an
+acknowledged append after the signal. A `Trickle` sends the appends, at a low and steady rate. A supervisor must restart
+a killed node (`rewind-node dev` and systemd do). A node stopped with SIGSTOP is always resumed here. The next round
+begins when every replica has caught up.
 
 Each partition gets an append every partitions/rate seconds, so a gap of about that length is no outage.
 """
@@ -31,7 +32,7 @@ from rewind.errors import RewindError
 # Signals are given by name, because Windows lacks two of them.
 SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}
 GAP = "write gap"
-WATCH_S = 1.5  # Watching continues for a while, because another gap can follow the first successful append.
+WATCH_S = 1.5  # A round lasts at least twice this long, because another gap can follow the first successful append.
 RECOVERY_TIMEOUT_S = 60.0  # The time allowed for a node to restart, and for replicas to catch up.
 LAG_MAX = 20  # A replica counts as caught up within this many entries, because appends continue.
 POLL_S = 0.05
@@ -87,6 +88,7 @@ def failover(
         spreads=spreads_of(figures),
         latencies=totals(per_run),
         per_run=per_run,
+        # Adding counters drops zeros, so "lost" and "doubled" appear only if they happened.
         failures=trickle.failures + Counter(verdict),
     )
 

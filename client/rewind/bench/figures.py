@@ -56,7 +56,7 @@ class MeasuredRun:
         """Failure counts by cause, including scheduled operations that never started."""
         failures = sum((Counter(each.failures) for each in self.outcomes), Counter())
         failures["not begun in time"] += sum(each.not_begun for each in self.outcomes)
-        return +failures
+        return +failures  # The unary plus drops counts of zero.
 
     def latencies(self) -> dict[str, Histogram]:
         """Return a histogram of each kind of operation, of all clients."""
@@ -72,7 +72,7 @@ def figures_of(run: MeasuredRun) -> dict[str, float]:
     for kind, count in run.done.items():
         figures[f"{kind}s {RATE}"] = count / run.seconds
     for kind, count in run.events.items():
-        if count != run.done.get(kind):
+        if count != run.done.get(kind):  # With one event per operation, this would repeat the rate above.
             figures[f"{kind} events {RATE}"] = count / run.seconds
     for kind, histogram in run.latencies().items():
         for name, value in histogram.quantiles_ms().items():
@@ -87,7 +87,7 @@ def _costs(run: MeasuredRun) -> dict[str, float]:
     nodes = {
         name: used_s - run.before.cpu_s[name]
         for name, used_s in run.after.cpu_s.items()
-        if name in run.before.cpu_s and used_s >= run.before.cpu_s[name]
+        if name in run.before.cpu_s and used_s >= run.before.cpu_s[name]  # It falls if a child process has exited.
     }
     clients_s = sum(each.cpu_s for each in run.outcomes)
     costs = {f"processor time of {name}, µs/event": used_s / events * US for name, used_s in nodes.items()}
@@ -98,6 +98,7 @@ def _costs(run: MeasuredRun) -> dict[str, float]:
 
 
 def _memory(run: MeasuredRun) -> dict[str, float]:
+    """Return the memory figures. RssAnon is Linux's name for a process's resident memory without mapped files."""
     memory = {f"RssAnon of {name}, MiB": size / MIB for name, size in run.after.anonymous_bytes.items()}
     early, peak = (
         max(size) for size in zip(*((each.early_bytes, each.most_bytes) for each in run.outcomes), strict=True)
@@ -145,7 +146,11 @@ def spreads_of(figures: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """The results of a benchmark. `settings`: its options; `machine`: the machine's load before it."""
+    """The results of a benchmark. `settings`: its options; `machine`: the machine's load before it.
+
+    `runs` has each run's figures by name, and `spreads` their medians and ranges. `per_run` has each run's histograms
+    by kind of operation, and `latencies` their sums.
+    """
 
     workload: str
     settings: Mapping[str, Any]

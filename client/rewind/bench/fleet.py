@@ -25,7 +25,10 @@ class BenchError(RewindError):
 
 
 class ClientProcess:
-    """One client process."""
+    """One client process, which runs `rewind.bench.worker`. Both sides write one line of JSON per message.
+
+    `greeting` is the first line that the process gets: its connection settings (`tasks.ClientSpec`).
+    """
 
     def __init__(self, greeting: str, program: Sequence[str] = PROGRAM) -> None:
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module

@@ -63,6 +63,7 @@ class Latencies:
     def add(self, seconds: float) -> None:
         """Count one latency."""
         us = int(seconds * 1e6)
+        # This clears all but the highest `KEPT_BITS` bits, so that similar latencies share a counter.
         dropped = (us >> KEPT_BITS).bit_length()
         us = us >> dropped << dropped
         self._counts[us] = self._counts.get(us, 0) + 1

@@ -45,7 +45,8 @@ class LoadPlan:
     """A load of appends, over all client processes together: `seconds` long, or a number of `events` instead.
 
     `connections` is the total, None for one in each process. `in_flight` is each connection's. `rate`: appends (or
-    operations) a second, None for full speed. `shell`: which client is used, asyncio or blocking.
+    operations) a second, None for full speed. `shell`: which client is used, asyncio or blocking. `expected`: the
+    version that appends expect, see `EventSpec`.
     """
 
     clients: int
@@ -99,8 +100,8 @@ class LoadPlan:
         return self.in_flight * self.process_connections
 
     def pace(self, number: int, begin_s: float, seconds: float | None = None) -> Pace:
-        """Return the pace of one process. `seconds` overrides the plan's length, for a warm-up."""
-        counted = seconds is None and self.events is not None
+        """Return the schedule of the process `number`. `seconds` overrides the plan's length, for a warm-up."""
+        counted = seconds is None and self.events is not None  # The run ends after a number of events, not a time.
         return Pace(
             begin_s=begin_s + self._offset_s(number),
             seconds=ENDLESS_S if counted else seconds or self.seconds,
@@ -110,7 +111,7 @@ class LoadPlan:
         )
 
     def _offset_s(self, number: int) -> float:
-        # So that paced processes take turns instead of all appending at the same moments.
+        # The starts are staggered, so that processes with a rate take turns instead of appending at the same moments.
         return number / self.rate if self.rate else 0.0
 
     def _appends(self, number: int) -> int:
@@ -119,7 +120,7 @@ class LoadPlan:
         return appends // self.clients + (number < appends % self.clients)
 
     def events_of(self, tag: str) -> EventSpec:
-        """Return what one process appends."""
+        """Return what one process appends. `tag` is the prefix of its streams' names."""
         streams = max(1, self.streams // self.clients)
         return EventSpec(tag, self.event_bytes, self.events_per_append, self.expected, streams)
 

@@ -1,6 +1,7 @@
-"""The times at which positions were acknowledged or delivered: recorded by two processes, joined by a third.
+"""The times at which positions were acknowledged or delivered: the data of `rewind bench subscribe`.
 
-The processes share one monotonic clock, so their times are comparable.
+The appending processes record acknowledgements, the subscribing process records deliveries, and their parent matches
+the two by partition and position. The processes share one monotonic clock, so their times are comparable.
 """
 
 import time

@@ -22,18 +22,18 @@ DELIVERY_TIMEOUT_S = 30.0  # an acknowledged event that takes longer counts as n
 POLL_S = 0.01
 
 Heads = dict[int, int]  # the newest position in each partition
-StopAt = Callable[[], Awaitable[Heads]]
+StopAt = Callable[[], Awaitable[Heads]]  # It waits until the appends are over, and returns their last positions.
 
 
 class Listener:
-    """Notes events as they come."""
+    """The recorder of each event's arrival time, and of the newest position received in each partition."""
 
     def __init__(self) -> None:
         self.position_times = PositionTimes()
         self._seen: Heads = {}
 
     def accept(self, event: Event) -> None:
-        """Note an event."""
+        """Record that an event has arrived now."""
         self.position_times.add(event.partition, event.position)
         self._seen[event.partition] = event.position
 

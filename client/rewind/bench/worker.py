@@ -40,12 +40,14 @@ def main() -> None:
     """Run until standard input ends."""
     client = ClientSpec(**json.loads(first_line()))
     reduce_gc_frequency()
+    # A steady rate needs the fine timers of `paced_loop`, which is based on `select`.
     is_paced = client.paced and client.connections <= SELECT_CONNECTIONS_MAX
     with asyncio.Runner(loop_factory=paced_loop if is_paced else asyncio.SelectorEventLoop) as runner:
         runner.run(serve(partial(_work, client)))
 
 
 async def _work(client: ClientSpec, lines: Lines) -> None:
+    """Connect, then run the task of each input line and report its result."""
     target = client.target
     async with AsyncExitStack() as stack:
         stores = [await stack.enter_async_context(Connecting(target)) for _ in range(client.connections)]
@@ -86,6 +88,7 @@ async def _do(
 
 
 async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> TaskResult:
+    """Subscribe, and record arrivals up to the positions that the parent sends on the next line after the appends."""
     began_s, cpu_s = time.monotonic(), time.process_time()
 
     async def stop_at() -> Heads:

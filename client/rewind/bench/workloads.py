@@ -1,4 +1,8 @@
-"""The workloads: the tasks that client processes get in each run, and the results that are kept."""
+"""The workloads: the tasks that client processes get in each run, and the results that are kept.
+
+Each function that is named after a subcommand of `rewind bench` starts the processes (a `Fleet`), warms up, and
+returns the measured runs.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -170,8 +174,8 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
 def count_events(store: Store) -> int:
     """Return the context's event count: the sum of each partition's newest position, since positions have no holes."""
     with store.subscribe(after=NOW) as subscription:
-        places = subscription.checkpoint.rpartition("/")[2]
-    return sum(int(place.partition(":")[2]) for place in places.split(",") if place)
+        pairs = subscription.checkpoint.rpartition("/")[2]  # A checkpoint is CLUSTER/CONTEXT/PARTITION:POSITION,…
+    return sum(int(pair.partition(":")[2]) for pair in pairs.split(",") if pair)
 
 
 def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:

@@ -1,4 +1,8 @@
-"""The blocking consumer group: an iterator over deliveries, which any number of threads can share."""
+"""The blocking consumer group: an iterator over deliveries, which any number of threads can share.
+
+The store's I/O thread (the `Engine`) runs the group protocol. It shares a `Deliveries` object with the application's
+threads, and notifies the condition `_changed` whenever that object has changed.
+"""
 
 import sys
 import threading
@@ -90,6 +94,7 @@ class Group(Iterator[Delivery]):
             lambda is_known: engine.is_current or changed.wait_for(is_known, min(VERDICT_WAIT_US, timeout_us) / 1e6),
         )
         engine.register_consumer(self._deliveries, partial(engine.core.groups.join, spec, self._deliveries))
+        # A member that is garbage collected without a `close` leaves the group too.
         weakref.finalize(self, engine.run_in_core, partial(engine.core.groups.abandon, self._deliveries)).atexit = False
         if not engine.is_current:  # so that `group_status` finds the group once this returns
             with changed:
@@ -175,8 +180,12 @@ class Group(Iterator[Delivery]):
         self._close(timeout_us, sys.exception(), guess=False)
 
     def _close(self, timeout_us: int, error: BaseException | None, *, guess: bool) -> None:
+        """Leave the group. `error` is the exception in progress, if any; the events that caused it count as failed.
+
+        `guess`: if its traceback shows no event, blame the first unsettled delivery of each partition.
+        """
         engine = self._engine
-        if not engine.is_ours:
+        if not engine.is_ours:  # A forked child must not end its parent's membership.
             return
         self._deliveries.fail(error, Delivery, guess=guess)
         self._deliveries.end(None)
@@ -184,4 +193,5 @@ class Group(Iterator[Delivery]):
         if not engine.is_current:
             with self._changed:
                 self._changed.wait_for(lambda: self._deliveries.left, timeout_us / 1e6)
+            # If the cluster has not replied in time, this drops the member, whose claims then time out.
             engine.run_in_core(partial(engine.core.groups.forget, self._deliveries))

@@ -1,5 +1,8 @@
 """The readers of the blocking store: iterators that prefetch the next chunk while one is consumed.
 
+A reader sends the requests that its `read` or `listing` asks for, and passes the replies back. That object from
+`rewind.core` does no I/O, and keeps the position.
+
 An error does not end a reader. The next call repeats the failed request and continues, so a failed read never looks
 complete.
 """
@@ -71,7 +74,7 @@ class ContextReader(Iterator[Event]):
             try:
                 self._replies.append((partition, self._engine.prefetch(request)))
             except BaseException:
-                self._read.put_back(partition)
+                self._read.put_back(partition)  # The next call requests this chunk again.
                 raise
 
     def __iter__(self) -> Iterator[Event]:  # noqa: PYI034 - a generator is faster
@@ -92,7 +95,7 @@ class ContextReader(Iterator[Event]):
     def _receive_next(self) -> bool:
         """Receive the next chunk; return False at the end."""
         self._prefetch()
-        if not self._replies or self._read.full:
+        if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
             return False
         partition, reply = self._replies[0]
         try:

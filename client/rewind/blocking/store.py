@@ -2,6 +2,10 @@
 
 This file is the public API and its reference: signatures, docstrings and tested examples. Validation and protocol logic
 are in `rewind.engine` and `rewind.core`, which the asyncio store in `rewind.aio.store` shares.
+
+`_calls` validates arguments and builds requests, `_engine` sends them, and `_ownership` keeps the connections open
+while the store or one of its readers is referenced. In each read, `old` collects the tokens from before a restore or
+recovery of the cluster, which `_verify` checks before the read begins.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -117,7 +121,7 @@ class Store:
         return store
 
     def __copy__(self) -> Self:
-        return self
+        return self  # A copy would use the same connections anyway.
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(NOT_PICKLED)
@@ -146,6 +150,7 @@ class Store:
         # A store from `with_context` only borrows the connections, so it ends just its own appends and consumers.
         self._calls.is_closed = True
         deadline_us = now_us() + timeout_us
+        # Neither a forked child nor a callback on the I/O thread may wait, because the appends would never complete.
         if self._engine.is_ours and not self._engine.is_current:
             wait(self._ownership.submitted.copy(), timeout_us / 1e6)
         for consumer in list(self._ownership.consumers):
@@ -742,6 +747,7 @@ class Store:
         >>> scratch in store.contexts()
         False
         """
+        # The request needs the number of the context, so the contexts are listed first, within the same timeout.
         listing = self._calls.contexts(timeout)
         self._engine.execute(listing)
         self._engine.execute(self._calls.delete_context(name, listing, now_us()))

@@ -29,6 +29,7 @@ class Subscription(Iterator[Event]):
         self._engine = engine
         self._timeout_us = timeout_us
         subscriptions = engine.core.subscriptions
+        # Each consumed batch is reported to the core, which then lets the node send more (flow control).
         inner = make_buffer(state, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch)))
         self._buffer = _BlockingBuffer(inner)
         state.consumer = self._buffer
@@ -98,7 +99,7 @@ class Subscription(Iterator[Event]):
 
     def close(self) -> None:
         """End the iteration, in whichever thread it waits. Closing again has no effect."""
-        if self._engine.is_ours:
+        if self._engine.is_ours:  # A forked child must not end its parent's subscription.
             self._buffer.end(None)
             self._leave()
 
@@ -123,6 +124,7 @@ class _BlockingBuffer:
     def put(self, batch: Batch) -> None:
         with self._changed:
             self._inner.put(batch)
+            # A batch without events matters only if it may release an event that the buffer holds back.
             if batch.rows.count or self._inner.is_holding:
                 self._changed.notify_all()
 

@@ -46,7 +46,7 @@ _file_option = click.option(
 
 
 def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each permission to a command, and pass it `grants` in the form that `Operate` takes."""
+    """Add an option for each permission to a command, and pass it their values as `grants`, joined by commas."""
 
     @wraps(command)
     def with_grants(*args: Any, **kwargs: Any) -> None:
@@ -134,6 +134,7 @@ def renew(
             raise click.UsageError("--all goes with no other option but --drop-old")
         (_drop_all_old if drop_old else _renew_all)(options)
     elif drop_old or drop_new:
+        # The cluster lists a user's keys oldest first.
         keys = [key for row in fetch_rows(options, "user list") if row["user"] == name for key in row["keys"]]
         _drop_keys(options, name, keys, old=drop_old)
     else:
@@ -178,6 +179,7 @@ def _drop_all_old(options: Options) -> None:
 
 
 def _drop_keys(options: Options, name: str, keys: Sequence[Any], *, old: bool) -> None:
+    """Revoke all of a user's `keys` but the newest if `old` is true, and otherwise only the newest."""
     done = f"only the newest key of {name} is valid" if old else f"the newest key of {name} is revoked"
     change(
         options, "user drop", done, name=name, keys=",".join(key["key"] for key in (keys[:-1] if old else keys[-1:]))
@@ -242,6 +244,7 @@ def _issue_key(options: Options, verb: str, path: Path | None, **arguments: str)
     name, pair = arguments["name"], KeyPair.of(new_secret())
     operation = Operation(verb, {**arguments, "key": pair.public})
     with ClusterOperator(options.target) as operator:
+        # The dry run checks the request, and returns the addresses and cluster keys that belong in the file.
         reply = operator.operate(operation, dry_run=True).result
         path = path or _unused_path(name)
         text = file_text(
@@ -313,6 +316,7 @@ def run_operation(options: Options, verb: str, *, dry_run: bool = False, **argum
 
 def fetch_rows(options: Options, verb: str) -> list[Any]:
     """Return the rows of a listing operation, such as "user list"."""
+    # A listing changes nothing, so it is sent as a dry run, which the client treats as a read.
     return list(run_operation(options, verb, dry_run=True).result["rows"])
 
 

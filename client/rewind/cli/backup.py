@@ -1,4 +1,7 @@
-"""`rewind backup`: the commands and their options. `backup_work`, which needs the extra `backup`, runs them."""
+"""`rewind backup`: the commands and their options. `backup_work`, which needs the extra `backup`, runs them.
+
+A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events.
+"""
 
 import os
 import re

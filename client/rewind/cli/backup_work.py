@@ -1,4 +1,8 @@
-"""The work of `rewind backup`: it drives `rewind.backup` in real time, and prints results, warnings and progress."""
+"""The work of `rewind backup`: it drives `rewind.backup` in real time, and prints results, warnings and progress.
+
+A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events. The
+backup logic is written as generators (`Steps`), which `drive` runs to their end.
+"""
 
 import shlex
 import signal
@@ -152,7 +156,8 @@ def run_repeatedly(options: Options, repository: Repository, policy: Policy, eve
         with suppress(_Terminated):
             while True:
                 next_s = time.monotonic() + every_us / 1e6
-                # It connects again after an error, because the addresses may lead to a restored cluster by then.
+                # The inner loop reuses one connection. After an error the outer loop connects again, because the
+                # addresses may lead to a restored cluster by then.
                 try:
                     with _BackupStore(options.target) as store, store.backup(repository, policy, printer) as backup:
                         while True:
@@ -227,7 +232,8 @@ def _chain_cells(summary: Summary) -> Sequence[str]:
 def _restore_lines(url: str, summaries: Sequence[Summary]) -> Iterator[str]:
     """Yield the command that restores each cluster to its newest recovery point."""
     complete = sorted((each for each in summaries if each.chain.until_us), key=lambda each: each.chain.until_us or 0)
-    for cluster_id, (chain, header, ok) in {each.chain.cluster_id: each for each in complete}.items():
+    newest_by_cluster = {each.chain.cluster_id: each for each in complete}
+    for cluster_id, (chain, header, ok) in newest_by_cluster.items():
         origin = f", which descends from {header.source_cluster}" if header and header.source_cluster else ""
         key = " --backup-key backup.key" if header and header.key_id else ""
         yield ""
@@ -249,7 +255,7 @@ def verify_chains(options: Options, repository: Repository, cluster_id: str, key
 
     def show_progress(progress: Progress) -> Steps[None]:
         printer.progress(progress)
-        yield from ()
+        yield from ()  # This makes it a generator, which the verifier expects.
 
     with closing(ThreadedRuntime()) as runtime, closing(printer):
         verifier = Verifier(runtime, repository, keys, printer.warn)

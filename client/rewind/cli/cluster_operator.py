@@ -23,7 +23,7 @@ Status = dict[str, Any]  # a `rewind.Status` from a node of any version, so fiel
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """An operator's request: see `rewind_cluster.planning.operations`."""
+    """An operator's request, such as the verb "node drain" with a node. See `rewind_cluster.planning.operations`."""
 
     verb: str
     arguments: Mapping[str, str]
@@ -49,6 +49,7 @@ class ClusterOperator(Store):
         rows: list[dict[str, Any]] = status["nodes"]
         if "map_index" in status:  # A node of 0.1 does not send this field.
             return rows
+        # Each node that is up is asked in turn. If all run 0.1, the rows are completed with what can be derived.
         for row in rows:
             row.update(_counts(status, row["name"]))
             reply = self._status_of(row["id"]) if row["state"] == "up" else None
@@ -113,7 +114,10 @@ def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request
 
 
 def _check_leader(status: Status) -> None:
-    """Raise `InvalidArgument` if the controller is too old for the request, because it would close the connection."""
+    """Raise `InvalidArgument` if the controller or the node that gave the status is too old for operations.
+
+    Such a node would close the connection at the unknown request. Operations came with the feature level `PLACES`.
+    """
     nodes = {node["name"]: node for node in status["nodes"]}
     leader = next((row["leader"] for row in status["partitions"] if row["partition"] == CONTROL), None)
     for name in (status.get("node"), leader):  # a node at the first feature level reports no levels

@@ -98,7 +98,8 @@ class _CountingStore(Store):
 
     def count_expiring(self, max_age: timedelta | None, max_events: int | None) -> int:
         """Return how many positions a policy would expire now, beyond those that have expired already."""
-        # Any seek also returns a partition's newest and last expired position. `due` is the last position to expire.
+        # A *seek* asks a partition for the position at a time or number. Each reply also has the partition's newest and
+        # last expired position, which is all that the first seek is for. `due` is the last position that would expire.
         extents = self._ask(partial(seek_position, 0))
         due = {number: extent.newest - max_events if max_events else 0 for number, extent in extents.items()}
         if max_age is not None:
@@ -124,6 +125,7 @@ def _parse_age(text: str) -> timedelta | None:
 def _parse_count(text: str) -> int | None:
     if text == "never":
         return None
+    # The limit on the digits keeps the number well within 64 bits.
     if not (text.isascii() and text.isdigit() and len(text) < len(str(UINT_MAX)) - 1 and int(text)):
         raise click.UsageError(f"--max-events {shown(text)} is neither a number from 1 on nor never")
     return int(text)
@@ -146,7 +148,7 @@ def retention(options: Options, name: str, max_age: str | None, max_events: str 
         found = store.open_context()
         limits: dict[str, Any] = {"max_age": found.max_age, "max_events": found.max_events, **changes}
         arguments.check_retention(**limits)
-        if any(changes.values()) and not yes:
+        if any(changes.values()) and not yes:  # Removing a limit (None) expires nothing, so it needs no question.
             count = store.count_expiring(**limits)
             confirm("expiring events", f"Up to {count:,} events of the context {name!r} would expire now. Continue?")
         if changes:

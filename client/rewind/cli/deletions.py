@@ -63,6 +63,7 @@ def _wait(store: Store, found: Deletions, limit: datetime) -> Deletions:
 
 
 def _reasons(waiting: list[WaitingPartition]) -> list[str]:
+    """Return one line for each group of partitions that wait at the same stage of the removal, for the same nodes."""
     partitions: dict[tuple[str, tuple[str, ...]], list[int]] = {}
     for each in waiting:
         partitions.setdefault((each.stage, each.nodes), []).append(each.partition)

@@ -242,7 +242,7 @@ def print_context(options: Options, found: Context) -> None:
         return
     facts = [f"ordered, in partition {found.partition}" if found.ordered else "partitioned"]
     if seconds is not None:
-        # The age is shown in the largest unit that divides it.
+        # The age is shown in the largest unit that divides it. If none does, `unit_s` is 0, and seconds are shown.
         whole = ((unit, us // 1_000_000) for unit, us in reversed(UNITS_US.items()) if not seconds * 1_000_000 % us)
         unit, unit_s = next(whole, ("s", 0))
         facts.append(f"max age {seconds // unit_s if unit_s else seconds}{unit}")
@@ -294,7 +294,7 @@ def parse_after(given: str) -> After | Now:
         return int(given)
     with suppress(InvalidArgument):
         return parse_time(given)
-    if "/" not in given:
+    if "/" not in given:  # Only a checkpoint is left, and every checkpoint has a slash.
         raise InvalidArgument(f"{names.shown(given)} cannot be read; give {AFTER_FORMS}")
     return given
 

@@ -92,11 +92,12 @@ def _export_now(store: Store, stream: str | None, prefix: str) -> None:
 
 
 def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:
+    """Return the events to export, in one order over all partitions if the cluster supports that."""
     if stream is not None:
         return store.read(stream, after=None)
     ordered = store.read_all(prefix=prefix, ordered=True)
     try:
-        first = list(islice(ordered, 1))
+        first = list(islice(ordered, 1))  # A reader raises the cluster's refusal only when it is asked for an event.
     except InvalidArgument:  # the cluster's feature level is too low for one order
         return store.read_all(prefix=prefix)
     return chain(first, ordered)
@@ -154,7 +155,8 @@ def _write_events(events: Iterable[Event], stream: str | None, prefix: str) -> N
     """Write events, and warn if their numbers show that some are missing."""
     write = json_writer()
     is_whole = stream is None and not prefix
-    # A whole context has consecutive positions in each partition, and each stream has consecutive versions.
+    # A whole context has consecutive positions in each partition, and each stream has consecutive versions. So unless
+    # events are missing, the nth event of a partition has position n, and the nth of a stream has version n.
     counts: Counter[int | str] = Counter()
     is_complete = True
     for event in events:

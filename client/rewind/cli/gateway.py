@@ -96,7 +96,7 @@ def _resolve(listen: str) -> tuple[socket.AddressFamily, Any]:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
     except (OSError, ValueError) as error:
         raise click.UsageError(f"--listen {shown(listen)}: the host cannot be resolved: {error}") from None
-    family, *_, address = min(found, key=lambda each: each[0] != socket.AF_INET)
+    family, *_, address = min(found, key=lambda each: each[0] != socket.AF_INET)  # IPv4 is preferred.
     return family, address
 
 
@@ -118,7 +118,7 @@ def _certificate(certificate: str | None, key: str | None) -> Certificate | None
     if certificate is None or key is None:
         raise click.UsageError("give both --http-cert and --http-key, or neither")
     try:
-        read_certificate(certificate, key)
+        read_certificate(certificate, key)  # This only checks the files, so that a bad one is a usage error.
     except InvalidArgumentError as error:
         raise click.UsageError(str(error)) from None
     return Certificate(certificate, key, log)

@@ -62,6 +62,7 @@ def list_groups(options: Options) -> None:
 
 
 def _totals(state: GroupStatus) -> dict[str, int]:
+    """Return a group's figures over all partitions. `held` is the number of partitions that a member owns."""
     held = sum(bool(row.owner) for row in state.partitions.values())
     summed = {column: getattr(state, column) for column in ("lag", "waiting", "parked", "replaying")}
     return {"partitions": len(state.partitions), "held": held, **summed}
@@ -86,6 +87,7 @@ def show(options: Options, name: str) -> None:
         has = ",".join(map(str, member["holds"])) or "nothing"
         wants = f", wants {escape_text(member['wanted'])}" if member["wanted"] else ""
         click.echo(f"member {escape_text(member['label'])} ({member['member']}) has {has}{wants}")
+    # `wanted` describes a member's filter by event type and stream prefix, and is empty if it has none.
     if len({member["wanted"] for member in members} - {""}) > 1:
         click.echo(DIFFERENT_FILTERS_WARNING)
 

@@ -68,7 +68,7 @@ async def _import(options: Options, files: Sequence[str], rate: float | None, *,
             await _import_files(importer, files)
         except RewindError as raised:
             error = raised
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # `asyncio.Runner` cancels this task at Ctrl-C.
             interrupted = True
             await store.close(INTERRUPT_PATIENCE_S)
         progress_task.cancel()
@@ -84,7 +84,7 @@ async def _import_files(importer: Importer, files: Sequence[str]) -> None:
                 await importer.run(descriptor)
             except BadLineError as error:
                 raise BadLineError(f"{file}: {error}" if len(files) > 1 else str(error)) from None
-    if not importer.counts.conflicts:
+    if not importer.counts.conflicts:  # Marks record progress, which would be wrong if events were skipped.
         await importer.set_marks()
 
 
@@ -154,6 +154,7 @@ def _count_lines(descriptor: int) -> int | None:
     start = os.lseek(descriptor, 0, os.SEEK_CUR)
     count, last = 0, b"\n"
     while chunk := os.read(descriptor, READ_BYTES):
+        # `last` is the previous chunk's final byte, so that a line which starts a chunk is counted too.
         count += (last + chunk).count(b"\n{") - chunk.count(b'\n{"mark":')
         last = chunk[-1:]
         if not count:  # an array, or a compressed file

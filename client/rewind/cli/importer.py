@@ -38,7 +38,10 @@ RATE_SLACK_S = 0.005  # the import sleeps only when it is further ahead of its r
 
 @dataclass(slots=True)
 class Counts:
-    """The progress of an import. `conflicts`: streams that hold other events, with their version."""
+    """The progress of an import. `events` is the sum of `appended` and `already_present`.
+
+    `conflicts`: the streams whose stored events differ from the files', each with its version.
+    """
 
     events: int = 0
     appended: int = 0
@@ -143,7 +146,7 @@ class Importer:
     async def set_marks(self) -> None:
         """Advance the marks found in the files. They record progress, so all events must be stored first."""
         for name, value in self.counts.marks.items():
-            with suppress(StaleMark):
+            with suppress(StaleMark):  # The mark is already that far, for example from an earlier import.
                 await self._store.append_many([], marks={name: value}, timeout=APPEND_TIMEOUT_S)
 
     async def _read(self, descriptor: int, tasks: asyncio.TaskGroup) -> None:
@@ -214,7 +217,8 @@ class Importer:
     async def _run_lane(self, lane: Lane) -> None:
         """Empty a lane batch by batch: compare the events that are already stored, and append the others.
 
-        If an append finds a stream at another version, the rest of the batch is divided that way again.
+        An append fails if a stream has more events than was known. The inner loop then compares those too, and appends
+        what is left.
         """
         while lane.queue:
             remaining = batch = await _next_batch(lane.queue)
@@ -308,7 +312,10 @@ def _check_version(version: int, stream: Stream) -> None:
 
 
 async def _next_batch(queue: deque[Item]) -> list[Item]:
-    """Dequeue events of one partition, up to the limits of an append. Events only to be compared add no bytes."""
+    """Dequeue events of one partition, up to the limits of an append.
+
+    An event that is already stored is only compared, so its size does not count toward the limit.
+    """
     batch: list[Item] = []
     size = 0
     while queue and len(batch) < APPEND_EVENTS_MAX and size < BATCH_BYTES_TARGET:

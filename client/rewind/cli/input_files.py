@@ -34,6 +34,7 @@ UNSUPPORTED = {  # the first bytes of other compressed files, and the command th
 
 async def read_text(descriptor: int) -> AsyncIterator[bytes]:
     """Yield the text of a file or pipe as it arrives. Raises `BadLineError` if it cannot be decoded."""
+    # The descriptor is duplicated, because the reader closes its file, and the caller still owns the original.
     pieces = _read(_BlockingFile(os.dup(descriptor)))
     while (piece := await _next_in_thread(pieces)) is not None:
         yield piece
@@ -45,7 +46,7 @@ async def _next_in_thread(pieces: Iterator[bytes]) -> bytes | None:
     The thread is a daemon, unlike that of `asyncio.to_thread`, so that an interrupted import does not wait for it.
     """
     result: Future[bytes | None] = Future()
-    result.set_running_or_notify_cancel()
+    result.set_running_or_notify_cancel()  # A running future cannot be cancelled, so the thread can always complete it.
 
     def read() -> None:
         try:

@@ -20,7 +20,9 @@ SPLIT_ADVICE = "if it holds many events, import what `jq -c '.events[]' FILE` pr
 # Possessive quantifiers are used only on character classes, because Python before 3.11.5 mismatches them on groups.
 _BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # DOS end-of-file and NUL padding count as whitespace
 _BOM_PREFIXES = (b"\xef", b"\xef\xbb")  # concatenated files can have a byte-order mark anywhere
+# This matches the content of a string, up to its closing quote or a line break.
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\[^\n])*')
+# This skips ordinary text and complete strings, up to a bracket, a comment or a string that is not closed.
 _IN_OBJECT = re.compile(rb'(?:[^"{}\[\]/#]++|"(?:[^"\\\n]++|\\[^\n])*")*')
 _COMMENT_ENDS = {b"#": b"\n", b"//": b"\n", b"/*": b"*/"}
 
@@ -37,8 +39,8 @@ class JsonObjects:
         self._text = b""
         self._start = 0  # the offset of the current object, or of the text before the next
         self._offset = 0  # the text is scanned up to here
-        self._depth = 0
-        self._tokens = 0
+        self._depth = 0  # the number of open brackets in the current object, 0 between objects
+        self._tokens = 0  # the brackets and comments of the current object so far
         self._array_line = 0  # the line on which the enclosing array begins, 0 for none
         self._in_string = False  # the scan has stopped inside a string
         self._has_comments = False
@@ -84,9 +86,10 @@ class JsonObjects:
                 self._tokens = 0
                 return True
             end = self._comment_end()
+            # The chunk ends here, or inside a comment, or inside a byte-order mark.
             if not found or end is None or self._text[self._start : self._start + 3] in _BOM_PREFIXES:
                 return False
-            if end > self._offset:
+            if end > self._offset:  # A comment begins here.
                 self._advance_to(end)
             elif found == b"[" and not self._array_line:
                 self._array_line = self.line
@@ -133,7 +136,7 @@ class JsonObjects:
                 raise BadLineError(f"line {self.line}: it is not JSON: it has a / that is in no text and no comment")
             else:
                 self._has_comments = True
-                self._offset = end - 1
+                self._offset = end - 1  # The next line passes the comment's last byte.
             self._offset += 1
             self._tokens += 1
             if self._tokens > TOKENS_MAX:
@@ -167,6 +170,9 @@ class JsonObjects:
                 f"line {self.line}: its nesting is over the limit of {IMPORTED_NESTING_MAX} levels; give deeper data "
                 "as data_base64"
             )
+        # Inside an object, JSON allows an opening bracket only after one of `[{,:`. Any other byte before it means that
+        # the previous event was not closed. After a comment this check is skipped, because that byte may belong to the
+        # comment.
         if self._depth and not self._has_comments and self._text[self._offset - 1] not in b"[{,:":
             before = self._text[max(self._start, self._offset - EXCERPT_BYTES) : self._offset].rstrip()
             if before and before[-1] not in b"[{,:":

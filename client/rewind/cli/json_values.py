@@ -30,8 +30,10 @@ QUOTES_MAX = 4 * ITEMS_MAX
 
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # +1 and -1 as signed bytes
 _NON_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
+# The extensions to JSON are comments and trailing commas.
 _MAY_HAVE_EXTENSIONS = re.compile(rb"[/#]|,\s*+[}\]]")
 _VISIBLE = re.compile(rb"[^\n]")
+# These two also match whole strings, as group 1, so that text inside a string is never taken for an extension.
 _COMMENT = re.compile(rb'("(?:[^"\\]++|\\.)*")|//[^\n]*+|#[^\n]*+|/\*.*?\*/', re.DOTALL)
 _TRAILING_COMMA = re.compile(rb'("(?:[^"\\]++|\\.)*")|,(?=\s*[}\]])', re.DOTALL)
 
@@ -66,7 +68,7 @@ def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
 
 
 def load_typed(text: bytes) -> Any:
-    """Parse like `load`, but accept comments and trailing commas."""
+    """Parse like `load`, but accept the comments and trailing commas of a file that was typed by hand."""
     nesting_max = IMPORTED_NESTING_MAX + 1  # the line's own object is a level, too
     try:
         return load(text, nesting_max)
@@ -107,13 +109,15 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 def _is_deeper(text: bytes, nesting_max: int) -> bool:
+    """Return whether brackets nest deeper than `nesting_max`, without parsing and without a loop in Python."""
     if text.count(b"[") + text.count(b"{") <= nesting_max:
         return False
     steps = array("b", _outside_strings(text).translate(_DEPTH_STEPS, _NON_BRACKETS))
-    return nesting_max + 1 in accumulate(steps)
+    return nesting_max + 1 in accumulate(steps)  # The running sum is the depth after each bracket.
 
 
 def _outside_strings(text: bytes) -> bytes:
+    """Return JSON text without its strings. Once escapes are removed, every second piece between quotes is a string."""
     return b"".join(text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
 
 

@@ -3,9 +3,9 @@
     {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata" or "metadata_base64"?}
 
 `data` is a JSON value, stored as its compact encoding in UTF-8. Stored bytes of any other form are exported as
-`data_base64`. If they are JSON, `data` is added for people and their tools; the bytes count, and the two must agree.
-So an export imports to the same bytes, and a line is never stored with a changed meaning. Metadata that JSON would
-change is written only as `metadata_base64`, which holds its msgpack.
+`data_base64`. If they are JSON, `data` is added for people and their tools. An import then stores `data_base64`, and
+refuses a line whose `data` differs from it. So an export imports to the same bytes, and a line is never stored with a
+changed meaning. Metadata that JSON would change is written only as `metadata_base64`, which holds its msgpack.
 
 `time` is kept in the metadata, under `time`: unchanged if it has a UTC offset, otherwise in ISO format with `Z`,
 because no offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is
@@ -41,7 +41,7 @@ from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX, shown
 
 FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata", "metadata_base64")
-# A line with all of these is taken for the output of `rewind read` or `tail`.
+# A line with all of these is taken for the output of `rewind read` or `tail`, and is called *printed* below.
 LOCATION_FIELDS = frozenset(("version", "timestamp", "position", "partition"))
 PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint", "erased"))
 TIME = "time"
@@ -74,11 +74,13 @@ class Line:
 
     def _derived_id(self, ordinal: int) -> UUID:
         metadata = self.metadata
-        if self.has_local_time and isinstance(metadata, dict):  # earlier releases derive the same ID
+        # Earlier releases cut such a time to microseconds. The ID must equal theirs, so that their imports can resume.
+        if self.has_local_time and isinstance(metadata, dict):
             metadata = {**metadata, TIME: cut_to_microseconds(metadata[TIME])}
         packed = pack_metadata(metadata) if metadata else None
         content = msgpack.packb((self.stream, ordinal, self.type, self.data, packed))
         raw = bytearray(blake2b(content, digest_size=ID_BYTES).digest())
+        # These two bytes hold the UUID's version and variant bits.
         raw[6] = raw[6] & 0x0F | UUID_VERSION_CUSTOM << 4
         raw[8] = raw[8] & 0x3F | 0x80
         return UUID(bytes=bytes(raw))
@@ -89,7 +91,7 @@ class Line:
 
 def parse_line(text: bytes) -> Line | dict[str, int]:
     """Return the event or the mark in one line, or raise a `RewindError` that says what is wrong with it."""
-    if len(text) <= NESTING_MAX:
+    if len(text) <= NESTING_MAX:  # So short a line cannot nest deeply enough to reach Python's recursion limit.
         return _parse_line(text)
     recursion_limit = sys.getrecursionlimit()
     sys.setrecursionlimit(recursion_limit + IMPORTED_NESTING_MAX)  # on Python 3.11 each level of JSON counts
@@ -200,8 +202,9 @@ def _metadata(fields: dict[str, Any], *, is_printed: bool) -> dict[str, Any] | P
     if not isinstance(metadata, dict):
         raise InvalidArgument("its metadata is not a JSON object")
     if metadata:
-        pack_metadata(metadata)
-    if TIME in fields and (not is_printed or _has_room_for_time(metadata)):  # a printed time is that of the append
+        pack_metadata(metadata)  # Packing validates it, here and again with the time added.
+    # A printed line's time is only that of the original append, so it is dropped if the metadata has no room for it.
+    if TIME in fields and (not is_printed or _has_room_for_time(metadata)):
         if TIME in metadata:
             raise InvalidArgument("it has a time, and another in its metadata")
         metadata = {**metadata, TIME: time_text(fields[TIME])}
@@ -253,7 +256,7 @@ def data_fields(data: bytes) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     with suppress(InvalidArgument, ValueError):
         value = load(data)
-        compact(value)
+        compact(value)  # This raises if the value cannot be written as UTF-8.
         fields["data"] = value
     return {**fields, "data_base64": base64.b64encode(data).decode()}
 
@@ -272,6 +275,7 @@ def export_line(event: Event) -> bytes:
 
 
 def _time_and_metadata(event: Event, packed: bytes) -> tuple[bytes, bytes]:
+    """Return the exported fields for time and metadata, each with its comma or empty. An import reverses this."""
     metadata = json_metadata(packed)
     if metadata is None:
         return b"", b',"metadata_base64":"%b"' % base64.b64encode(packed)

@@ -69,6 +69,7 @@ def state_text(row: dict[str, Any]) -> str:
     """Return a node's STATE cell: whether it is up, its administrative state, and its work in progress."""
     duty, work = row.get("duty"), row.get("work")
     is_leaving = duty == "leaving"
+    # "up" is left out for a node that is being decommissioned, whose cell is long enough with its progress.
     parts = [str(row["state"])] if row["state"] != "up" or not is_leaving else []
     if duty not in (None, "active"):
         parts.append(f"{duty}: {work}" if is_leaving and work else str(duty))

@@ -71,7 +71,8 @@ def _sentence(line: str, names: Any) -> str:
 def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
     """Show progress until a status satisfies `until`.
 
-    A status whose map is older than `map_index` does not show the operation yet, and is ignored.
+    `map_index` is the version of the cluster's metadata that contains the operation. A status from a node with an older
+    version does not show the operation yet, and is ignored.
     """
     console = EscapingConsole(stderr=True)
     try:

@@ -140,6 +140,7 @@ def _run(arguments: Sequence[str]) -> int:
         error.show()
         return error.exit_code
     except click.ClickException as error:
+        # The message is escaped, because it may quote an argument that has control characters.
         click.UsageError(escape_error(error.format_message()), getattr(error, "ctx", None)).show()
         if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in cli.params):
             click.echo(f"Put it before the command: rewind {error.option_name} … COMMAND", err=True)
@@ -164,6 +165,7 @@ def _discard_output() -> None:
 
 
 def _is_broken_pipe(error: Exception) -> bool:
+    """Return whether the reader of the output has exited. Windows reports that as EINVAL."""
     is_invalid_write = isinstance(error, OSError) and error.errno == errno.EINVAL and not error.filename
     return isinstance(error, BrokenPipeError) or (is_invalid_write and sys.platform == "win32")
 

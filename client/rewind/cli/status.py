@@ -96,6 +96,7 @@ def wait_until_well(operator: ClusterOperator, timeout_s: float) -> tuple[Status
             if not error.retriable or (status is None and time.monotonic() - began_s >= timeout_s):
                 raise
         else:
+            # A node that failed just before the wait still looks healthy, so all must have reported since it began.
             if is_well(status) and _reported_within(status, waited_s):
                 return status, True
         if status is not None and time.monotonic() - began_s >= timeout_s:
@@ -104,7 +105,7 @@ def wait_until_well(operator: ClusterOperator, timeout_s: float) -> tuple[Status
 
 
 def _reported_within(status: Status, seconds: float) -> bool:
-    """Return whether each node has reported within `seconds`. Its state alone stays "up" briefly after a power cut."""
+    """Return whether each node has reported within `seconds`. A node that has lost power is still "up" for a moment."""
     return all((node.get("report_age_ms") or 0) <= seconds * 1000 for node in status["nodes"] if node["state"] == "up")
 
 

@@ -35,6 +35,7 @@ from rewind_cluster.names import (
 
 IDS_PER_DRAW = 256  # one system call for these 4 KiB costs about as much as eight for 16 bytes each
 
+# These tables for `bytes.translate` set the version bits and the variant bits of a random UUID.
 _VERSION_4 = bytes(byte & 0x0F | 0x40 for byte in range(256))
 _VARIANT = bytes(byte & 0x3F | 0x80 for byte in range(256))
 _VERSION_AT = 6  # the offsets of a UUID's version and variant bytes, see RFC 9562
@@ -113,6 +114,7 @@ def new_events(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> tuple[E
     columns = Events(packed_ids, types, datas, metadatas)
     size += EVENT_BYTES * len(checked)
     size += sum(len(metadata) for metadata in metadatas or () if metadata is not None)
+    # The size so far is an estimate. Only an append that may be near the limit is packed to learn its exact size.
     if size > APPEND_BYTES_MAX // 2 and (size := len(pack_events(columns))) > APPEND_BYTES_MAX:
         raise TooLarge(f"an append of {size} bytes is over the limit of {APPEND_BYTES_MAX}; nothing was sent")
     return columns, size

@@ -36,7 +36,7 @@ class Tracing(Protocol):
 
 
 def takes_brought(tracing: Tracing) -> bool:
-    """Return whether `begin` has the parameter `brought`."""
+    """Return whether a tracer's `begin` has the optional parameter `brought`; see `Tracing.begin`."""
     try:
         return "brought" in signature(tracing.begin).parameters
     except (TypeError, ValueError):  # compiled code may have no signature

@@ -1,9 +1,12 @@
 """Append requests: the runs (record batches) that a client's `AppendBatch` message carries.
 
 A run is two frames. The first is a msgpack array `[first sequence, opens, streams, expected, counts, parts]`, the
-second the packed events; see `rewind_cluster.columns` for the layout. Each append has a sequence number in its client's
-session, by which the leader deduplicates retries. The numbers within a run are consecutive, so a resend that skips
-already answered appends takes several runs.
+second the packed events; see `rewind_cluster.columns` for the layout. An append has one *part* for each stream that it
+writes to. `streams` and `expected` have an item for each part. `counts` has the number of events in each part, and
+`parts` the number of parts in each append; either is None if all its numbers are 1.
+
+Each append has a sequence number in its client's session, by which the leader deduplicates retries. The numbers within
+a run are consecutive, so a resend that skips already answered appends takes several runs.
 
 An append that sets tracking marks is a run of its own, with a map of the marks after `parts`. It may have no parts, and
 then has no events. Nodes below feature level 4 would ignore the marks, so it is never sent to them.
@@ -155,6 +158,7 @@ def _unpack_run(packed_head: Frame, events: Frame) -> AppendRun:
             raise ProtocolError("a deletion must be a run of one tombstone, without marks")
         run.deletion = head.deletion
     length, counts, parts = len(run.streams), run.counts, run.parts
+    # A run without marks needs at least one part, and a run with marks is a single append.
     if (
         len(run.expected) != length
         or (not length if run.marks is None else run.append_count > 1)

@@ -28,6 +28,8 @@ LABELS_MAX = 32  # Labels per node are limited, because every node keeps all nod
 # A cluster ID is a UUID in hex, whose version digit selects the initial placement rule. A new field would not work,
 # because older nodes drop unknown fields when they forward the record. Their IDs always have version 4.
 ID_VERSION_DIGIT = 12
+# With ROTATED, each partition's replicas start one node after those of the previous partition. With EVEN, they start
+# where the previous partition's end.
 ROTATED, EVEN = "4", "8"
 # A dialable address: ZeroMQ rejects a host name that does not begin with a letter or a digit.
 ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*):[0-9]{1,5}\Z")
@@ -148,7 +150,8 @@ class BootstrapRecord:
         tolerates no more failures. With even placement a partition starts where the previous one ends. Partitions then
         share whole sets of nodes, so a node has few peers and each message to one carries more.
 
-        With a lineage the replicas are where the inherited logs are, and the planner does the rest.
+        After a restore or recovery (`lineage`), the replicas are on the nodes that have the inherited logs. The
+        controller adds or moves replicas later.
         """
         count = len(self.nodes)
         if self.lineage is not None:
@@ -185,9 +188,12 @@ class BootstrapRecord:
             learners = [(member.node, replica) for replica, member in members.items() if not member.voter]
             return Placement(0, dict(voters[first:] + voters[:first] + learners))
         if self.is_even and partition != CONTROL:
-            # Partitions start only at every stride-th node. To spread leaders, each round of starts shifts them by one.
+            # A partition's first replica is always on a multiple of `stride`: with 6 nodes and 3 voters, on node 0 or
+            # 3. So that the nodes in between lead too, the leader moves on by one replica after each round, which is
+            # when partitions have started on all those multiples.
             stride = gcd(len(self.nodes), len(voters))
-            position = (partition - 1) * len(voters) + (partition - 1) * stride // len(self.nodes) % stride
+            rounds = (partition - 1) * stride // len(self.nodes)
+            position = (partition - 1) * len(voters) + rounds % stride
             first = [replica for _, replica in voters].index(ReplicaId(position % len(self.nodes) + 1))
         return Placement(0, dict(voters[first:] + voters[:first]))
 

@@ -62,7 +62,8 @@ class Hello:
     """First message of a client's connection. `cluster_id` is empty until the client knows it.
 
     `client` is an ID that the client draws at random for all its connections: its sessions belong to it.
-    `credentials`: a packed `ClientFile`. `level`: the feature level that the client supports.
+    `credentials`: a packed `ClientFile`. `level`: the feature level that the client supports. `versions`: the protocol
+    versions that it speaks. `limits` is reserved for flow control.
     """
 
     versions: list[int]

@@ -7,10 +7,11 @@ Wrong wall clocks break neither Raft nor the order of events.
 
 COUNTER_BITS = 12
 CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # A client's wrong clock may advance ours by a minute at most.
-# A clock that is more than this (one second) beyond that limit shows that wall clocks were set back. No client can
-# cause it, because the nodes' wall clocks, and so their limits, differ by less.
+# If our clock is more than this (one second) beyond that limit, wall clocks were set back. A client cannot push it so
+# far, not even through another node, because the nodes' wall clocks differ by less than a second.
 SET_BACK_MIN = 1_000_000 << COUNTER_BITS
-# A client may then advance the clock by this much, which is more events than other nodes stamp between two heartbeats.
+# After such a setback, a client may advance the clock by this many ticks at a time. Each event takes one tick, and
+# other nodes stamp fewer events than this between two heartbeats.
 CLIENT_STEP_MAX = 1 << 20
 TIMESTAMP_MAX = (1 << 64) - 1
 # This is the year 2103. Later clocks are ignored, so that timestamps cannot overflow.

@@ -2,6 +2,11 @@
 
 The map is a state machine that starts from the bootstrap record and applies partition 0's log in order. Every node
 holds one, and maps that have applied the same index are equal.
+
+A cluster that was restored or recovered has a *lineage*: its logs begin with entries that it has *inherited* from the
+earlier cluster, its *ancestor*, up to each partition's *fork index*.
+
+Setting `balance` to "yes" starts a rebalance. Records that add, relabel, reactivate or decommission a node do so too.
 """
 
 import itertools
@@ -145,7 +150,8 @@ class ClusterMap:
             return
         known = self.nodes.get(node.id)
         # A node that takes over another's name also takes over its partitions, so nothing else has to move.
-        if known.labels != node.labels if known else self.node_named(node.name) is None:
+        needs_rebalance = known.labels != node.labels if known else self.node_named(node.name) is None
+        if needs_rebalance:
             self._set("balance", "yes")
         self.nodes[node.id] = node
         self.known_addresses.add(node.address)
@@ -191,6 +197,7 @@ class ClusterMap:
         if change.node in self.removed:
             return
         if change.state is NodeState.REMOVED:
+            # Nodes that were handing their replicas to the removed node hand them to its successor instead.
             successor = self.successor(change.node)
             for node, state in self._states.items():
                 if state.successor == change.node:
@@ -204,6 +211,7 @@ class ClusterMap:
             replica_count = sum(each.may_be_on(change.node) for each in self._placements.values())
             self._since[change.node] = Since(self.timestamp, replica_count)
         self._states[change.node] = change
+        # A drained node keeps its replicas, and a successor takes all of them, so neither case needs a rebalance.
         if change.state is not NodeState.DRAINED and not change.successor:
             self._set("balance", "yes")
 
@@ -254,11 +262,14 @@ class ClusterMap:
         return min([feature_levels.PROGRAM, *known])
 
     def first_changes(self) -> list[Change]:
-        """Return the first changes of partition 0's first leader: the feature level that all bootstrap nodes support.
+        """Return the next changes that a new cluster must log before any others, or an empty list once it has all.
 
-        The list is always empty for a cluster that was bootstrapped by nodes of level 1. After the level come the
-        placements that promote the learners of inherited partitions. The end of inherited retention policies is logged
-        too, because a later restore of this cluster would apply them again.
+        The controller logs the result and asks again. There are up to three steps:
+
+        1. The feature level that all bootstrap nodes support, unless that is level 1.
+        2. The end of the inherited retention policies that do not apply. Without these records, a later restore of this
+           cluster would apply the policies again.
+        3. The placements that promote the learners of inherited partitions.
         """
         level = min(self.possible_level(), *(node.level for node in self.bootstrap_record.nodes))
         if level > self.level:
@@ -274,7 +285,10 @@ class ClusterMap:
 
     @property
     def unnamed_contexts(self) -> range:
-        """The context numbers that inherited logs may use, although partition 0 has lost their creation."""
+        """The context numbers that inherited data partitions may use, but that partition 0 has no record of.
+
+        A recovery can lose the end of partition 0's log, with the records that created and named these contexts.
+        """
         lineage = self.bootstrap_record.lineage
         return range(self.last_context + 1, (lineage.last_context if lineage else 0) + 1)
 

@@ -122,9 +122,11 @@ class ClaimIs:
     """The claim was granted: deliver what is beyond the checkpoint and not settled.
 
     `settled`: `[[first, last], …]` beyond the checkpoint; `attempts`: `[[position, attempts], …]` of unsettled ones;
-    `replays`: parked positions to be delivered again. The claim marks all failed positions as waiting, and a waiting
-    event is never blamed for a crash. So before redelivering one, the member MUST report that it is no longer waiting,
-    and receive the reply.
+    `replays`: parked positions to be delivered again.
+
+    When an owner crashes, the next claim counts a failed attempt for the event that it was probably handling, but never
+    for one that is marked as waiting for redelivery. This claim marks all failed positions so. Before redelivering one,
+    the member MUST therefore report that it is no longer waiting, and receive the reply.
 
     `level`: the cluster's feature level. `delays`: rows as `Delay`, with the remaining time, which may be 0. A failed
     position without a row was not handed back for a retry: it may have crashed its consumer. `backlogs`: rows as

@@ -40,7 +40,8 @@ class Claim(NamedTuple):
     """A member's claim to own the partition.
 
     It succeeds if the partition is unowned, already this member's, or held under the epoch (fencing token)
-    `from_epoch`. `knows_waits`: the member supports redelivery delays and backlogs.
+    `from_epoch`, whose lease the leader has found expired. A new group begins after position `start`. An event is
+    parked after `max_attempts` failures. `knows_waits`: the member supports redelivery delays and backlogs.
     """
 
     context: int
@@ -123,7 +124,7 @@ _CODES = {operation_type: GroupOperation(code) for code, (operation_type, _) in 
 
 
 def pack_operation(operation: Operation) -> bytes:
-    """Return the record of an operation."""
+    """Return the record of an operation. Unused optional fields are left out, which gives the older form."""
     fields: tuple[Any, ...] = operation
     if isinstance(operation, Replay):
         is_all = operation.positions is None

@@ -133,7 +133,9 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
 
     `partitions`, `replication_factor` and `nodes` are 0 or empty if the node's data directory does not record them.
     `until`: the timestamp to which the node was restored, or 0.
-    `recovers`: `rewind-node recover` was run; `lost`, `snapshot_time` and `accept_loss` are its options.
+    `recovers`: `rewind-node recover` was run. Its options are `lost`, the nodes whose data is gone; `snapshot_time`, a
+    time before the disk snapshots that the nodes were rolled back to; and `accept_loss`, the partitions that may go on
+    without a voter's log.
     `reasons`: why the node holds up the bootstrap at the moment.
     `report_id`: random bytes that distinguish the data directory from its earlier copies.
     """

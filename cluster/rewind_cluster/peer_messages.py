@@ -19,10 +19,12 @@ PEER_CODEC = Codec()
 class PeerHello:
     """The first message on a node's connection. It describes the sender, as `PeerWelcome` describes the receiver.
 
-    `nonce` is random at each start, so a node can detect that it has dialled itself. `member_us`: how long this
-    process has been a member of its cluster, 0 if it is not. `rival`: echoed from the `PeerHelloRequired` that this
-    answers. `expected`: the names of the members that the sender's map has at the dialled address. Older nodes omit
-    `member_us` and `expected`.
+    `nonce` is random at each start, so a node can detect that it has dialled itself. `expected`: the names of the
+    members that the sender's map has at the dialled address.
+
+    Two fields serve to detect a second process with the same node ID, which runs on a clone of the data directory.
+    `member_us`: how long this process has been a member of its cluster, 0 if it is not. `rival`: echoed from the
+    `PeerHelloRequired` that this answers. Older nodes omit `member_us` and `expected`.
     """
 
     versions: list[int]
@@ -91,8 +93,9 @@ class PeerHelloRequired:
 class RaftBatch:
     """Raft messages of one turn, of all partitions; the frames after it are their entries, in order.
 
-    `full`: the sender's disk space is below its reserve. `resolved`: the highest timestamp that the sender knows to be
-    promised by a `Cut`, 0 for none. The receiver persists a clock at least that high before it answers a heartbeat.
+    `full`: the sender's disk space is below its reserve. `resolved`: the highest resolved timestamp that the sender
+    knows of, 0 for none. It is a leader's promise to readers that no further event is stamped at or below it. The
+    receiver persists a clock at least that high before it answers a heartbeat, so that later leaders keep the promise.
     """
 
     cluster_id: str
@@ -198,7 +201,7 @@ class PeerAccess:
 class FetchEntries:
     """Asks the leader for committed entries `first` to `last` of a partition, to repair a replica under quarantine.
 
-    Where `first` is not committed yet, it answers with the last one that is.
+    If `first` is not committed yet, the leader answers with its last committed entry.
     """
 
     cluster_id: str

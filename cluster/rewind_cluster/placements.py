@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from rewind_cluster.control_records import PlacementChange, PlacementConverged
 from rewind_cluster.raft.messages import ReplicaId
 
-# A new replica's ID is its record's index times this, plus its rank: far above bootstrap's and learners' IDs.
+# A new replica's ID is the log index of its placement record times this, plus its node's position in that record. So
+# no ID is used twice, and all are far above those that the bootstrap and partition 0's learners get.
 IDS_PER_RECORD = 1 << 32
 
 

@@ -44,7 +44,7 @@ logger = logging.getLogger("rewind.client")
 
 
 class LoopEngine:
-    """Runs a core on the running event loop."""
+    """The engine of an `AsyncStore`. It runs a core on the running event loop, and the store calls it on that loop."""
 
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain) -> None:
         self._loop = asyncio.get_running_loop()
@@ -301,6 +301,7 @@ class LoopEngine:
             self._schedule()
 
     def _receive(self, link: Link, time_us: int) -> None:
+        """Receive a limited number of messages. ZeroMQ will not signal the rest, so schedule a poll for them."""
         if self._sockets.receive(link, time_us):
             self._loop.call_soon(self._poll, link)
 
@@ -311,11 +312,16 @@ class LoopEngine:
         self._schedule()
 
     def _poll_once(self, link: Link) -> None:
+        """Like `_receive`, but also handle an event of the link's monitor, which reports (dis)connections."""
         if self._sockets.poll(link, now_us()):
             self._loop.call_soon(self._poll, link)
 
     def _set_timer(self, time_us: int) -> None:
-        """Set a timer for the core's next wake-up time, unless an earlier one is set."""
+        """Set a timer for the core's next wake-up time, unless an earlier one of the right kind is set.
+
+        While an application's test has frozen time (`is_patched`), the loop's timers stand still, so a `ThreadTimer`
+        is needed. A timer is therefore also replaced when time has been frozen or released since it was set.
+        """
         wake_us = self.core.wake_us
         if self._timer is not None and self._timer_us <= wake_us and (type(self._timer) is ThreadTimer) is is_patched():
             return

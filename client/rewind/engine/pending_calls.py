@@ -93,7 +93,11 @@ class PendingCalls:
         self._consumers.add(consumer)
 
     def complete(self, completed: Iterable[Call]) -> None:
-        """Wake the threads that wait for these completed calls, and complete their futures."""
+        """Pass the outcomes of completed calls to their callers.
+
+        A call has either a `done_lock`, on which its thread blocks, or a future. Locks are queued in `relay`, which
+        releases them one after another.
+        """
         for call in completed:
             self.calls.discard(call)
             try:
@@ -137,6 +141,7 @@ def _complete_future(call: Call) -> None:
 
 
 def _unanswered(call: Call, reason: str) -> RewindError:
+    """Return the error of a call that the core has not completed. An append's error has its events, for a retry."""
     if isinstance(call, Append) or (isinstance(call, Request) and call.kind is RequestKind.WRITE):
         parts = call.parts if isinstance(call, Append) and call.deletion is None else ()
         return OutcomeUnknown(f"{call.describe()}: {reason}; it may have taken effect: check, then try again", parts)

@@ -14,7 +14,11 @@ RELAY_US = 2000  # enough for about thirty threads
 
 
 class Relay:
-    """The locks of threads that still wait although their calls have completed. `wake_next` is thread-safe."""
+    """The locks of threads that still wait although their calls have completed.
+
+    The I/O thread calls `add` for each completed call, and `advance` in each iteration. A thread that has been woken
+    calls `wake_next`, which is thread-safe.
+    """
 
     def __init__(self) -> None:
         self.locks: deque[Lock] = deque()

@@ -2,7 +2,7 @@
 
 A reader's caller may wait for a reply, be interrupted and wait again, or never wait at all. Standard futures allow that
 too, but take a fifth of the time of a short read. To the engine a reply is the request's future: it has `set_result`
-and `set_exception`.
+and `set_exception`. Both ignore their argument, because the outcome is stored in the request.
 """
 
 import asyncio
@@ -38,7 +38,11 @@ class Reply:
     set_exception = set_result
 
     def result(self) -> Any:
-        """Return the request's result or raise its error, by its deadline, whatever the I/O thread does."""
+        """Return the request's result or raise its error, even if the I/O thread is stuck.
+
+        The I/O thread normally reports a timeout itself, with a more precise error. So it gets a short grace period
+        after the deadline, and only then does the watchdog raise the timeout here.
+        """
         lock, watchdog = self._lock, self._watchdog
         if not self.done:
             left_s = max(0, self._deadline_us - now_us()) / 1e6

@@ -5,14 +5,14 @@ A host name can resolve to several endpoints: each gets its own socket until one
 closed. ZeroMQ itself would dial only the first, and block all connections during a DNS lookup.
 
 A socket lives as long as its first connection. When that drops, the socket is closed with its unsent messages, and a
-new one dials. So nothing stale is sent after a network partition, because the core sends on a connection only after its
-greeting. The core counts the messages lost with a connection as sent and unanswered.
+new one dials. The core sends requests on the new connection only after its own handshake with the node, so no stale
+message is sent after a network partition. It counts the messages lost with a connection as sent and unanswered.
 
 ZeroMQ's `IMMEDIATE` promises the same and must not be used: with it, a socket that learns of a dropped connection
 between two frames of a message ends the process (libzmq 4.3.5, `Assertion failed: !_more (src/fq.cpp)`).
 
-Heartbeats are ZeroMQ's. Where the kernel reports TCP statistics, the core uses those to detect dead connections,
-because ZeroMQ drops any connection on which one message takes longer than the heartbeat timeout.
+ZeroMQ sends heartbeats, but its heartbeat timeout also drops a live connection on which one message takes that long. So
+where the kernel reports TCP statistics, that timeout is turned off, and the core detects dead connections from them.
 """
 
 import weakref
@@ -134,6 +134,7 @@ class Sockets:
     # ── dialling ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _dial_wanted(self, wanted: dict[str, int]) -> None:
+        """Keep links to exactly these addresses. The core changes an address's generation to get a new socket."""
         for address, generation in list(self._wanted.items()):
             if wanted.get(address) != generation:
                 del self._wanted[address]
@@ -179,6 +180,7 @@ class Sockets:
         self._resolver.forget(address)
 
     def _replace_closed(self) -> None:
+        """Close the links in `_to_close`, and dial again where a wanted address is left without a link or a retry."""
         to_close, self._to_close = self._to_close, []
         for link in to_close:
             if link in self._all_links:
@@ -188,6 +190,7 @@ class Sockets:
                     self._dial(link.address)
 
     def _end_stalled_handshakes(self) -> None:
+        """Fail the handshakes with servers that do not speak ZeroMQ, which would otherwise wait for their timeout."""
         for link in self._all_links:
             if link not in self._to_close and link.attempts.is_foreign_server():
                 self._handshake_failed(link, denied=False)
@@ -196,6 +199,7 @@ class Sockets:
         self._retrying = [link for link in self._retrying if link.address != address or link.endpoint in keep]
 
     def _retry_handshakes(self) -> None:
+        """Reopen the failed links that are due, and report the cause of each failure to the core."""
         for link in list(self._retrying):
             if link.attempts.is_due():
                 self._retrying.remove(link)
@@ -287,7 +291,7 @@ class Sockets:
         elif event == zmq.EVENT_CONNECTED:
             link.descriptor = value
             link.attempts.connected()
-            # This stands until the handshake succeeds.
+            # Record this reason now, so that calls which time out during a stalled handshake can report it.
             self._core.unreachable(link.address, _failure_reason(link, now_us))
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._connected[link.address] = link

@@ -68,12 +68,15 @@ def deliver_to_consumers(work: Work) -> None:
 
 
 class Engine:
-    """Runs a core on a thread of its own. `cluster_id`: the cluster, where it is known."""
+    """The engine of a blocking `Store`, or of an asyncio store's consumer groups. It runs a core on its own thread.
+
+    `cluster_id`: the ID of the cluster that the nodes must belong to, or "" if it is not known yet.
+    """
 
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain, cluster_id: str = "") -> None:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
         self._queue: deque[Call | Callable[[int], None]] = deque()
-        self._is_woken = False
+        self._is_woken = False  # a wake-up byte was sent, and the iteration that handles it has not ended
         # A copy of `Core.missing` for other threads, made before the last check of the queue. Callers wake the I/O
         # thread only when enough appends are queued to fill a batch that waits to grow.
         self._missing: dict[tuple[int, int], int] = {}
@@ -93,7 +96,9 @@ class Engine:
         self._stop_us: int | None = None  # when to stop even if writes are still in flight
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_reader, selectors.EVENT_READ)
-        self._unpolled: set[Link] = set()  # links that may have input but will not signal it
+        # ZeroMQ's descriptors are edge-triggered: they signal again only after a poll has found nothing. These links
+        # have had no such poll yet, so they may have input that the selector will not report.
+        self._unpolled: set[Link] = set()
         self._sockets = Sockets(self.core, self._opened, self._closing, self._request_iteration, keychain)
         self._thread_id = 0  # set only while the thread runs, because the system reuses thread IDs
         self._thread = threading.Thread(target=self._run, name="rewind", daemon=True)
@@ -131,6 +136,7 @@ class Engine:
         # The I/O thread releases the lock. An exception from a signal handler ends this wait, but not the call.
         if not (done_lock.acquire(True, left_us / 1e6) or done_lock.acquire(True, self._watchdog.grace_s())):
             return self._watchdog.give_up(call)
+        # The last thread of a chain wakes the I/O thread for the calls that the earlier ones have queued.
         if not self._relay.wake_next() and self._queue and not self._is_woken:
             self._wake()
         if call.error is None:
@@ -238,6 +244,7 @@ class Engine:
         self._wake()
         if self.is_current:
             return
+        # The first wait is for the writes in flight, and the second for the thread to close its sockets.
         self._thread.join(timeout_us / 1e6)
         self._thread.join(CLOSE_GRACE_US / 1e6)
         if self._thread.is_alive():  # the thread is stuck, and closes the sockets when it runs again
@@ -343,7 +350,7 @@ class Engine:
 
     def _accept_calls(self, time_us: int) -> None:
         queue, calls = self._queue, self._pending.calls
-        for _ in range(len(queue)):
+        for _ in range(len(queue)):  # Calls that are queued meanwhile wait, so that this loop always ends.
             call = queue.popleft()
             if type(call) is Append:
                 calls.add(call)

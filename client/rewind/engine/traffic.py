@@ -31,8 +31,8 @@ def is_supported() -> bool:
 def traffic_on(descriptor: int) -> Traffic | None:
     """Return the statistics of a ZeroMQ connection, or None if it has just been closed.
 
-    The program may have reused the descriptor by then. It is therefore not duplicated, because closing a duplicate of a
-    file would release the program's locks on that file.
+    If ZeroMQ has closed the connection, the program may have reused its descriptor for a file. Closing a duplicate of
+    that descriptor would release the program's locks on the file, so the descriptor is borrowed and not duplicated.
     """
     # Created without the descriptor, so that an interruption here cannot close ZeroMQ's socket.
     borrowed = socket.SocketType.__new__(socket.SocketType)

@@ -1,4 +1,7 @@
-"""A recorder's connection to its context, one per process, and the translation of errors to the library's."""
+"""The connection through which the library `eventsourcing` uses one context, and the translation of errors.
+
+The library's storage adapters, its *recorders*, make every call inside `with datastore as store:`.
+"""
 
 import weakref
 from os import getpid  # noqa: TID251 - this is outside the I/O-free core
@@ -44,7 +47,7 @@ class RewindDatastore:
         self._ordered = ordered
         # This is keyed by process ID, because servers fork their workers after the application is created.
         self._stores: dict[int, Store] = {}
-        # Close on garbage collection too, because the library never closes the factory of a view.
+        # Close on garbage collection too, because the library never closes the factory of a materialised view.
         self._close = weakref.finalize(self, _close_all, self._stores)
         self._close.atexit = False
         self._open(create=create)

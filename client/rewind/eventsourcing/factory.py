@@ -1,4 +1,7 @@
-"""The factory that builds recorders from the environment. A bad setting raises `OSError`, as in the library."""
+"""The factory from which the library `eventsourcing` gets its *recorders* (storage adapters).
+
+It is configured by environment variables. A bad setting raises `OSError`, as in the library's own factories.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,10 @@
 """The library's recorders, on an ordered context. Each call records its data in one atomic append.
 
-A recorder is the `eventsourcing` library's interface to a database. A stream is *ahead* if its versions are one higher
-than its aggregate's, see `rewind.eventsourcing.versions`.
+A recorder is the `eventsourcing` library's interface to a database. A *notification* is an event as part of the whole
+application's log, and its ID is the event's position. A *topic* is an event's type.
+
+Stream versions start at 1. If an aggregate's versions start at 0, its stream is *ahead*: its versions are one higher
+than the aggregate's, see `rewind.eventsourcing.versions`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -57,7 +60,11 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         return None
 
     def _insert(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
-        """Append the events, together with the tracking position if there is one, and return their positions."""
+        """Append the events, together with the tracking position if there is one, and return their positions.
+
+        A stream may be ahead without this recorder knowing it. The append then fails its version check, and is repeated
+        with that stream treated as ahead.
+        """
         ahead: set[str] = set()
         with self.datastore as store:
             while True:
@@ -126,6 +133,7 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
         types = _types(topics)
         if types and stop is not None and not self._is_filter_cheaper(after, stop):
             types = None
+        # If the topics are filtered here and not by the node, `limit` cannot bound the read: only the range does.
         scanned_max = None if stop is None else max(0, stop - after)
         with self.datastore as store:
             events: Iterable[Event] = store.read_all(
@@ -233,7 +241,10 @@ def _read_backward(store: Store, stream: str, after: int, last: int | None, limi
 
 
 def _types(topics: Sequence[str]) -> Sequence[str] | None:
-    """Return the types for nodes to filter by. If there are too many topics, `_notifications` filters them."""
+    """Return the types for nodes to filter by. If there are too many topics, `_notifications` filters them.
+
+    Tombstones always pass the filter, so that a deletion raises `DataError` instead of going unnoticed.
+    """
     return [*topics, *sorted(TOMBSTONES)] if 0 < len(topics) <= TYPES_MAX - len(TOMBSTONES) else None
 
 

@@ -1,4 +1,4 @@
-"""Snapshots: one stream per aggregate, in a separate context to keep them out of the notification log.
+"""Snapshots for the library `eventsourcing`: one stream per aggregate, in another context than the events.
 
 Snapshot versions have gaps and can arrive in any order, so the version is stored in the event's metadata. A snapshot
 that is appended after one with a higher version is marked as late. A snapshot that is not late has a higher version
@@ -71,7 +71,10 @@ def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
 
 
 def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
-    """Return the append of one aggregate's snapshots, or raise `IntegrityError`."""
+    """Return the append of one aggregate's snapshots, or raise `IntegrityError` if a version has a snapshot already.
+
+    The append expects the stream version that was read, so it fails if another writer invalidates this check.
+    """
     lowest = min(snapshot.originator_version for snapshot in snapshots)
     expected, used_versions = NO_STREAM, set()
     for event in _newest_first(store, stream):

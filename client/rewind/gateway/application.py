@@ -140,7 +140,8 @@ class Application:
         return key
 
     async def _body(self, request: Request, take: Callable[[int], None]) -> bytearray:
-        # A web page can send other types to any address without the browser asking for permission.
+        # Requiring JSON prevents cross-site request forgery: a browser lets any web page post forms and plain text to
+        # any address, but JSON only after a CORS preflight, which the gateway never grants.
         if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
             detail = f"send the body with the header Content-Type: {JSON}"
             raise ProblemError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BadRequest", detail)

@@ -66,6 +66,7 @@ class EventBody(Struct, forbid_unknown_fields=True, gc=False):
             raise InvalidArgument(f"event {self.id} needs either data or data_base64, and not both")
         data = msgspec.json.format(self.data, indent=-1) if self.data_base64 is None else self.data_base64
         metadata = _object("metadata", self.metadata)
+        # Packing at once frees the parsed objects before the next event is parsed. The client sends these bytes as is.
         packed = PackedMetadata(pack_metadata(metadata)) if metadata else None
         return NewEvent(self.type, data, self.id, cast("dict[str, Any] | None", packed))
 

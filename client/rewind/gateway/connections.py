@@ -21,6 +21,8 @@ LINGER_S = 2.0  # Closing while the caller still sends would reset the connectio
 
 
 class _Phase(Enum):
+    """The phase of a connection, which decides its timeout. `REFUSED` follows a malformed request, and is final."""
+
     RECEIVING = auto()
     ANSWERING = auto()
     IDLE = auto()
@@ -42,7 +44,11 @@ class _Parser(h11.Connection):
 
 
 class Connection(H11Protocol):
-    """A connection of a caller."""
+    """One HTTP client's connection. asyncio and uvicorn call the public methods, which override `H11Protocol`'s.
+
+    From the base class come `conn`, the parser, and `cycle`, the current request with its response. In the parser,
+    `their_state` is the progress of the request, and `our_state` that of the response.
+    """
 
     def __init__(self, config: uvicorn.Config, state: ServerState, limits: Limits) -> None:
         super().__init__(config, state, {})
@@ -92,16 +98,18 @@ class Connection(H11Protocol):
         if theirs is h11.SEND_BODY or (theirs is h11.IDLE and self._pipelined_bytes):
             self._enter(_Phase.RECEIVING, self._limits.request_s)
         elif self.is_busy:
-            self._enter(_Phase.ANSWERING, None)  # The client's timeout bounds this phase.
+            self._enter(_Phase.ANSWERING, None)  # The timeout of the calls to the cluster bounds this phase.
         else:
             self._enter(_Phase.IDLE, self._limits.keep_alive_s)
 
     def _enter(self, phase: _Phase, limit_s: float | None) -> None:
+        """Begin a phase and its timeout. A running phase keeps its timer, so that trickling bytes cannot extend it."""
         if self._phase not in (phase, _Phase.REFUSED):
             self._phase, self.phase_began_s = phase, self.loop.time()
             self._phase_timer = self._abort_after(limit_s, self._phase_timer)
 
     def _abort_after(self, seconds: float | None, previous: asyncio.TimerHandle | None) -> asyncio.TimerHandle | None:
+        """Cancel the `previous` timer, and return a new one that aborts the connection, unless `seconds` is None."""
         if previous is not None:
             previous.cancel()
         return None if seconds is None else self.loop.call_later(seconds, self.transport.abort)

@@ -49,7 +49,8 @@ def _metadata_fields(event: Event, packed: bytes) -> bytes:
 
 def page_json(events: list[bytes], **fields: object) -> bytes:
     """Return a page: events from `event_json`, and at least one further field."""
-    return b'{"events":[%b],%b' % (b",".join(events), encode(fields)[1:])
+    fields_without_opening_brace = encode(fields)[1:]
+    return b'{"events":[%b],%b' % (b",".join(events), fields_without_opening_brace)
 
 
 def result_fields(result: AppendResult | None) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from rewind.blocking.group import Delivery, Group
 from rewind.gateway.event_json import event_json
 from rewind.gateway.service import Answer, Failure, Service, ServiceConnection
 
+# These statuses count as a failed attempt of the event. 422 parks it at once, and any other error is an outage.
 FAILED_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
 POLL_S = 0.2  # Threads notice within this time that they are to stop.
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 1.0  # The pause before an event is sent again doubles between these.
@@ -93,7 +94,7 @@ class _Member:
         self._turns = _Turns()
         self._leaving = threading.Event()
         self._error: Exception | None = None
-        self._suspects: set[tuple[int, int]] = set()  # These are partitions and positions.
+        self._suspects: set[tuple[int, int]] = set()  # Each is an event's (partition, position).
         self._unreachable_since_s: float | None = None
         self._warn_s = 0.0
 
@@ -122,7 +123,10 @@ class _Member:
             self._leaving.set()
 
     def _deliver(self, connection: ServiceConnection, delivery: Delivery) -> None:
-        """Post an event until it is accepted or rejected. If the member gives up first, the next owner gets it."""
+        """Post an event until it is accepted or rejected.
+
+        If the member leaves or loses the partition first, the event stays unsettled, and the next owner gets it.
+        """
         event = delivery.event
         body, place = event_json(event, base64=self._options.base64), (event.partition, event.position)
         began_s, pause_s = time.monotonic(), PAUSE_MIN_S
@@ -144,6 +148,7 @@ class _Member:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     def _post(self, connection: ServiceConnection, body: bytes, attempt: int, *, is_alone: bool) -> Answer:
+        """Post an event once. Begin to leave the group if the service has not listened for `outage_s`."""
         if is_alone:
             connection.close()  # A connection from before the crash would break too, through no fault of this event.
         answer = connection.post(body, attempt)
@@ -158,7 +163,10 @@ class _Member:
         return answer
 
     def _settle(self, delivery: Delivery, answer: Answer, *, is_alone: bool) -> bool:
-        """Acknowledge, park or nack a delivery. Return False instead if the failure is not the event's fault."""
+        """Acknowledge, park or nack a delivery. Return False instead if the failure may not be the event's fault.
+
+        A request that broke off is blamed on its event only if no other was in flight (`is_alone`).
+        """
         status = answer.status
         if isinstance(status, int) and HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             delivery.ack()

@@ -70,6 +70,7 @@ class Gateway:
             await self._shut_down()
 
     async def _tick(self) -> None:
+        """Close idle stores, and refresh the `Date` header of responses, as uvicorn's own main loop would."""
         while True:
             self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
             await self._stores.close_idle()
@@ -129,6 +130,7 @@ class Gateway:
             accepted.close()
 
     async def _shut_down(self) -> None:
+        """Let requests finish. Closing the stores then fails the rest, and a second wait lets those errors be sent."""
         for handshake in self._handshakes:
             handshake.cancel()
         for connection in list(self._connections):

@@ -45,7 +45,9 @@ class _CallerKeychain(Keychain):
     def __init__(self, credentials: Credentials | None, gateway_keychain: Keychain) -> None:
         super().__init__(credentials)
         self._gateway_keychain = gateway_keychain
-        self.credentials_info = None  # The nodes would mistake this for a description of the user's own file.
+        # A client normally describes its credentials file to the nodes. Here that file is made up by the gateway, and
+        # the nodes would mistake it for the user's own.
+        self.credentials_info = None
         self.is_refused = False
 
     @property
@@ -81,6 +83,7 @@ class Caller:
         """Wait until a node accepts the key, or else close. Raises `AccessDenied` and `Unavailable`."""
         answer = self.engine.start(request_types.get_map(self._target.timeout_us))
         try:
+            # Checking twice per grace period gives the other nodes at least half of it after the first refusal.
             was_refused = False
             while not (await asyncio.wait([answer], timeout=REFUSAL_GRACE_S / 2))[0]:
                 if was_refused:
@@ -150,7 +153,10 @@ class Stores:
             return await asyncio.shield(self._opening[key])
 
     async def _open(self, key: str) -> Caller:
-        """Check a new key, or one that a node has refused, so that a removed user keeps no share of any limit."""
+        """Connect with a key that is new or that a node has refused since, and register its caller.
+
+        A key that the cluster rejects is dropped, so that a removed user does not count against the limit of stores.
+        """
         try:
             async with self._opening_slots.slot():
                 caller = self._callers.get(key)
@@ -172,7 +178,10 @@ class Stores:
             del self._opening[key]
 
     def _target_of(self, key: str) -> Target:
-        """Return the target for a caller. Only the key is the caller's, and unencrypted nodes are never accepted."""
+        """Return the target for a caller: the gateway's addresses and trusted cluster keys, with the caller's key.
+
+        It never accepts an unencrypted node, because such a node would not check the key.
+        """
         core = self._own.core
         addresses = tuple(dict.fromkeys((*self._target.addresses, *core.routing.addresses.values())))
         own = self._target.credentials

@@ -63,7 +63,12 @@ class HandshakeFailure(Enum):
 
 
 class ConnectionAttempts:
-    """Connection attempts to one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
+    """Connection attempts to one `HOST:PORT`. `wake` is called, in another thread, when the next one is due.
+
+    The owner of the sockets calls `prepare` for each new socket, and reports the socket's progress with `connected`,
+    then `succeeded` or `failed`. After a failure it opens the next socket once `is_due` returns True. `mechanisms`
+    returns the credentials that may be tried, which can change between calls.
+    """
 
     def __init__(self, address: str, mechanisms: Callable[[], Sequence[Mechanism]], wake: Callable[[], None]) -> None:
         self._address = address
@@ -109,7 +114,11 @@ class ConnectionAttempts:
         self._untried = []
 
     def failed(self, *, denied: bool) -> None:
-        """Record that a handshake has failed and its socket is closed. `denied`: the port rejected the key."""
+        """Record that a handshake has failed and its socket is closed. `denied`: the port rejected the key.
+
+        The port is probed first if its kind is unknown, or if the handshake timed out, which says nothing about the
+        credentials. Otherwise the next credentials are tried, and after the last ones there is a pause.
+        """
         was_slow = self._connected_s is not None and time.monotonic() - self._connected_s >= SLOW_S
         self._connected_s = None
         if denied:
@@ -129,6 +138,7 @@ class ConnectionAttempts:
             return False
         self._port = self._probe_result[0] if self._probe_result else Port.SILENT
         self._probe_result = None
+        # The current mechanism sorts first. If the port has replied, only those that fit it are kept.
         mechanisms = sorted(self._mechanisms(), key=lambda mechanism: mechanism != self.mechanism)
         if self._port is Port.SILENT:
             self.handshake_failure = None

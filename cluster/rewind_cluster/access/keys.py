@@ -57,7 +57,10 @@ class ClusterKey:
         return cls(secret, *(KeyPair.of(_derive(secret, purpose).hex()) for purpose in purposes))
 
     def consent(self, client_id: str) -> bytes:
-        """Return the proof, for one client, that a node has this secret and is deliberately insecure."""
+        """Return the proof, for one client, that a node has this secret and is deliberately unencrypted.
+
+        A client that has the secret checks it, so that an attacker cannot downgrade the connection by posing as a node.
+        """
         return _derive(self.secret, b"insecure", client_id.encode())
 
 

@@ -62,7 +62,7 @@ class RequestContext:
 def access_changes(verb: str, arguments: Mapping[str, Any], request: RequestContext) -> list[AccessChange]:
     """Return the changes that do what an administrator asks for, or raise `InvalidArgumentError`."""
     operation = VERBS[verb]
-    _, *needed = signature(operation).parameters
+    _, *needed = signature(operation).parameters  # A verb's arguments are its function's parameters after `request`.
     if arguments.keys() != set(needed) or not all(type(value) is str for value in arguments.values()):
         raise InvalidArgumentError(f"{verb!r} takes these texts: {', '.join(needed)}")
     if not CONTEXT_NAME.match(arguments["name"]):
@@ -126,7 +126,7 @@ def _remove(request: RequestContext, name: str) -> list[AccessChange]:
     what = f"removed {name}"
     if name not in request.access.users and _was_done_recently(request, what):
         return []
-    return _changed(request, User(_user(request, name).name, (), ()), what)
+    return _changed(request, User(_user(request, name).name, (), ()), what)  # A user without keys is removed.
 
 
 def _add_token(request: RequestContext, name: str, digest: str, contexts: str) -> list[AccessChange]:
@@ -149,10 +149,11 @@ def _remove_token(request: RequestContext, name: str) -> list[AccessChange]:
         if _was_done_recently(request, what):
             return []
         raise InvalidArgumentError(f"there is no token {name}; see: rewind token list")
-    return [TokenChange(Token(name, b"", ()), request.audit_entry(what))]
+    return [TokenChange(Token(name, b"", ()), request.audit_entry(what))]  # A token without a digest is removed.
 
 
 def _changed(request: RequestContext, user: User, what: str) -> list[AccessChange]:
+    """Return the change that stores `user` with the audit text `what`, or none if the user is unchanged."""
     _check_count("grants", len(user.grants), GRANTS_MAX)
     return [] if request.access.users.get(user.name) == user else [UserChange(user, request.audit_entry(what))]
 

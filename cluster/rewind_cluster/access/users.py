@@ -132,7 +132,11 @@ class Access:
         self.audit_entries: deque[tuple[int, AuditEntry]] = deque(maxlen=AUDIT_ENTRIES_MAX)  # (timestamp, entry) pairs.
 
     def apply(self, index: int, timestamp: int, change: AccessChange, servers: tuple[str, ...] = ()) -> None:
-        """Apply one change. `servers`: the addresses that a user's file gets at this point of the log."""
+        """Apply one change. `servers`: the addresses that a credentials file gets at this point of the log.
+
+        A changed user is removed and then added again, unless it has no keys left. Only its new keys get `servers`,
+        because the files of the others were written earlier.
+        """
         self.index = index
         self.audit_entries.append((timestamp, change.audit_entry))
         match change:

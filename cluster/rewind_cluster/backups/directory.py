@@ -11,7 +11,7 @@ from secrets import token_hex
 from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, RepositoryError
 from rewind_cluster.backups.repository import StoredFile
 
-TEMPORARY_PREFIX = ".writing-"
+TEMPORARY_PREFIX = ".writing-"  # Listings leave out names that begin with a dot.
 ABANDONED_AFTER_S = 3600  # No write of one file takes this long, so its writer was killed.
 DEPTH = 3  # A path consists of cluster, chain and file.
 
@@ -22,7 +22,7 @@ class DirectoryRepository:
     def __init__(self, root: Path) -> None:
         self.url = str(root)
         self._root = root
-        self._cleaned: set[Path] = set()
+        self._cleaned: set[Path] = set()  # These folders were searched for abandoned temporary files already.
         self._check_root()
 
     def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
@@ -53,7 +53,7 @@ class DirectoryRepository:
         with self._errors(f"write {path}"):
             if not target.parent.exists():
                 _delete_abandoned_folders(target.parent.parent)
-            for folder in reversed(folders[:-1]):
+            for folder in reversed(folders[:-1]):  # The last of `folders` is the root.
                 folder.mkdir(exist_ok=True)
             if target.parent not in self._cleaned:
                 _delete_abandoned(target.parent)
@@ -82,6 +82,7 @@ class DirectoryRepository:
                     target.parent.rmdir()
 
     def _walk(self, folder: str, after: str) -> Iterator[StoredFile]:
+        """Yield the files whose paths sort after `after`. A folder that sorts wholly before it is not entered."""
         try:
             with os.scandir(self._root / folder) as found:
                 children = [child for child in found if not child.name.startswith(".") and child.name != "lost+found"]

@@ -29,7 +29,11 @@ def read_header(repository: Repository, name: FileName, size: int | None = None)
 
 
 def renamed_files(repository: Repository, chain: Chain) -> list[RenamedFileError]:
-    """Return an error for each renamed file that may be a chain's last. No child names it, so a listing misses it."""
+    """Return an error for each renamed file that may be a chain's last.
+
+    A listing reveals any other renamed file, because the next file names it as its parent. The last has no next file,
+    so the headers of the candidates are read, which hold the paths that they were written to.
+    """
     paths = [file.path for file in chain.others if file.size] + ([chain.head.path] if chain.head else [])
     found = []
     for path in paths:
@@ -53,7 +57,7 @@ class BackupFile:
     ) -> None:
         self.name = name
         self._repository = repository
-        self._start = repository.read(name.path, 0, FIRST_READ_BYTES)
+        self._start = repository.read(name.path, 0, FIRST_READ_BYTES)  # Reads within these bytes need no request.
         self.header, packed_header = _checked_header(name.path, self._start, size)
         self.key = _matching_key(self.header, keys)
         self._seal = Seal(packed_header, self.header.salt, self.key)
@@ -96,6 +100,7 @@ class BackupFile:
         return self.table.ends
 
     def _check_table(self) -> None:
+        """Check that the blocks are contiguous, and that there is a log for each data partition and for partition 0."""
         offset = 0
         for block in self.table.blocks:
             if block.offset != offset or block.partition > self.header.partitions:

@@ -47,7 +47,8 @@ class S3Repository:
             allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true", "yes", "on")
             options: ClientConfig = {"allow_http": allow_http, "timeout": REQUEST_TIMEOUT}
             self._store = store(client_options={**options, "read_timeout": SILENCE_TIMEOUT})
-            self._uploads = store(client_options=options)  # A server is silent during an upload.
+            # Uploads get no read timeout, because a server sends nothing until it has the whole file.
+            self._uploads = store(client_options=options)
 
     def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
         """Return the files below a folder, sorted by path."""

@@ -52,7 +52,7 @@ def pack_deletion(deletion: Deletion) -> bytes:
 
 def unpack_deletion(payload: Sequence[Any]) -> Deletion:
     """Return a deletion from its record's payload, or raise `DamagedError`."""
-    if type(payload) is Deletion:
+    if type(payload) is Deletion:  # A leader applies its own records without decoding them.
         return payload
     try:
         stream, version, first, erased, is_whole = check_shape("a deletion", payload, str, int, int, list, bool)[:5]

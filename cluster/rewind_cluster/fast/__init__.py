@@ -47,7 +47,7 @@ def _load() -> ModuleType | None:
 
 NATIVE = _load()
 IN_USE = "pure Python" if NATIVE is None else "native module"
-PAIRS: dict[str, Pair] = {}  # by name
+PAIRS: dict[str, Pair] = {}  # All decorated functions by name, so that tests can compare the two implementations.
 
 
 def native_implementation(*given: object) -> Callable[[F], F]:
@@ -56,7 +56,10 @@ def native_implementation(*given: object) -> Callable[[F], F]:
 
 
 def native_fast_path(*given: object) -> Callable[[F], F]:
-    """Add a native fast path. It receives the reference first, and calls it for other cases and all errors."""
+    """Replace a function with a native one that handles only the usual inputs, if the module is loaded.
+
+    The native function gets the Python one as its first argument, and calls it for all other inputs and all errors.
+    """
     return lambda reference: _choose(reference, (reference, *given))
 
 

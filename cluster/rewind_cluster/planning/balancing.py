@@ -1,6 +1,7 @@
 """Rebalancing: the moves that spread replicas and leaders more evenly, and the nodes that it waits for.
 
 Each move lowers a score: first the failure domains that replicas share, then the sum of squared replica counts by node.
+So rebalancing always ends. A `Layout` is the planner's model of the intended placement and of the load on each node.
 """
 
 from collections import Counter
@@ -35,6 +36,7 @@ def nodes_short_of_space(layout: Layout) -> list[str]:
     free_bytes = layout.situation.free_bytes
     active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
     largest = max(map(layout.bytes_needed, layout.placements))
+    # Only a node with less free space than the largest replica needs can be short, so only moves to those are tried.
     moves = better_moves(layout, [node for node in active if 0 < free_bytes.get(node, 0) < largest])
     short = {move.target for move in moves if free_bytes[move.target] < layout.bytes_needed(move.partition)}
     return [node for node in active if node in short or node in layout.situation.full or free_bytes.get(node) == 0]
@@ -55,6 +57,7 @@ def _spreading_moves(layout: Layout, movable: set[int], targets: Collection[str]
         nodes = layout.placements[partition]
         for node in nodes:
             others = [other for other in nodes if other != node]
+            # This has a count for each kind of domain, outermost first (zone, then rack). Smaller tuples are better.
             shared = layout.domains.shared(node, others)
             if not any(shared) or layout.states[node] is not NodeState.ACTIVE:
                 continue
@@ -70,7 +73,7 @@ def _evening_moves(layout: Layout, movable: set[int], targets: Collection[str]) 
     targets = sorted(targets, key=lambda node: (counts[node], node))
     for node in sorted(counts, key=lambda node: (-counts[node], node)):
         for target in targets:
-            if counts[target] > counts[node] - 2:
+            if counts[target] > counts[node] - 2:  # With a difference of one, a move would only swap the counts.
                 break
             for partition in sorted((layout.hosted[node] & movable) - layout.hosted[target]):
                 others = [other for other in layout.placements[partition] if other != node]

@@ -164,7 +164,7 @@ def folders(top: Path) -> Iterator[Path]:
             yield from folders(path)
 
 
-def test_each_folder_can_be_taken_in_at_a_glance() -> None:
+def test_each_folder_has_few_entries() -> None:
     found = [ROOT, *(folder for top in TOP_FOLDERS for folder in folders(ROOT / top))]
 
     counts = {str(folder.relative_to(ROOT)): len(entries(folder)) for folder in found}

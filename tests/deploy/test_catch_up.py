@@ -82,11 +82,11 @@ def test_a_catch_up_that_was_too_short_says_nothing_of_the_rate() -> None:
 
 
 def test_megabytes_a_second_are_of_the_event_data_that_was_missed() -> None:
-    told = as_object(found({}), SIZES, 4, QUIET)
+    reported = as_object(found({}), SIZES, 4, QUIET)
 
-    assert told["catching up"]["event data missed, MB"] == pytest.approx(2.56)
-    assert told["catching up"]["event data a second, MB"] == pytest.approx(0.64)
-    assert told["catching up"]["events a second"] == 2500
+    assert reported["catching up"]["event data missed, MB"] == pytest.approx(2.56)
+    assert reported["catching up"]["event data a second, MB"] == pytest.approx(0.64)
+    assert reported["catching up"]["events a second"] == 2500
 
 
 def test_the_output_shows_figures_of_each_phase_and_whether_the_rate_was_kept() -> None:

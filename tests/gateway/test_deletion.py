@@ -59,7 +59,7 @@ def test_a_deletion_waits_for_consumer_groups_unless_it_is_forced(caller, make_c
     assert caller.post("/v1/delete-stream", ANY | {"force": True}).json["version"] == 2
 
 
-def test_a_reader_that_retention_has_overtaken_is_told_unless_it_skips(caller, context, store, monkeypatch):
+def test_a_reader_that_retention_has_overtaken_gets_an_error_unless_it_skips(caller, context, store, monkeypatch):
     monkeypatch.setattr(retention, "STEP_US", 100_000)
     start = caller.get("/v1/read-all").json["checkpoint"]
     for _ in range(5):

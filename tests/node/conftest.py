@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from rewind_cluster.access.keys import ClusterKey
 
 TURN_US = 1000
-PATIENCE_TURNS = 20_000
+WAIT_TURNS_MAX = 20_000
 DEFAULT = 1  # the number of the context `default`
 
 
@@ -231,7 +231,7 @@ class Cluster:
         for host in self.hosts:
             host.turn(if_due=not first)
 
-    def until(self, condition: Callable[[], Any], turns: int = PATIENCE_TURNS) -> Any:
+    def until(self, condition: Callable[[], Any], turns: int = WAIT_TURNS_MAX) -> Any:
         """Let time pass until `condition` holds, and return what it returned."""
         for number in range(turns):
             found = condition()
@@ -463,9 +463,9 @@ class TestClient:
             )
 
         message, _ = self.await_message(answers)
-        told = answers_by_number(message.answers)
-        answer = next(answer for answer in told if answer[0] == sequence)
-        rest = [other if other[1] else again(other) for other in told if other is not answer]
+        reported = answers_by_number(message.answers)
+        answer = next(answer for answer in reported if answer[0] == sequence)
+        rest = [other if other[1] else again(other) for other in reported if other is not answer]
         if rest:
             left = AppendsDone(message.partition, message.session, message.epoch, rest, message.clock)
             self.received.append((self.cluster.hosts[0], left, []))

@@ -86,10 +86,10 @@ def test_each_exit_reason_has_its_code_and_at_most_one_line(
 
     assert cli.execute(RUN) == code
 
-    told = capsys.readouterr().err
-    assert told.count("\n") == 1
-    assert "Traceback" not in told
-    assert str(error) in told
+    reported = capsys.readouterr().err
+    assert reported.count("\n") == 1
+    assert "Traceback" not in reported
+    assert str(error) in reported
 
 
 def test_listening_beyond_loopback_logs_a_warning(
@@ -115,8 +115,8 @@ def test_wrong_usage_is_one_line_and_code_2(arguments: list[str], capsys: pytest
 def test_without_a_command_the_help_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.execute([]) == 2
 
-    told = capsys.readouterr().err
-    assert all(command in told for command in ("run", "dev", "demo", "dump"))
+    reported = capsys.readouterr().err
+    assert all(command in reported for command in ("run", "dev", "demo", "dump"))
 
 
 def test_the_version_is_the_distribution_s(capsys: pytest.CaptureFixture[str]) -> None:

@@ -150,15 +150,15 @@ class RecordedAsyncStore:
         """Append one event."""
         listed = named(event)
         end = self.recorder.begin(self.store.partition_of(stream), stream, listed, expected)
-        told: Any = None
+        reported: Any = None
         try:
-            told = await self.store.append(stream, listed, expected, timeout=timeout_s)
+            reported = await self.store.append(stream, listed, expected, timeout=timeout_s)
         except RewindError as error:
-            told = error
+            reported = error
             raise
         finally:  # a cancelled task gets no result
-            end(told)
-        return told  # type: ignore[no-any-return]
+            end(reported)
+        return reported  # type: ignore[no-any-return]
 
     async def read(self, stream: str, after: int = 0, timeout_s: float | None = None) -> list[Event]:
         """Return the events of a stream with versions above `after`."""

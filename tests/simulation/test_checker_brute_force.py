@@ -129,13 +129,13 @@ def places_after(operation: Operation, places: int, stored: Log) -> int | None:
     """Return how much of the log is written after an operation, None if its answer cannot have been given there."""
     log = stored[:places]
     if isinstance(operation, ReadDone):
-        told = operation.version if operation.version is not None else tuple(event.id for event in operation.events)
-        return places if told == read_of(operation, log) else None
+        reported = operation.version if operation.version is not None else tuple(event.id for event in operation.events)
+        return places if reported == read_of(operation, log) else None
     what, answer = answer_of(operation, log)
     if what == "written" and operation.outcome in (Outcome.OK, Outcome.UNKNOWN):
         fits = stored[places : places + 1] == (shape_of(operation),)
-        told = operation.outcome is Outcome.UNKNOWN or tuple(place.version for place in operation.places) == answer
-        return places + 1 if fits and told else None
+        reported = operation.outcome is Outcome.UNKNOWN or tuple(place.version for place in operation.places) == answer
+        return places + 1 if fits and reported else None
     if what == "again" and operation.outcome is Outcome.OK:
         return places if tuple(place.version for place in operation.places) == answer else None
     if what == "refused" and operation.outcome is Outcome.REFUSED:

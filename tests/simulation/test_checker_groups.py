@@ -30,8 +30,8 @@ def claim(member: bytes, from_epoch: int = 0) -> Claim:
     return Claim(CONTEXT, GROUP, member, 0, MAX_ATTEMPTS, from_epoch)
 
 
-def settle(epoch: int, *settled: tuple[int, int], **told: Any) -> Settle:
-    fields = {"attempts": [], "parks": [], "replayed": [], "release": False} | told
+def settle(epoch: int, *settled: tuple[int, int], **reported: Any) -> Settle:
+    fields = {"attempts": [], "parks": [], "replayed": [], "release": False} | reported
     return Settle(CONTEXT, GROUP, epoch, list(settled), **fields)
 
 
@@ -90,8 +90,8 @@ def _append(position: int, stream: str) -> StoredAppend:
 
 
 def _said(begun_us: int, said: Any, **fields: Any) -> GroupRequestDone:
-    told = {"taken": True} | fields
-    return GroupRequestDone(1, begun_us, CONTEXT, PARTITION, begun_us, begun_us + 5, said, **told)
+    reported = {"taken": True} | fields
+    return GroupRequestDone(1, begun_us, CONTEXT, PARTITION, begun_us, begun_us + 5, said, **reported)
 
 
 def _member(number: int, member: bytes, deliveries: Sequence[RecordedDelivery]) -> MemberDone:

@@ -96,29 +96,29 @@ def test_two_jobs_come_to_the_same_as_one(tmp_path):
 
 
 def test_a_seed_is_reported_with_the_command_that_runs_it_again():
-    told = simulate("--seed", "9")
+    reported = simulate("--seed", "9")
 
-    assert told.returncode == 0, told.stderr
-    assert "Nothing was found." in told.stdout
-    assert "again: python tests/support/simulate.py --seed 9" in told.stdout
+    assert reported.returncode == 0, reported.stderr
+    assert "Nothing was found." in reported.stdout
+    assert "again: python tests/support/simulate.py --seed 9" in reported.stdout
 
 
 def test_a_stored_plan_can_be_run(tmp_path):
     plan_file = tmp_path / "plan.json"
     plan_file.write_text(small(9, operations=10).to_json())
 
-    told = simulate("--plan", str(plan_file))
+    reported = simulate("--plan", str(plan_file))
 
-    assert told.returncode == 0, told.stderr
-    assert "10 operations" in told.stdout
+    assert reported.returncode == 0, reported.stderr
+    assert "10 operations" in reported.stdout
 
 
 def test_the_branches_that_the_core_never_took_are_listed():
-    told = simulate("--seeds", "9-9", "--coverage")
+    reported = simulate("--seeds", "9-9", "--coverage")
 
-    assert told.returncode == 0, told.stderr
-    assert "branches of the consensus core were taken" in told.stdout
-    assert "quarantined:  never went on at" in told.stdout
+    assert reported.returncode == 0, reported.stderr
+    assert "branches of the consensus core were taken" in reported.stdout
+    assert "quarantined:  never went on at" in reported.stdout
 
 
 def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
@@ -146,9 +146,9 @@ def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_s
     assert len(smaller.faults) < len(plan.faults)
     outcome = run(from_json(smaller.to_json()), keep_trace=True)
     assert outcome.findings
-    told = "\n".join(report_lines(outcome, "again"))
-    assert "lost acknowledgement" in told
-    assert " begin client=" in told
+    reported = "\n".join(report_lines(outcome, "again"))
+    assert "lost acknowledgement" in reported
+    assert " begin client=" in reported
 
 
 def test_an_exception_in_the_core_is_a_violation_with_its_traceback(monkeypatch):

@@ -49,10 +49,10 @@ def test_two_seeds_take_different_courses(make_world: Any) -> None:
 
 
 def test_keeping_the_trace_does_not_change_its_hash(make_world: Any) -> None:
-    silent, told = make_world(5, keep_trace=False), make_world(5)
+    silent, reported = make_world(5, keep_trace=False), make_world(5)
 
-    assert eventful(silent) == eventful(told)
-    assert (silent.trace_lines == [], told.trace_lines == []) == (True, False)
+    assert eventful(silent) == eventful(reported)
+    assert (silent.trace_lines == [], reported.trace_lines == []) == (True, False)
 
 
 def test_a_seed_takes_the_same_course_in_every_process() -> None:

@@ -27,8 +27,8 @@ def words(line: str) -> dict[str, str]:
 
 def terms(world: Any) -> int:
     """Return how many terms of the data partitions somebody has campaigned in."""
-    told = [words(line) for line in world.traced("event=campaigning")]
-    return len({(facts["partition"], facts["term"]) for facts in told if facts["partition"] != "0"})
+    reported = [words(line) for line in world.traced("event=campaigning")]
+    return len({(facts["partition"], facts["term"]) for facts in reported if facts["partition"] != "0"})
 
 
 def test_leaders_and_candidates_of_a_hounded_partition_are_hit_at_once(make_world: Any) -> None:

@@ -17,7 +17,7 @@ from rewind_node.admin.routes import Application, State
 from rewind_node.base.metrics import Metrics
 from rewind_node.config.options import HttpOptions
 
-PATIENCE_S = 30.0
+WAIT_MAX_S = 30.0
 LIVEZ = b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\n"
 CONTEXTS = ("default", "orders", "orders-eu", "salaries")
@@ -104,7 +104,7 @@ class Http:
         """Return the first line of the answer."""
         reader, writer = await self.connect(tls)
         writer.write(question)
-        return await asyncio.wait_for(reader.readline(), PATIENCE_S)
+        return await asyncio.wait_for(reader.readline(), WAIT_MAX_S)
 
     @property
     def open_count(self) -> int:
@@ -113,4 +113,4 @@ class Http:
 
 async def until_closed(reader: asyncio.StreamReader) -> None:
     with suppress(ConnectionResetError):
-        assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
+        assert await asyncio.wait_for(reader.read(), WAIT_MAX_S) == b""

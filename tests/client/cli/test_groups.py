@@ -157,7 +157,7 @@ def test_a_reset_delivers_again(run: Run, store: rewind.Store) -> None:
 def test_a_reset_says_whether_the_group_was_there(run: Run) -> None:
     made = run("group", "reset", "mailer", "--to", "now")
     reset = run("group", "reset", "mailer", "--to", "start")
-    told = [
+    reported = [
         line["made"]
         for name in ("mailer", "other")
         for line in lines(run("--json", "group", "reset", name, "--to", "now"))
@@ -165,7 +165,7 @@ def test_a_reset_says_whether_the_group_was_there(run: Run) -> None:
 
     assert made.stdout == "there was no group mailer: it was created, and starts from now\n"
     assert reset.stdout == "group mailer resumes from start\n"
-    assert told == [False, True]
+    assert reported == [False, True]
 
 
 def test_a_reset_takes_a_checkpoint_and_makes_a_group(run: Run, store: rewind.Store) -> None:

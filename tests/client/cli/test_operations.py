@@ -60,14 +60,14 @@ class Operated:
         return [OperateDone(message.request, self.lines, self.result)]
 
     def status(self) -> dict[str, Any]:
-        told = self._plain()
-        for row in told["nodes"]:
+        reported = self._plain()
+        for row in reported["nodes"]:
             row.update({"labels": {"zone": "a"}, "duty": "active", "work": None, "leads": 1, "replicas": 4})
             row.update({"bytes": 41 * 10**9, "room": 310 * 10**9, "level": self.level, "version": "0.2"})
             row.update(self.nodes.get(row["name"], {}))
-        for row in told["partitions"]:
+        for row in reported["partitions"]:
             row.update({"bytes": 3_400_000_000, "work": self.partition_work.get(row["partition"])})
-        return {**told, "node": "node-1", "work": self.work, "map_index": self.map_index}
+        return {**reported, "node": "node-1", "work": self.work, "map_index": self.map_index}
 
     @property
     def asked(self) -> list[Operate]:
@@ -92,14 +92,14 @@ def run(server: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
 
 def test_a_plan_is_printed_in_sentences_and_as_json(run: Run, operated: Operated) -> None:
     shown = run("node", "remove", "node-2")
-    (told,) = run("--json", "node", "remove", "node-2", "--replicas", "1", "--dry-run").rows
+    (reported,) = run("--json", "node", "remove", "node-2", "--replicas", "1", "--dry-run").rows
 
     assert shown.out.splitlines() == [
         "Partition 3 goes to node-3: 1.0 GB, about 1 min.",
         "Each keeps 3 replicas.",
         "`rewind status` shows how far it is.",
     ]
-    assert told == {
+    assert reported == {
         "operation": "node remove",
         "node": "node-2",
         "replicas": "1",

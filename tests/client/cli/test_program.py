@@ -358,11 +358,11 @@ def test_a_watched_status_goes_on_while_no_node_answers(environment: dict[str, s
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
     assert process.stderr is not None
 
-    told = [process.stderr.readline() for _ in range(2)]
+    reported = [process.stderr.readline() for _ in range(2)]
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=20)
 
-    assert all("no answer within 0.1 s" in line for line in told)
+    assert all("no answer within 0.1 s" in line for line in reported)
     assert process.returncode == 130
 
 

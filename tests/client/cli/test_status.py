@@ -25,7 +25,7 @@ def test_an_address_in_brackets_is_shown_whole() -> None:
 
 def test_no_text_of_a_node_reaches_rich_or_the_terminal_as_a_command() -> None:
     text = "[red]\x1b]0;x\x07\x9b2J\n[/]"
-    told = r"[red]\x1b]0;x\x07\x9b2J\n[/]"
+    reported = r"[red]\x1b]0;x\x07\x9b2J\n[/]"
     node = {"name": text, "state": text, "address": text, "pid": text}
     partition = {"partition": text, "leader": text, "term": text, "commit": text}
     replicas = [{"node": text, "role": text}]
@@ -39,7 +39,7 @@ def test_no_text_of_a_node_reaches_rich_or_the_terminal_as_a_command() -> None:
             attention=[text],
         )
 
-        assert said.count(told) == 1 + 4 + 4 + 2 + 1
+        assert said.count(reported) == 1 + 4 + 4 + 2 + 1
         assert not {"\x1b", "\x07", "\x9b"} & set(said)
 
 

@@ -186,8 +186,8 @@ def test_a_wrong_version_that_only_one_attempt_met_is_rejected_while_another_is_
     refusal = [sequence, int(Code.WRONG_VERSION), "s", 1, 0, False]
     first = _last_batch(old, batch)
     assert _last_batch(new, batch).epoch > first.epoch
-    told = AppendsDone(partition, first.session, first.epoch, [refusal], 0)
-    lab.push([(old, lab.routes[old.address], [_encode(told)])])
+    reported = AppendsDone(partition, first.session, first.epoch, [refusal], 0)
+    lab.push([(old, lab.routes[old.address], [_encode(reported)])])
     lab.settle()
 
     assert append.error is None
@@ -209,8 +209,8 @@ def test_an_answer_of_an_older_epoch_is_true_and_its_refusal_settles_one_attempt
     first = _last_batch(old, AppendBatch)
 
     answers = [[2, 0, [7], 7, 99, None, None], [3, int(Code.OVERLOADED), "full"]]
-    told = AppendsDone(partition, first.session, first.epoch, answers, 0)
-    lab.push([(old, lab.routes[old.address], [_encode(told)])])
+    reported = AppendsDone(partition, first.session, first.epoch, answers, 0)
+    lab.push([(old, lab.routes[old.address], [_encode(reported)])])
     lab.settle()
 
     assert taken.result.version == 7
@@ -236,8 +236,8 @@ def test_what_a_former_leader_answers_late_is_not_sent_to_the_new_one(
     first = _last_batch(old, AppendBatch)
 
     answer = [2, 0, [*range(2, 12)], 2, 99, None, None]
-    told = AppendsDone(partition, first.session, first.epoch, [answer], 0)
-    lab.push([(old, lab.routes[old.address], [_encode(told)])])
+    reported = AppendsDone(partition, first.session, first.epoch, [answer], 0)
+    lab.push([(old, lab.routes[old.address], [_encode(reported)])])
     lab.run(*appends)
 
     assert [append.result.version for append in appends] == [*range(2, 12)]
@@ -329,13 +329,13 @@ def test_nothing_overtakes_an_append_whose_answer_a_lost_session_still_owes(lab:
     lab.settle()
     batch = _last_batch(leader, AppendBatch)
 
-    told = AppendsDone(batch.partition, batch.session, batch.epoch, [[3, int(Code.SESSION_UNKNOWN), "evicted"]], 0)
-    lab.push([(leader, lab.routes[leader.address], [_encode(told)])])
+    reported = AppendsDone(batch.partition, batch.session, batch.epoch, [[3, int(Code.SESSION_UNKNOWN), "evicted"]], 0)
+    lab.push([(leader, lab.routes[leader.address], [_encode(reported)])])
     lab.advance(100_000)
 
     assert not [frames for _, frames in leader.held if isinstance(CLIENT_CODEC.decode(frames[0]), OpenSession)]
-    told = AppendsDone(batch.partition, batch.session, batch.epoch, [[2, int(Code.SESSION_UNKNOWN), "evicted"]], 0)
-    lab.push([(leader, lab.routes[leader.address], [_encode(told)])])
+    reported = AppendsDone(batch.partition, batch.session, batch.epoch, [[2, int(Code.SESSION_UNKNOWN), "evicted"]], 0)
+    lab.push([(leader, lab.routes[leader.address], [_encode(reported)])])
     leader.held.clear()
     lab.resume(leader)
     lab.run(first, second)
@@ -354,8 +354,8 @@ def test_an_append_that_ends_in_two_ways_at_once_is_completed_once(lab: Any, end
     lab.append("s")
     lab.settle()
     batch = _last_batch(leader, AppendBatch)
-    told = AppendsDone(batch.partition, batch.session, batch.epoch, [[3, int(Code.SESSION_UNKNOWN), "evicted"]], 0)
-    lab.push([(leader, lab.routes[leader.address], [_encode(told)])])
+    reported = AppendsDone(batch.partition, batch.session, batch.epoch, [[3, int(Code.SESSION_UNKNOWN), "evicted"]], 0)
+    lab.push([(leader, lab.routes[leader.address], [_encode(reported)])])
     lab.settle()
     first_id = append.key[2]
 
@@ -383,8 +383,8 @@ def test_a_deposed_leader_that_does_not_know_the_session_settles_its_attempt_onl
     lab.settle()
     batch = _last_batch(old, AppendBatch)
 
-    told = AppendsDone(batch.partition, batch.session, batch.epoch, [[2, int(Code.SESSION_UNKNOWN), "unknown"]], 0)
-    lab.push([(old, lab.routes[old.address], [_encode(told)])])
+    reported = AppendsDone(batch.partition, batch.session, batch.epoch, [[2, int(Code.SESSION_UNKNOWN), "unknown"]], 0)
+    lab.push([(old, lab.routes[old.address], [_encode(reported)])])
     lab.settle()
     lab.resume(new)
     lab.run(append)

@@ -215,11 +215,11 @@ def test_a_partition_changes_hands_only_when_what_is_in_hand_is_settled(lab: Any
 
     lab.advance(3 * SECOND_US)
     before = second.take()
-    told = [delivery.ack() for delivery in taken]
+    reported = [delivery.ack() for delivery in taken]
     second.work_for(2 * SECOND_US)
 
     assert not before
-    assert all(told)
+    assert all(reported)
     assert len(second.holds) == 2
     assert not second.taken  # nothing is delivered again
 

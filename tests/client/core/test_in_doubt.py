@@ -211,8 +211,8 @@ def test_a_repetition_of_what_has_taken_effect_that_nobody_answers_may_be_repeat
     lab.run(append(lab, NewEvent("T", b"")))
     event = NewEvent("T", b"")
     for _ in range(3):
-        told = give_up(lab, event)
-        lab.calls.failed(told, told.error)
+        reported = give_up(lab, event)
+        lab.calls.failed(reported, reported.error)
         lab.resume(lab.leading())
         lab.settle()
 

@@ -106,7 +106,7 @@ def test_where_every_node_refuses_permanently_connecting_fails_at_once(
     assert lab.now_us - began_us < 100_000
 
 
-def test_a_cluster_that_is_being_founded_is_waited_for(make_lab: Callable[..., Any]) -> None:
+def test_a_cluster_that_is_bootstrapping_is_waited_for(make_lab: Callable[..., Any]) -> None:
     lab = make_lab()
     node = lab.cluster.nodes[0]
     node.answer = lambda _, __: [Refused("founding", "not yet")]

@@ -217,8 +217,8 @@ def test_what_the_error_holds_is_known_again_from_any_thread(
         (result,) = other.submit(store.append_many, error.parts).result()
 
     assert result.version == store.version("s") == 2
-    ((stream, (event,), told),) = error.parts
-    assert (stream, event.type, event.data, event.metadata, told) == ("s", "Paid", b"1", {"user": "7"}, expected)
+    ((stream, (event,), reported),) = error.parts
+    assert (stream, event.type, event.data, event.metadata, reported) == ("s", "Paid", b"1", {"user": "7"}, expected)
 
 
 def test_what_the_error_holds_is_known_again_by_another_process(cluster: Cluster, store: rewind.Store) -> None:
@@ -258,12 +258,12 @@ def test_the_error_goes_with_who_was_told(cluster: Cluster, store: rewind.Store)
         try:
             store.append("s", PAID, timeout=SOON)
         except OutcomeUnknown as error:
-            told = weakref.ref(error)
+            reported = weakref.ref(error)
 
         deadline_s = time.monotonic() + 5
-        while told() is not None and time.monotonic() < deadline_s:
+        while reported() is not None and time.monotonic() < deadline_s:
             time.sleep(0.001)  # the engine's thread may hold it to the end of its turn
-        assert told() is None
+        assert reported() is None
     finally:
         gc.enable()
         cluster.go_on()
@@ -283,8 +283,8 @@ def test_attempts_are_forgotten_after_a_minute_and_beyond_a_number(lab: Any, mon
         lab.calls.failed(append, OutcomeUnknown("nobody knows"))
         return append.single[2]
 
-    told = [tell(event) for event in events[:3]]
-    assert [ids(event) == first for event, first in zip(events, told, strict=False)] == [False, True, True]
+    reported = [tell(event) for event in events[:3]]
+    assert [ids(event) == first for event, first in zip(events, reported, strict=False)] == [False, True, True]
     assert not lab.calls.deduplicator.has_attempts
     first = tell(events[3])
     now_s += 61

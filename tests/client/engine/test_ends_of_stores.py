@@ -18,13 +18,13 @@ from rewind.engine.sockets import Sockets
 from rewind.engine.thread import Engine
 
 EVENT = NewEvent("T", b"")
-PATIENCE_S = 20
+WAIT_MAX_S = 20
 
 
 def kinds(threads: list[CallInThread]) -> list[str]:
     """Join the threads, and return the outcome of each."""
     for thread, _ in threads:
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_MAX_S)
     return [type(ends[0]).__name__ if ends else "it hangs" for _, ends in threads]
 
 
@@ -41,7 +41,7 @@ def test_threads_blocked_by_backpressure_fail_when_their_store_closes(
     pause(server)
     store.submit("s", EVENT)
     waiting = [in_a_thread(lambda: store.append("s", EVENT, timeout=600)) for _ in range(4)]
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_MAX_S
     while len(store._engine._capacity_changed._waiters) < len(waiting):  # type: ignore[attr-defined]
         assert time.monotonic() < deadline_s
         time.sleep(0.005)
@@ -58,7 +58,7 @@ def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any
     engine, given_up, held = store._engine, store._calls.append("s", EVENT, rewind.ANY, None), threading.Event()
     given_up.done_lock = threading.Lock()
     given_up.done_lock.acquire()
-    engine.run_in_core(lambda _: held.wait(PATIENCE_S))  # so that all go in one batch
+    engine.run_in_core(lambda _: held.wait(WAIT_MAX_S))  # so that all go in one batch
     engine._hand_over(given_up)
     waiting = [in_a_thread(lambda: store.append("s", EVENT)) for _ in range(4)]
     while engine._in_flight_limit._entered < 6:
@@ -102,20 +102,20 @@ def test_a_call_made_while_the_thread_exits_fails(server: Any, monkeypatch: pyte
 
     def close_slowly(sockets: Sockets) -> None:
         ending.set()
-        assert may_end.wait(PATIENCE_S)
+        assert may_end.wait(WAIT_MAX_S)
         close(sockets)
 
     def check_just_before_the_end(engine: Engine) -> None:
         check(engine)
         monkeypatch.setattr(Engine, "check_open", check)
         closing.append(in_a_thread(lambda: store.close(timeout=0.01)))
-        assert ending.wait(PATIENCE_S)
+        assert ending.wait(WAIT_MAX_S)
 
     closing: list[Any] = []
     monkeypatch.setattr(Sockets, "close", close_slowly)
     monkeypatch.setattr(Engine, "check_open", check_just_before_the_end)
     call = in_a_thread(lambda: store.version("s", timeout=600))
-    assert ending.wait(PATIENCE_S)
+    assert ending.wait(WAIT_MAX_S)
     call[0].join(0.1)
     may_end.set()
 
@@ -174,7 +174,7 @@ def test_all_waiters_fail_when_an_asyncio_store_breaks_down(server: Any, break_c
         break_core()
         await store.close(timeout=0.1)
         assert store._engine._sockets.closed
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             return [type(end).__name__ for end in await asyncio.gather(*waiting, return_exceptions=True)]
 
     assert asyncio.run(run()) == ["OutcomeUnknown", "OutcomeUnknown", "Closed", "Closed", "Closed"]

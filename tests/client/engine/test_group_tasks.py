@@ -15,12 +15,12 @@ from rewind.engine.thread import now_us
 from rewind_cluster.client_messages import AppendBatch
 from rewind_cluster.group_messages import ClaimGroup
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 def hold_up_until(condition: Callable[[], bool]) -> None:
     """Work without awaiting."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < deadline_s, "it never came to pass"
         time.sleep(0.001)
@@ -55,7 +55,7 @@ def test_another_task_ends_a_waiting_group(server: Any) -> None:
 
             tasks = [asyncio.create_task(follow()) for _ in range(3)]
             await store.append("a", NewEvent("T", b""))
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 await came.wait()
                 await group.close()
                 return [done for task in tasks for done in await task]
@@ -81,7 +81,7 @@ def test_a_verdict_from_another_thread_counts_and_wakes_a_waiting_task(server: A
         async with rewind.connect_async(server.addresses) as store, store.group("mailer") as group:
             await store.append("a", [NewEvent("T", b"")] * 2)
             delivery = await anext(group)
-            following = asyncio.create_task(group.poll(timeout=PATIENCE_S))
+            following = asyncio.create_task(group.poll(timeout=WAIT_MAX_S))
             taken = await asyncio.to_thread(delivery.ack)
             return bool(taken), (await following)[0].event.version
 
@@ -101,7 +101,7 @@ def test_an_awaited_verdict_ends_by_the_timeout_while_the_cluster_is_silent(
             for node in server.cluster.nodes:
                 node.paused = True
             monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 return await delivery.ack()
 
     assert asyncio.run(run())
@@ -149,19 +149,19 @@ def test_a_member_whose_loop_has_ended_leaves(server: Any) -> None:
 
 
 def test_what_is_written_because_of_an_event_is_stamped_after_it(server: Any) -> None:
-    told = 1_900_000_000_000_000 << 12
+    reported = 1_900_000_000_000_000 << 12
 
     async def run() -> None:
         async with rewind.connect_async(server.addresses) as store, store.group("mailer") as group:
             await store.append("a", NewEvent("T", b""))
-            store._engine.for_groups().core.clock.observe(told)  # as by the message that brings the event
+            store._engine.for_groups().core.clock.observe(reported)  # as by the message that brings the event
             (await anext(group)).ack()
             await store.append("b", NewEvent("T", b""))
 
     asyncio.run(run())
 
     batches = [each for node in server.cluster.nodes for each in node.hears if isinstance(each, AppendBatch)]
-    assert [each.clock >= told for each in batches] == [False, True]
+    assert [each.clock >= reported for each in batches] == [False, True]
 
 
 # ── work that does not await ─────────────────────────────────────────────────────────────────────────────────────────
@@ -180,10 +180,10 @@ def test_a_member_sends_heartbeats_and_settles_while_its_loop_is_blocked(
 
             heard_us = state.heard_us
             hold_up_until(lambda: state.heard_us > heard_us)
-            told = delivery.ack()
+            reported = delivery.ack()
             hold_up_until(lambda: state.checkpoint == 1)
 
-            assert told
+            assert reported
             assert (await anext(group)).event.version == 2
 
     asyncio.run(run())

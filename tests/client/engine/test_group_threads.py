@@ -19,11 +19,11 @@ from rewind.engine.thread import Engine
 from rewind_cluster.client_messages import Hello
 
 EVENT = NewEvent("T", b"")
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 def until(condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < deadline_s, "it never came to pass"
         time.sleep(0.005)
@@ -49,14 +49,14 @@ def test_a_verdict_does_not_wait_for_ever_for_a_silent_cluster(
         monkeypatch.setattr("rewind.blocking.group.VERDICT_WAIT_US", 3_600_000_000)
         store._target = replace(store._target, timeout_us=50_000)
     group = store.group("mailer")
-    store.append("a", EVENT, timeout=PATIENCE_S)
+    store.append("a", EVENT, timeout=WAIT_MAX_S)
     delivery = next(group)
     for node in server.cluster.nodes:
         node.paused = True
     monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
 
     thread, ends = in_a_thread(delivery.ack)
-    thread.join(PATIENCE_S)
+    thread.join(WAIT_MAX_S)
     ended = list(ends)
     store.close(timeout=0.01)
 
@@ -92,7 +92,7 @@ def test_an_asyncio_group_that_could_not_start_starts_when_it_is_asked_again(
         raise OSError(errno.EMFILE, "Too many open files")
 
     async def run() -> int:
-        async with rewind.connect_async(server.addresses) as store, asyncio.timeout(PATIENCE_S):
+        async with rewind.connect_async(server.addresses) as store, asyncio.timeout(WAIT_MAX_S):
             await store.append("a", EVENT)
             group = store.group("mailer")
             monkeypatch.setattr(loop, "Engine", fail)
@@ -119,11 +119,11 @@ def test_a_forgotten_asyncio_store_is_collected_though_its_groups_thread_wants_a
 
     with wanted:
         thread.run_in_core(log)
-        assert waits.wait(PATIENCE_S)
+        assert waits.wait(WAIT_MAX_S)
         with pytest.warns(ResourceWarning):
             del store
         collecting, ends = in_a_thread(gc.collect)
-        collecting.join(PATIENCE_S)
+        collecting.join(WAIT_MAX_S)
         collected = len(ends)
 
     assert collected == 1

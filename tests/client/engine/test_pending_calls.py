@@ -17,11 +17,11 @@ from rewind.engine.pending_calls import InFlightLimit
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendBatch
 
 EVENT = NewEvent("T", b"")
-PATIENCE_S = 20
+WAIT_MAX_S = 20
 
 
 def until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < deadline_s
         time.sleep(0.005)
@@ -49,7 +49,7 @@ def test_a_thread_blocked_by_backpressure_continues_when_appends_complete(
         until(lambda: store._engine._capacity_changed._waiters)  # type: ignore[attr-defined]
 
         resume(server, leader)
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_MAX_S)
 
         assert ends == [3]
 
@@ -71,7 +71,7 @@ def test_a_signal_breaks_off_the_wait_for_an_append_and_not_the_append(server: A
         assert store.append("s", EVENT).version == 3
 
 
-@pytest.mark.timeout(PATIENCE_S)  # else it waits for ever
+@pytest.mark.timeout(WAIT_MAX_S)  # else it waits for ever
 def test_a_signal_handler_appends_while_its_thread_begins_an_append(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,7 +94,7 @@ def test_a_signal_handler_appends_while_its_thread_begins_an_append(
         assert versions == [1, 2]
 
 
-@pytest.mark.timeout(PATIENCE_S)  # else it waits for ever
+@pytest.mark.timeout(WAIT_MAX_S)  # else it waits for ever
 def test_a_signal_handler_reads_while_backpressure_blocks_its_thread(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,18 +134,18 @@ def test_a_future_completed_from_outside_is_harmless(server: Any) -> None:
 
 def test_an_append_that_a_callback_must_not_wait_for_is_not_written(server: Any) -> None:
     with rewind.connect(server.addresses) as store:
-        told: list[object] = []
+        reported: list[object] = []
 
         def callback(_: object) -> None:
             try:
-                told.append(store.append("s", EVENT))
+                reported.append(store.append("s", EVENT))
             except rewind.InvalidArgument as error:
-                told.append(type(error))
+                reported.append(type(error))
 
         submit_with_callback(store, "other", callback)
-        until(lambda: told)
+        until(lambda: reported)
 
-        assert told == [rewind.InvalidArgument]
+        assert reported == [rewind.InvalidArgument]
         assert store.version("s") == 0
 
 

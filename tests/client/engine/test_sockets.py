@@ -17,24 +17,24 @@ from rewind.core.connections import Work
 from rewind.engine import sockets, traffic
 from rewind.engine.sockets import Link, Sockets
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 class Notes:
     """A core that only records its calls and the open links."""
 
     def __init__(self) -> None:
-        self.told: list[str] = []
+        self.reported: list[str] = []
         self.links: list[Link] = []
         self.obstacles: dict[str, str] = {}
         self.rebuffs = {}
         self.woken = threading.Event()
 
     def connected(self, address: str, _: int) -> None:
-        self.told.append(f"connected {address}")
+        self.reported.append(f"connected {address}")
 
     def disconnected(self, address: str, _: int) -> None:
-        self.told.append(f"disconnected {address}")
+        self.reported.append(f"disconnected {address}")
 
     def unreachable(self, address: str, why: str) -> None:
         self.obstacles[address] = why
@@ -47,7 +47,7 @@ class Notes:
         self.traffic = traffic
 
     def received(self, _address: str, frames: list[bytes], _: int) -> None:
-        self.told.append(b" ".join(frames).decode())
+        self.reported.append(b" ".join(frames).decode())
 
     def opened(self, link: Link) -> None:
         self.links.append(link)
@@ -72,9 +72,9 @@ class Client:
         self.sockets.perform(Work(send=[(self.address, [frames])]))
 
     def until(self, condition: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while not condition():
-            assert time.monotonic() < give_up, self.notes.told
+            assert time.monotonic() < give_up, self.notes.reported
             for link in list(self.notes.links):
                 self.sockets.poll(link, time.monotonic_ns() // 1000)
             self.sockets.perform(Work())
@@ -91,7 +91,7 @@ def server() -> Iterator[RestartableRouter]:
 @pytest.fixture
 def client(server: RestartableRouter) -> Iterator[Client]:
     made = Client(server.address)
-    made.until(lambda: made.notes.told == [f"connected {server.address}"])
+    made.until(lambda: made.notes.reported == [f"connected {server.address}"])
     yield made
     made.sockets.close()
 
@@ -103,9 +103,9 @@ def test_a_connection_that_dropped_is_replaced_and_nothing_stale_is_sent(
     server.stop()
     client.send(b"stale")  # nobody knows of the drop yet
 
-    client.until(lambda: client.notes.told[-1] == f"disconnected {server.address}")
+    client.until(lambda: client.notes.reported[-1] == f"disconnected {server.address}")
     server.start()
-    client.until(lambda: client.notes.told[-1] == f"connected {server.address}")
+    client.until(lambda: client.notes.reported[-1] == f"connected {server.address}")
     client.send(b"fresh")
 
     assert server.next()[1:] == [b"fresh"]
@@ -120,12 +120,12 @@ def test_an_address_without_a_listener_keeps_its_socket_until_one_starts(server:
 
     begun = time.monotonic()
     client.until(lambda: time.monotonic() > begun + 0.3)
-    told_before = list(client.notes.told)
+    reported_before = list(client.notes.reported)
     server.start()
-    client.until(lambda: client.notes.told == [f"connected {server.address}"])
+    client.until(lambda: client.notes.reported == [f"connected {server.address}"])
     client.sockets.close()
 
-    assert told_before == []
+    assert reported_before == []
     assert client.notes.links in ([], [first])
 
 
@@ -151,7 +151,7 @@ def test_every_address_of_a_name_is_tried_and_one_connection_stays(
     resolve(monkeypatch, lambda _: hosts)
     client = Client(f"db.test:{server.port}")
 
-    client.until(lambda: client.notes.told == [f"connected db.test:{server.port}"] and len(client.notes.links) == 1)
+    client.until(lambda: client.notes.reported == [f"connected db.test:{server.port}"] and len(client.notes.links) == 1)
     client.send(b"hello")
     received = server.next()[1:]
     client.sockets.close()
@@ -170,7 +170,7 @@ def test_a_name_that_leads_elsewhere_by_now_is_followed(
     obstacle = client.notes.obstacles[client.address]
 
     hosts[:] = ["127.0.0.1"]
-    client.until(lambda: client.notes.told == [f"connected db.test:{server.port}"])
+    client.until(lambda: client.notes.reported == [f"connected db.test:{server.port}"])
     client.sockets.close()
 
     assert obstacle == f"the connection is refused: is a node running there? (127.0.0.2:{server.port})"
@@ -184,7 +184,7 @@ def test_of_a_name_with_many_addresses_each_has_its_turn(
     monkeypatch.setattr(sockets, "RESOLVE_INTERVAL_S", 0.05)
     client = Client(f"db.test:{server.port}")
 
-    client.until(lambda: client.notes.told == [f"connected {client.address}"])
+    client.until(lambda: client.notes.reported == [f"connected {client.address}"])
     client.sockets.close()
 
 
@@ -192,7 +192,7 @@ def test_a_slow_resolver_blocks_nothing(server: RestartableRouter, monkeypatch: 
     answered = threading.Event()
 
     def wait(_: str) -> list[str]:
-        assert answered.wait(PATIENCE_S)
+        assert answered.wait(WAIT_MAX_S)
         return ["127.0.0.1"]
 
     resolve(monkeypatch, wait)
@@ -200,11 +200,11 @@ def test_a_slow_resolver_blocks_nothing(server: RestartableRouter, monkeypatch: 
     named = f"db.test:{server.port}"
     client.sockets.perform(Work(sockets={client.address: 1, named: 2}))
 
-    client.until(lambda: client.notes.told == [f"connected {server.address}"])
+    client.until(lambda: client.notes.reported == [f"connected {server.address}"])
     woken_early = client.notes.woken.is_set()
     answered.set()
-    woken = client.notes.woken.wait(PATIENCE_S)
-    client.until(lambda: client.notes.told[1:] == [f"connected {named}"])
+    woken = client.notes.woken.wait(WAIT_MAX_S)
+    client.until(lambda: client.notes.reported[1:] == [f"connected {named}"])
     client.sockets.close()
 
     assert (woken_early, woken) == (False, True)
@@ -223,7 +223,7 @@ def test_a_name_for_which_there_is_no_thread_is_looked_up_later(
         client = Client(f"db.test:{server.port}")
         obstacles = dict(client.notes.obstacles)
 
-    client.until(lambda: client.notes.told == [f"connected {client.address}"])
+    client.until(lambda: client.notes.reported == [f"connected {client.address}"])
     client.sockets.close()
 
     assert obstacles == {client.address: "its name cannot be looked up: can't start new thread"}
@@ -274,12 +274,12 @@ def test_tcp_statistics_show_a_message_in_transit(server: RestartableRouter, cli
     assert before is not None
 
     server.router.send_multipart([route, bytes(1_000_000)])
-    client.until(lambda: len(client.notes.told[-1]) == 1_000_000)
+    client.until(lambda: len(client.notes.reported[-1]) == 1_000_000)
     after = client.notes.traffic(client.address)
 
     assert after is not None
     assert after.received - before.received >= 1_000_000
-    assert after.quiet_us < PATIENCE_S * 1_000_000
+    assert after.quiet_us < WAIT_MAX_S * 1_000_000
     assert 0 < before.delivered <= after.delivered
     assert not after.is_jammed
 
@@ -295,21 +295,21 @@ def test_a_file_that_has_the_number_of_a_closed_connection_is_left_alone(tmp_pat
     with (tmp_path / "file").open("w") as file:
         open_before = len(list(Path("/proc/self/fd").iterdir()))
 
-        told = [traffic.traffic_on(file.fileno()) for _ in range(10)]
+        reported = [traffic.traffic_on(file.fileno()) for _ in range(10)]
         open_after = len(list(Path("/proc/self/fd").iterdir()))
         file.write("still open")
 
-    assert told == [None] * 10
+    assert reported == [None] * 10
     assert open_after == open_before
 
 
 def test_looking_at_a_connection_neither_closes_nor_duplicates_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(socket, "fromfd")
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
-        told = [traffic.traffic_on(connection.fileno()) for _ in range(2)]
+        reported = [traffic.traffic_on(connection.fileno()) for _ in range(2)]
         sent = connection.send(b"x")
 
-    assert None not in told
+    assert None not in reported
     assert sent == 1
 
 
@@ -326,7 +326,7 @@ def test_a_kernel_that_refuses_tcp_statistics_is_not_asked(monkeypatch: pytest.M
     assert not hasattr(notes, "traffic")
 
 
-@pytest.mark.timeout(PATIENCE_S)  # else it waits for ever
+@pytest.mark.timeout(WAIT_MAX_S)  # else it waits for ever
 def test_sockets_close_although_one_could_not_be_made_to_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise zmq.ZMQError(errno.EMFILE)

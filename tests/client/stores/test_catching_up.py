@@ -11,7 +11,7 @@ from both_shells import AsyncioShell, BlockingShell
 import rewind
 from rewind import NewEvent
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 HOUR_US = 3_600_000_000
 LATE_S = 0.1  # how late partitions answer: long enough for a client to have taken in what the others say
 
@@ -25,7 +25,7 @@ class Blocking(BlockingShell):
     def catch_up(self, look: Look, **options: Any) -> int | None:
         """Follow the context until it is caught up; return how many events that took, None if it does not end."""
         with self.store.subscribe(**options) as subscription:
-            watchdog = threading.Timer(PATIENCE_S, subscription.close)
+            watchdog = threading.Timer(WAIT_MAX_S, subscription.close)
             watchdog.start()
             try:
                 for count, each in enumerate(subscription, 1):
@@ -59,7 +59,7 @@ class Asyncio(AsyncioShell):
             count = 0
             async with self.store.subscribe(**options) as subscription:
                 try:
-                    async with asyncio.timeout(PATIENCE_S):
+                    async with asyncio.timeout(WAIT_MAX_S):
                         async for each in subscription:
                             count += 1
                             caught_up = subscription.caught_up
@@ -197,11 +197,11 @@ def test_threads_that_share_a_subscription_share_the_wait(server: Any) -> None:
         threads = [threading.Thread(target=follow) for _ in range(3)]
         for thread in threads:
             thread.start()
-        assert four.wait(PATIENCE_S)
+        assert four.wait(WAIT_MAX_S)
         unmute(server)
-        assert five.wait(PATIENCE_S)
+        assert five.wait(WAIT_MAX_S)
         subscription.close()
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_MAX_S)
 
     assert sorted(came) == [1, 2, 3, 4, 5]

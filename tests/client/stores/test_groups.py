@@ -18,7 +18,7 @@ from rewind import ANY, NOW, NewEvent
 from rewind.core.core import Core
 from rewind_cluster.group_messages import ClaimGroup
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 class Blocking(BlockingShell):
@@ -93,9 +93,9 @@ class _Awaited:
     def __getattr__(self, name: str) -> Any:
         def call(*arguments: Any, **options: Any) -> bool:
             async def run() -> bool:
-                told = getattr(self._delivery, name)(*arguments, **options)
-                taken: bool = await told
-                assert bool(told) == taken
+                reported = getattr(self._delivery, name)(*arguments, **options)
+                taken: bool = await reported
+                assert bool(reported) == taken
                 return taken
 
             return self._store.runner.run(run())
@@ -116,7 +116,7 @@ def store(server: Any, make_store: Any) -> Iterator[Any]:
 
 
 def until(store: Any, condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < deadline_s, "it never came to pass"
         store.pause()
@@ -217,7 +217,7 @@ def test_a_poll_returns_what_is_at_hand_and_one_event_of_each_stream(store: Any)
     store.append("{x}a", "{x}a", "{x}b", "{x}c")
     group = store.group()
 
-    first = store.call(group.poll, max_events=2, timeout=PATIENCE_S)
+    first = store.call(group.poll, max_events=2, timeout=WAIT_MAX_S)
     second = store.call(group.poll, timeout=0)
     none = store.call(group.poll, timeout=0.01)
     first[0].ack()
@@ -314,9 +314,9 @@ def test_a_verdict_after_lost_contact_reports_whether_the_group_accepted_it(
 
     monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
     taken_over.epoch += is_lost
-    told = delivery.ack()
+    reported = delivery.ack()
 
-    assert told is not is_lost
+    assert reported is not is_lost
     assert taken_over.checkpoint == (0 if is_lost else 1)
     store.end(group)
 
@@ -490,13 +490,13 @@ def test_threads_share_a_group_and_streams_stay_in_order(server: Any) -> None:
         for thread in threads:
             thread.start()
         for future in appended:
-            future.result(PATIENCE_S)
-        deadline_s = time.monotonic() + PATIENCE_S
+            future.result(WAIT_MAX_S)
+        deadline_s = time.monotonic() + WAIT_MAX_S
         while sum(map(len, seen.values())) < 400 and time.monotonic() < deadline_s:
             time.sleep(0.005)
         group.close()
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_MAX_S)
 
         assert all(versions == list(range(1, 81)) for versions in seen.values())
         assert not together
@@ -521,28 +521,28 @@ def test_a_verdict_that_waits_for_the_cluster_returns_when_the_store_closes(
     if breaks:
         monkeypatch.delattr(Core, "take")
     store.close(timeout=0.1)
-    thread.join(PATIENCE_S)
+    thread.join(WAIT_MAX_S)
 
     assert len(ends) == 1, "whatever it is told: what was sent may have been taken"
 
 
 def test_a_callback_must_not_wait_for_a_delivery(server: Any) -> None:
     with rewind.connect(server.addresses) as store, store.group("mailer") as group:
-        told: list[BaseException] = []
+        reported: list[BaseException] = []
         done = threading.Event()
 
         def callback(_: Any) -> None:
             try:
                 next(group)
             except rewind.InvalidArgument as error:
-                told.append(error)
+                reported.append(error)
             group.close()  # which must not wait here either
             done.set()
 
         submit_with_callback(store, "a", callback)
 
-        assert done.wait(PATIENCE_S)
-        assert "callback" in str(told[0])
+        assert done.wait(WAIT_MAX_S)
+        assert "callback" in str(reported[0])
 
 
 def test_a_forked_child_gets_an_error_and_harms_nothing(server: Any) -> None:

@@ -79,14 +79,14 @@ def in_a_child(run: Callable[[], str]) -> str:
 
 def test_every_call_of_a_blocking_store_fails_in_a_forked_child(server: Any) -> None:
     def run() -> str:
-        told = []
+        reported = []
         for name, call in CALLS.items():
             try:
                 call(store)
             except rewind.Closed as error:
-                told.append(name if "connect again after a fork" in str(error) else str(error))
+                reported.append(name if "connect again after a fork" in str(error) else str(error))
         store.close()
-        return ",".join(told)
+        return ",".join(reported)
 
     with rewind.connect(server.addresses) as store:
         said = in_a_child(run)
@@ -97,13 +97,13 @@ def test_every_call_of_a_blocking_store_fails_in_a_forked_child(server: Any) -> 
 
 def test_a_reader_of_the_parents_is_no_trap_in_a_forked_child(server: Any) -> None:
     def run() -> str:
-        told = []
+        reported = []
         for reader in readers:
             try:
                 next(reader)
             except rewind.Closed as error:
-                told.append(type(error).__name__)
-        return ",".join(told)
+                reported.append(type(error).__name__)
+        return ",".join(reported)
 
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
@@ -160,15 +160,15 @@ def test_collecting_an_unclosed_asyncio_store_does_not_block(server: Any) -> Non
 
 def test_every_call_of_an_asyncio_store_fails_in_a_forked_child(server: Any) -> None:
     def run(store: rewind.AsyncStore) -> str:
-        told = []
+        reported = []
         for name, call in ASYNC_CALLS.items():
             try:
                 call(store).__await__().send(None)  # the loop is the parent's: nothing here must need it
             except rewind.Closed:
-                told.append(name)
+                reported.append(name)
             except StopIteration:
-                told.append(f"{name} did nothing")
-        return ",".join(told)
+                reported.append(f"{name} did nothing")
+        return ",".join(reported)
 
     async def fork() -> tuple[str, int]:
         async with rewind.connect_async(server.addresses) as store:
@@ -327,9 +327,9 @@ def test_the_log_reports_connections_and_leaders_and_has_no_handlers(
         server.do(lambda: server.cluster.elect(partition, node))
         store.append("s", EVENT)
 
-    told = {(record.name, record.levelname, record.getMessage()) for record in caplog.records}
-    assert ("rewind.client", "INFO", f"partition {partition}: {node.name} leads in term 2") in told
-    assert ("rewind.client", "INFO", f"connected to node {node.name} at {node.address}") in told
+    reported = {(record.name, record.levelname, record.getMessage()) for record in caplog.records}
+    assert ("rewind.client", "INFO", f"partition {partition}: {node.name} leads in term 2") in reported
+    assert ("rewind.client", "INFO", f"connected to node {node.name} at {node.address}") in reported
     assert (logger.handlers, logging.getLogger("rewind").handlers, logger.propagate) == ([], [], True)
 
 
@@ -340,8 +340,8 @@ def test_lost_connections_are_logged(lab: Any, caplog: pytest.LogCaptureFixture)
     lab.drop(node)
     lab.settle()
 
-    told = [(record.levelname, record.getMessage()) for record in caplog.records]
-    assert told == [
+    reported = [(record.levelname, record.getMessage()) for record in caplog.records]
+    assert reported == [
         ("INFO", f"lost the connection to node {node.name} at {node.address}"),
         ("INFO", f"connected to node {node.name} at {node.address}"),
     ]

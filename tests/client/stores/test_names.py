@@ -9,7 +9,7 @@ from both_shells import AsyncioShell, BlockingShell
 
 from rewind import NewEvent
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 @pytest.mark.parametrize("shell", [BlockingShell, AsyncioShell])
@@ -20,7 +20,7 @@ def test_a_store_connects_by_a_name_while_another_is_still_looked_up(
 
     def look(host: str, port: int, **_: Any) -> list[Any]:
         if host == "slow.test":
-            is_over.wait(PATIENCE_S)
+            is_over.wait(WAIT_MAX_S)
         return [(socket.AF_INET, 1, 6, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")]
 
     monkeypatch.setattr(socket, "getaddrinfo", look)

@@ -306,16 +306,16 @@ def test_a_blocking_store_is_shared_by_threads(server: Any) -> None:
 
 def test_a_callback_may_submit_and_must_not_wait(server: Any) -> None:
     with rewind.connect(server.addresses) as store:
-        told: Future[Any] = Future()
+        reported: Future[Any] = Future()
 
         def callback(_: Any) -> None:
             try:
                 store.append("s", NewEvent("T", b""))
             except rewind.InvalidArgument as error:
-                told.set_result((error, store.submit("s", NewEvent("T", b""))))
+                reported.set_result((error, store.submit("s", NewEvent("T", b""))))
 
         submit_with_callback(store, "s", callback)
-        error, follow_up = told.result(10)
+        error, follow_up = reported.result(10)
 
         assert "callback" in str(error)
         assert follow_up.result(10).version in (2, 3)  # the append that was not waited for went on

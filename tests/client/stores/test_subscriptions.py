@@ -17,7 +17,7 @@ from rewind.aio.subscription import EVENTS_IN_A_ROW
 from rewind_cluster.client_messages import CLIENT_CODEC, Code
 from rewind_cluster.ranges import SubscriptionEnded
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 class Blocking(BlockingShell):
@@ -74,7 +74,7 @@ def event(kind: str = "T", data: bytes = b"") -> NewEvent:
 
 
 def until(store: Any, condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < deadline_s, "it never came to pass"
         store.pause()
@@ -369,12 +369,12 @@ def test_another_thread_ends_a_waiting_subscription(server: Any) -> None:
         seen: list[Any] = []
         waiting = threading.Thread(target=lambda: seen.extend(subscription))
         waiting.start()
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + WAIT_MAX_S
         while not seen and time.monotonic() < deadline_s:
             time.sleep(0.005)
 
         subscription.close()
-        waiting.join(PATIENCE_S)
+        waiting.join(WAIT_MAX_S)
 
         assert not waiting.is_alive()
         assert len(seen) == 1
@@ -394,7 +394,7 @@ def test_closing_a_store_wakes_all_waiters(server: Any) -> None:
     waiting = threading.Thread(target=wait)
     waiting.start()
     store.close()
-    waiting.join(PATIENCE_S)
+    waiting.join(WAIT_MAX_S)
 
     assert [type(error) for error in errors] == [rewind.Closed]
 
@@ -410,7 +410,7 @@ def test_several_threads_may_share_a_subscription(server: Any) -> None:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_MAX_S)
 
         assert len(places([each for share in shares for each in share])) == 400
 
@@ -431,26 +431,26 @@ def test_a_checkpoint_has_the_event_just_yielded_whatever_arrives_meanwhile(serv
         cursor._positions = Slow(cursor._positions)
         store.submit("a", event("B"))
 
-        assert noting.wait(PATIENCE_S)
+        assert noting.wait(WAIT_MAX_S)
         assert f"{yielded.partition}:0" not in subscription.checkpoint
 
 
 def test_a_callback_must_not_wait_for_an_event(server: Any) -> None:
     with rewind.connect(server.addresses) as store, store.subscribe() as subscription:
-        told: list[BaseException] = []
+        reported: list[BaseException] = []
         done = threading.Event()
 
         def callback(_: Any) -> None:
             try:
                 next(subscription)
             except rewind.InvalidArgument as error:
-                told.append(error)
+                reported.append(error)
             done.set()
 
         submit_with_callback(store, "a", callback)
 
-        assert done.wait(PATIENCE_S)
-        assert "callback" in str(told[0])
+        assert done.wait(WAIT_MAX_S)
+        assert "callback" in str(reported[0])
 
 
 def test_a_forked_child_gets_an_error_and_harms_nothing(server: Any) -> None:
@@ -487,7 +487,7 @@ def test_another_task_ends_a_waiting_subscription(server: Any) -> None:
 
             task = asyncio.create_task(follow())
             await store.append("a", event())
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 await first_came.wait()
                 await subscription.close()
                 return await task

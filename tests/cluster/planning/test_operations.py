@@ -31,9 +31,9 @@ def forecast(cluster, changes, **known):
 
 
 def refused(cluster, verb, **arguments):
-    with pytest.raises(InvalidArgumentError) as told:
+    with pytest.raises(InvalidArgumentError) as reported:
         changes_for(verb, arguments, cluster.situation)
-    return str(told.value)
+    return str(reported.value)
 
 
 def test_a_node_that_is_removed_gives_all_it_has_to_others(cluster):
@@ -56,13 +56,13 @@ def test_a_node_that_is_removed_gives_all_it_has_to_others(cluster):
 def test_a_node_without_which_too_few_are_left_stays():
     cluster = PlacedCluster(node("n1"), node("n2"), node("n3"))
 
-    told = refused(cluster, "node remove", node="n3")
+    reported = refused(cluster, "node remove", node="n3")
     changes = changes_for("node remove", {"node": "n3", "replicas": "1"}, cluster.situation)
     lines = forecast(cluster, changes).lines()
     cluster.write(*changes)
     cluster.run(Random(1))
 
-    assert told == (
+    assert reported == (
         "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first, or say "
         "--replicas 1"
     )
@@ -108,9 +108,9 @@ def test_a_successor_takes_over_all_replicas_and_nothing_else_moves(cluster):
 def test_a_node_is_not_replaced_by_one_that_has_the_same_data_where_no_third_could_take_it():
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 4)))
 
-    told = refused(cluster, "node replace", node="n1", successor="n2")
+    reported = refused(cluster, "node replace", node="n1", successor="n2")
 
-    assert told == "n1 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first"
+    assert reported == "n1 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first"
 
 
 def test_a_drained_node_keeps_its_data_and_gets_nothing(cluster):
@@ -125,9 +125,9 @@ def test_a_drained_node_keeps_its_data_and_gets_nothing(cluster):
 
 
 def test_a_node_is_not_drained_where_nobody_else_could_lead():
-    told = refused(PlacedCluster(node("n1")), "node drain", node="n1")
+    reported = refused(PlacedCluster(node("n1")), "node drain", node="n1")
 
-    assert told == "n1 cannot be drained: no other node that is up and not drained could lead partition 1"
+    assert reported == "n1 cannot be drained: no other node that is up and not drained could lead partition 1"
 
 
 def test_undrain_takes_back_a_removal_and_a_replacement(cluster):
@@ -171,11 +171,11 @@ def test_undrain_never_gives_replicas_back_to_a_node_that_is_gone(cluster):
     cluster.write(StateChange("old", NodeState.LEAVING, "new"))
     cluster.silent = {"old": 1}
 
-    told = refused(cluster, "node undrain", node="n6")
+    reported = refused(cluster, "node undrain", node="n6")
     cluster.write(StateChange("new", NodeState.DRAINED))
     changes = changes_for("node undrain", {"node": "n6"}, cluster.situation)
 
-    assert "start it with its old data first" in told
+    assert "start it with its old data first" in reported
     assert changes == [StateChange("new", NodeState.ACTIVE)]
 
 
@@ -198,7 +198,7 @@ def test_undrain_reports_when_there_is_nothing_to_undo(cluster):
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "told"),
+    ("verb", "arguments", "reported"),
     [
         ("node drain", {"node": "n1"}, "node n1 will lead nothing, and get nothing new"),
         ("set", {"name": "replace-after", "value": "2h"}, "the setting replace-after will be '2h'"),
@@ -208,8 +208,8 @@ def test_undrain_reports_when_there_is_nothing_to_undo(cluster):
         ("node remove", {"node": "n1", "replicas": "1"}, "is lost if its disk fails"),
     ],
 )
-def test_an_operation_reports_effects_other_than_data_movement(cluster, verb, arguments, told):
-    assert remarks(cluster, verb, **arguments)[-1].endswith(told)
+def test_an_operation_reports_effects_other_than_data_movement(cluster, verb, arguments, reported):
+    assert remarks(cluster, verb, **arguments)[-1].endswith(reported)
 
 
 def test_a_replacement_that_waits_for_a_node_of_the_same_name_explains_how_to_keep_the_former(cluster):
@@ -266,7 +266,7 @@ def test_balance_says_what_it_will_do(cluster):
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "told"),
+    ("verb", "arguments", "reported"),
     [
         ("node explode", {}, "knows no operation"),
         ("node remove", {}, "needs node"),
@@ -286,20 +286,20 @@ def test_balance_says_what_it_will_do(cluster):
         ("set", {"name": "replicas", "value": "9"}, "from 1 to 7"),
     ],
 )
-def test_what_cannot_be_done_is_refused_with_the_way_out(cluster, verb, arguments, told):
-    with pytest.raises(InvalidArgumentError, match=told):
+def test_what_cannot_be_done_is_refused_with_the_way_out(cluster, verb, arguments, reported):
+    with pytest.raises(InvalidArgumentError, match=reported):
         changes_for(verb, arguments, cluster.situation)
 
 
-@pytest.mark.parametrize(("state", "told"), [(NodeState.DRAINED, "undrain n5"), (None, "does not answer")])
-def test_nothing_is_moved_to_a_node_that_cannot_take_it(cluster, state, told):
+@pytest.mark.parametrize(("state", "reported"), [(NodeState.DRAINED, "undrain n5"), (None, "does not answer")])
+def test_nothing_is_moved_to_a_node_that_cannot_take_it(cluster, state, reported):
     if state:
         cluster.write(StateChange("n5", state))
     else:
         cluster.silent = {"n5": 1}
 
-    assert told in refused(cluster, "partition move", partition="1", source="n1", target="n5")
-    assert told in refused(cluster, "node replace", node="n1", successor="n5")
+    assert reported in refused(cluster, "partition move", partition="1", source="n1", target="n5")
+    assert reported in refused(cluster, "node replace", node="n1", successor="n5")
 
 
 # Levels.
@@ -321,10 +321,10 @@ def test_old_nodes_that_are_dead_go_together():
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 5)), *(node(name, 1) for name in ("n5", "n6")))
     cluster.silent = {"n5": HOUR_US, "n6": HOUR_US}
 
-    told = refused(cluster, "node remove", node="n5")
+    reported = refused(cluster, "node remove", node="n5")
     changes = changes_for("node remove", {"node": "n5,n6"}, cluster.situation)
 
-    assert told == "n6 cannot do this yet: upgrade first, or remove all at once: n5,n6"
+    assert reported == "n6 cannot do this yet: upgrade first, or remove all at once: n5,n6"
     assert changes == [
         FeatureLevelChange(feature_levels.PLACES),
         *(StateChange(name, NodeState.LEAVING) for name in ("n5", "n6")),
@@ -353,9 +353,9 @@ def test_the_level_is_not_raised_over_a_silent_node_unless_that_goes_too(cluster
     cluster.map = ClusterMap(cluster.map.bootstrap_record)
     cluster.silent = {"n1": HOUR_US, "n2": HOUR_US}
 
-    told = refused(cluster, verb, node="n1", **more)
+    reported = refused(cluster, verb, node="n1", **more)
 
-    assert told == (
+    assert reported == (
         "n2 may be going back to an older version, which this would lock out: start with this version first, "
         "or remove all at once: n1,n2"
     )
@@ -390,7 +390,7 @@ def test_a_blocked_move_reports_why():
     }
 
 
-def test_a_silent_node_whose_zone_has_no_other_is_told():
+def test_a_silent_node_whose_zone_has_no_other_is_reported():
     cluster = PlacedCluster(*(node(f"n{number}", zone=f"z{number % 3}") for number in range(4)), partitions=1)
     lonely = next(each for each in cluster.map.placement(1).nodes if each in ("n1", "n2"))
     cluster.silent = {lonely: HOUR_US}

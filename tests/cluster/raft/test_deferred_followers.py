@@ -10,7 +10,7 @@ from rewind_cluster.raft.messages import APPEND_ENTRIES_MAX, Append, Heartbeat
 from rewind_cluster.raft.options import RaftOptions
 
 HEARTBEAT_MS = RaftOptions().heartbeat_ms
-PATIENCE_MS = REPLY_TIMEOUT_US // 1000
+REPLY_TIMEOUT_MS = REPLY_TIMEOUT_US // 1000
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_a_follower_that_fails_while_it_is_needed_delays_one_entry_and_no_more(g
 
     delayed = append(group)
     assert group.raft(1).commit == delayed - 1
-    group.advance(PATIENCE_MS)
+    group.advance(REPLY_TIMEOUT_MS)
     assert group.raft(1).commit == delayed
 
     assert append(group) == group.raft(1).commit
@@ -95,7 +95,7 @@ def test_a_follower_in_reserve_that_begins_to_listen_gets_everything_at_once(gro
 def test_a_read_asks_only_the_needed_follower_and_leaves_the_reserve_as_it_is(group: Any) -> None:
     number = group.raft(1).read()
     group.settle()
-    group.advance(2 * PATIENCE_MS)
+    group.advance(2 * REPLY_TIMEOUT_MS)
 
     assert group[1].reads == [(number, group.raft(1).commit)]
     assert [each.to for each in group.take_sent() if isinstance(each.message, Heartbeat)] == [2]
@@ -108,7 +108,7 @@ def test_a_needed_follower_that_is_silent_delays_a_read_by_the_timeout_of_the_re
     number = group.raft(1).read()
     group.settle()
     assert group[1].reads == []
-    group.advance(PATIENCE_MS)
+    group.advance(REPLY_TIMEOUT_MS)
 
     assert group[1].reads == [(number, group.raft(1).commit)]
 
@@ -119,7 +119,7 @@ def test_later_reads_do_not_put_off_the_timeout_of_an_earlier_one(group: Any) ->
     for _ in range(2):
         number = group.raft(1).read()
         group.settle()
-        group.advance(PATIENCE_MS // 2)
+        group.advance(REPLY_TIMEOUT_MS // 2)
 
     assert group[1].reads == [(number, group.raft(1).commit)]
 

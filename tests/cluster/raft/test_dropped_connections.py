@@ -168,7 +168,7 @@ def test_a_leader_probes_at_once_a_follower_that_is_reached_another_way(make_gro
     assert group.raft(1).role is Role.LEADER
 
 
-def test_nobody_doubts_a_leader_that_is_reached_another_way(make_group: Any) -> None:
+def test_nobody_suspects_a_leader_that_is_reached_another_way(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
     group.take_sent()

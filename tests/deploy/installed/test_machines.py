@@ -121,7 +121,7 @@ def test_each_query_of_the_dashboard_has_an_answer_with_the_labels_of_its_legend
         assert set(re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))) <= machines.ask(query)[0].keys()
 
 
-def test_each_series_that_an_alert_looks_at_is_there(machines: Machines) -> None:
+def test_each_series_that_an_alert_queries_exists(machines: Machines) -> None:
     selectors = set(re.findall(r"\b(?:up|rewind_\w+)\b(?:{.*?})?", " ".join(alert_rules().values())))
 
     assert len(selectors) > 10

@@ -141,15 +141,15 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
     keyed.cluster.until(lambda: "salaries" in str(admin.ask(host, GetStatus)))
 
     existing, _ = user.ask(host, FindContext, "salaries", user.deadline_us)
-    told = [
+    reported = [
         user.ask(host, ListContexts, user.deadline_us),
         user.ask(host, GetStatus),
         user.ask(host, GetVersion, 1, number, "a", True, 0, user.deadline_us),
     ]
 
     assert (existing.code, existing.text) == (missing.code, missing.text)
-    assert "salaries" not in str(told)
-    assert "payroll" not in str(told)
+    assert "salaries" not in str(reported)
+    assert "payroll" not in str(reported)
 
 
 def test_a_cut_of_whole_logs_needs_more_than_permissions_in_contexts(keyed):

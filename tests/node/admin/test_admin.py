@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from http_by_hand import PATIENCE_S, application, request, snapshot
+from http_by_hand import WAIT_MAX_S, application, request, snapshot
 from starlette.types import ASGIApp
 
 from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind
@@ -187,7 +187,7 @@ def free_port() -> int:
 
 
 def get(port: int, path: str) -> tuple[int, str]:
-    connection = HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_MAX_S)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
@@ -197,7 +197,7 @@ def get(port: int, path: str) -> tuple[int, str]:
 
 
 def eventually(condition: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < give_up, "it never came to that"
         time.sleep(0.02)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
-from http_by_hand import LIVEZ, OK, PATIENCE_S, Http, application, snapshot, until_closed
+from http_by_hand import LIVEZ, OK, WAIT_MAX_S, Http, application, snapshot, until_closed
 
 from rewind_cluster.access.tls import Certificate, read_certificate
 from rewind_node.admin import connections
@@ -117,7 +117,7 @@ async def test_a_connection_that_does_not_read_its_answer_is_closed(state, monke
     async with Http(application(state)) as http:
         reader, writer = await http.connect()
         writer.write(STATUS)
-        await asyncio.wait_for(reader.readexactly(1), PATIENCE_S)
+        await asyncio.wait_for(reader.readexactly(1), WAIT_MAX_S)
         while http.open_count:  # noqa: ASYNC110 - uvicorn has no event for this
             await asyncio.sleep(0.01)
 

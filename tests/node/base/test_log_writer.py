@@ -16,7 +16,7 @@ import structlog
 from rewind_node.base import logs
 from rewind_node.base.log_writer import WAITING_BYTES_MAX, LogWriter, stream_to
 
-PATIENCE_S = 30.0
+WAIT_MAX_S = 30.0
 LINE = b"x" * 99 + b"\n"
 
 
@@ -63,7 +63,7 @@ def test_what_a_full_disk_does_not_take_is_counted_before_the_next_line(pipe: Pi
 
     for _ in range(3):
         writer.write(LINE)
-    assert writer.finish(PATIENCE_S)
+    assert writer.finish(WAIT_MAX_S)
     os.dup2(kept, pipe.writing)
     os.close(kept)
     writer.write(b"space again\n")
@@ -82,7 +82,7 @@ def test_a_reader_that_stops_costs_lines_and_no_time_and_learns_how_many(pipe: P
     for _ in range(count):
         writer.write(LINE)
     assert not writer.finish(0), "nobody has read yet, and nobody has waited"
-    threading.Thread(target=lambda: writer.finish(PATIENCE_S) and writer.write(b"read again\n")).start()
+    threading.Thread(target=lambda: writer.finish(WAIT_MAX_S) and writer.write(b"read again\n")).start()
     with os.fdopen(os.dup(pipe.reading), "rb") as reader:
         heard = [reader.readline()]
         while heard[-1] != b"read again\n":
@@ -100,7 +100,7 @@ def test_a_closed_pipe_is_no_error_to_the_writer(pipe: Pipe, end: str) -> None:
 
     writer.write(LINE)
 
-    assert writer.finish(PATIENCE_S)
+    assert writer.finish(WAIT_MAX_S)
     assert writer.lost == 1
 
 
@@ -122,10 +122,10 @@ def test_missing_lines_are_reported_in_the_format_of_the_log(pipe: Pipe, monkeyp
         logs.configure("info", "json", node="n1")
         structlog.reset_defaults()
         assert isinstance(stream.buffer, LogWriter)
-        told = json.loads(stream.buffer.notice(7))
+        reported = json.loads(stream.buffer.notice(7))
 
-    assert (told["level"], told["node"], told["lines"]) == ("warning", "n1", 7)
-    assert "dropped" in told["event"]
+    assert (reported["level"], reported["node"], reported["lines"]) == ("warning", "n1", 7)
+    assert "dropped" in reported["event"]
 
 
 @pytest.mark.parametrize("reader", ["ended", "stopped"])
@@ -136,7 +136,7 @@ def test_a_program_ends_with_its_code_though_nobody_reads_why(pipe: Pipe, reader
         pipe.fill()
 
     ended = subprocess.run(
-        [sys.executable, "-m", "rewind_node", "run", "--colour"], check=False, stderr=pipe.writing, timeout=PATIENCE_S
+        [sys.executable, "-m", "rewind_node", "run", "--colour"], check=False, stderr=pipe.writing, timeout=WAIT_MAX_S
     )
 
     assert ended.returncode == 2
@@ -150,6 +150,6 @@ def test_a_program_without_standard_files_gives_their_numbers_to_no_other_file(t
         "    print('to nobody')\n    print('to nobody', file=sys.stderr)\n    data.write(str(data.fileno()))\n"
     )
 
-    subprocess.run(["/bin/sh", "-c", f"exec {sys.executable} {program} <&- >&- 2>&-"], check=True, timeout=PATIENCE_S)
+    subprocess.run(["/bin/sh", "-c", f"exec {sys.executable} {program} <&- >&- 2>&-"], check=True, timeout=WAIT_MAX_S)
 
     assert re.fullmatch(r"[3-9]|\d\d", (tmp_path / "data").read_text())

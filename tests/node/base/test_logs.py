@@ -30,10 +30,10 @@ def test_text_is_one_line_without_colours_for_a_file(capsys: pytest.CaptureFixtu
 
     structlog.get_logger().warning("took over", partition=3)
 
-    told = capsys.readouterr().err
-    assert told.count("\n") == 1
-    assert "\x1b" not in told
-    assert all(word in told for word in ("warning", "took over", "node=n1", "partition=3"))
+    reported = capsys.readouterr().err
+    assert reported.count("\n") == 1
+    assert "\x1b" not in reported
+    assert all(word in reported for word in ("warning", "took over", "node=n1", "partition=3"))
 
 
 COMMANDING = "x\x1b]0;t\x07\x9b2J\u202e"
@@ -44,10 +44,10 @@ def test_untrusted_text_cannot_control_a_terminal(capsys: pytest.CaptureFixture[
 
     structlog.get_logger().warning(COMMANDING, peer=COMMANDING, reason="plain")
 
-    told = capsys.readouterr().err
-    assert told.count(repr(COMMANDING)) == 2
-    assert told.removesuffix("\n").isprintable()
-    assert "reason=plain" in told
+    reported = capsys.readouterr().err
+    assert reported.count(repr(COMMANDING)) == 2
+    assert reported.removesuffix("\n").isprintable()
+    assert "reason=plain" in reported
 
 
 def test_a_traceback_is_escaped_and_ordinary_text_is_not(capsys: pytest.CaptureFixture[str]) -> None:
@@ -65,9 +65,9 @@ def test_json_says_what_was_said_in_characters_that_any_terminal_shows(capsys: p
 
     structlog.get_logger().warning("met", peer=COMMANDING)
 
-    told = capsys.readouterr().err
-    assert json.loads(told)["peer"] == COMMANDING
-    assert told.removesuffix("\n").isprintable()
+    reported = capsys.readouterr().err
+    assert json.loads(reported)["peer"] == COMMANDING
+    assert reported.removesuffix("\n").isprintable()
 
 
 def test_what_is_below_the_level_is_not_logged(capsys: pytest.CaptureFixture[str]) -> None:
@@ -88,6 +88,6 @@ def test_a_traceback_does_not_show_what_applications_store(log_format: str, caps
     except ZeroDivisionError:
         structlog.get_logger().error("failed", exc_info=True)
 
-    told = capsys.readouterr().err
-    assert "ZeroDivisionError" in told
-    assert "424242" not in told
+    reported = capsys.readouterr().err
+    assert "ZeroDivisionError" in reported
+    assert "424242" not in reported

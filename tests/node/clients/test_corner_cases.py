@@ -129,9 +129,11 @@ def test_reports_of_non_members_are_not_kept(cluster, monkeypatch):
     monkeypatch.setattr("rewind_node.partition.control_partition.NODES_MAX", 3)
     host = cluster.hosts[0]
     cluster.until(lambda: len(host.state.peers.reports) == 2)
-    told = RaftBatch(host.state.cluster_id, 0, True, []), PeerStatus(host.state.cluster_id, 1, "up", [], [])
+    reported = RaftBatch(host.state.cluster_id, 0, True, []), PeerStatus(host.state.cluster_id, 1, "up", [], [])
     for number in range(10, 20):
-        send_as_peer(host, peer_hello(cluster, stranger(f"x{number}", f"{number:032x}")), *told, route=b"%d" % number)
+        send_as_peer(
+            host, peer_hello(cluster, stranger(f"x{number}", f"{number:032x}")), *reported, route=b"%d" % number
+        )
 
     cluster.turns(100)
 
@@ -226,7 +228,7 @@ def test_after_an_in_doubt_reply_the_rest_of_an_epoch_is_refused(cluster, named)
 @pytest.mark.parametrize(
     ("kind", "fields"), [(CreateContext, ("late", False)), (FindContext, ("default",)), (ListContexts, ())]
 )
-def test_a_request_about_contexts_that_arrives_after_its_deadline_is_not_looked_at(cluster, kind, fields):
+def test_a_request_about_contexts_that_arrives_after_its_deadline_is_ignored(cluster, kind, fields):
     client = cluster.client()
     leader = cluster.leader(0)
     client.hello(leader)

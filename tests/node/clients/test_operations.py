@@ -19,16 +19,16 @@ def four(make_cluster: Any) -> Any:
     """Return a cluster of four hosts of level 2 with four partitions, at rest."""
     cluster = make_cluster(4, partitions=4, level=feature_levels.PLACES).start()
     cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
-    cluster.until(lambda: all(told(host)["attention"] == told(host)["work"] == [] for host in cluster.hosts))
+    cluster.until(lambda: all(reported(host)["attention"] == reported(host)["work"] == [] for host in cluster.hosts))
     return cluster
 
 
-def told(host: Any) -> dict[str, Any]:
+def reported(host: Any) -> dict[str, Any]:
     return status(host.state)
 
 
 def row_of(host: Any, name: str) -> dict[str, Any]:
-    (row,) = (row for row in told(host)["nodes"] if row["name"] == name)
+    (row,) = (row for row in reported(host)["nodes"] if row["name"] == name)
     return row
 
 
@@ -43,11 +43,11 @@ def operate(cluster: Any, verb: str, *, dry_run: bool = False, host: Any = None,
 
 def watch(cluster: Any, host: Any, until: Callable[[dict[str, Any]], Any]) -> list[dict[str, Any]]:
     """Look at a host's status ten times a second until it is as wanted, and return all that it was."""
-    seen = [told(host)]
+    seen = [reported(host)]
     while not until(seen[-1]):
         assert len(seen) < LOOKS_MAX, f"it does not end; seen last: {seen[-1]}"
         cluster.turns(100)
-        seen.append(told(host))
+        seen.append(reported(host))
     return seen
 
 
@@ -115,8 +115,8 @@ def test_a_node_that_must_be_upgraded_first_is_named(make_cluster: Any) -> None:
     answer = operate(cluster, "node drain", node="n1")
 
     assert (answer.code, answer.text) == (Code.INVALID, "n2 cannot do this yet: upgrade first")
-    assert told(cluster.hosts[0])["work"] == ["n2 runs 0.1: upgrade all nodes, and replicas can be moved"]
-    cluster.until(lambda: told(cluster.hosts[0])["attention"] == [])
+    assert reported(cluster.hosts[0])["work"] == ["n2 runs 0.1: upgrade all nodes, and replicas can be moved"]
+    cluster.until(lambda: reported(cluster.hosts[0])["attention"] == [])
 
 
 def test_a_drained_node_leads_nothing_and_is_not_forgotten(four: Any) -> None:
@@ -134,7 +134,7 @@ def test_a_drained_node_leads_nothing_and_is_not_forgotten(four: Any) -> None:
 def test_a_partition_is_moved_by_hand_and_the_status_of_every_node_follows(four: Any) -> None:
     (source, target) = next(
         (row["replicas"][0]["node"], host.name)
-        for row in told(four.hosts[0])["partitions"]
+        for row in reported(four.hosts[0])["partitions"]
         if row["partition"] == 3
         for host in four.hosts
         if host.name not in {replica["node"] for replica in row["replicas"]}
@@ -170,7 +170,7 @@ def test_a_move_needs_no_attention_at_any_node(four: Any) -> None:
     seen = watch(four, source, lambda found: not found["work"])
     for _ in range(50):
         four.turns(100)
-        seen += [told(host) for host in four.hosts]
+        seen += [reported(host) for host in four.hosts]
 
     assert partition in target.state.replicas
     assert [found["attention"] for found in seen if found["attention"]] == []

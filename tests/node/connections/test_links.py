@@ -10,7 +10,7 @@ from rewind_cluster.peer_messages import PEER_CODEC, PeerRefused, RaftBatch
 from rewind_cluster.raft.messages import Envelope, ReplicaId, Vote, pack_envelope
 from rewind_node.health.reports import report
 
-APPEND_PATIENCE_TURNS = 50  # a quarter of a heartbeat interval: what was lost is not waited for
+APPEND_WAIT_TURNS = 50  # a quarter of a heartbeat interval: what was lost is not waited for
 FAILOVER_TURNS = 500  # half of the shortest election timeout: silence is not what replaces a leader
 
 
@@ -92,7 +92,7 @@ def test_entries_lost_with_one_connection_are_sent_on_the_other_at_once(doubled,
 
     doubled.heal()
     doubled.lose(*(leader.state.peers.link_to(other.node_id).address for other in others))
-    doubled.turns(APPEND_PATIENCE_TURNS)
+    doubled.turns(APPEND_WAIT_TURNS)
 
     assert uncommitted == 1
     assert raft.commit == raft.log.last_index

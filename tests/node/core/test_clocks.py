@@ -74,12 +74,12 @@ def test_a_leader_that_is_a_day_ahead_stamps_events_with_the_others_time_and_is_
     ahead.wall_ahead_us = DAY_US
 
     answer = cluster.client().append("order-1", named("a"))
-    told = cluster.until(
+    reported = cluster.until(
         lambda: [line for host in cluster.hosts for line in status(host.state)["attention"] if "clock" in line]
     )
 
     assert stamped_ahead_us(cluster, answer) <= AHEAD_MAX_US
-    assert told[0].startswith(f"the clock of node {ahead.name} is 86,400.0 s ahead")
+    assert reported[0].startswith(f"the clock of node {ahead.name} is 86,400.0 s ahead")
 
 
 def test_a_node_that_starts_a_day_ahead_skews_no_other_nodes_time(make_cluster, named):

@@ -12,7 +12,7 @@ GIGABYTE = 10**9
 HOUR_US = 3600 * 10**6
 
 
-def told(cluster: PlacedCluster) -> Work:
+def reported(cluster: PlacedCluster) -> Work:
     return work_of(cluster.situation, lambda partition, _: 60 + partition)
 
 
@@ -29,24 +29,24 @@ def four() -> PlacedCluster:
 
 
 def test_a_converged_placement_has_no_work(four: PlacedCluster) -> None:
-    assert told(four) == Work()
+    assert reported(four) == Work()
 
 
 def test_a_network_partition_is_mentioned_only_while_there_is_work(four: PlacedCluster) -> None:
     four.cuts = {("n3", "n4"), ("n1", "n3"), ("n1", "removed")}
-    idle = told(four)
+    idle = reported(four)
 
     operate(four, "node remove", node="n2")
 
     assert idle == Work()
-    assert told(four).lines[1:] == ["that may wait for the network: no connection between n1 and n3, or n3 and n4"]
+    assert reported(four).lines[1:] == ["that may wait for the network: no connection between n1 and n3, or n3 and n4"]
 
 
 def test_a_leaving_node_is_shown_with_its_moves_in_progress(four: PlacedCluster) -> None:
     operate(four, "node remove", node="n2")
     four.step()
 
-    work = told(four)
+    work = reported(four)
 
     assert work.lines == ["n2 leaves: 0 of 3 partitions moved, partition 1 at 61 %"]
     assert work.nodes == {"n2": "0 of 3 moved", "n4": "filling: partition 1 61 %"}
@@ -57,7 +57,7 @@ def test_a_partition_that_waits_says_why(four: PlacedCluster) -> None:
     operate(four, "node remove", node="n2")
     four.room = {"n4": GIGABYTE // 2, "n1": 0, "n3": GIGABYTE // 4}
 
-    lines = told(four).lines
+    lines = reported(four).lines
 
     assert lines[1] == "partition 1 waits: n4 has 500 MB of room and needs 1.1 GB; free some, or start another node"
 
@@ -66,33 +66,35 @@ def test_partitions_that_wait_for_the_same_share_a_line() -> None:
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 4)), partitions=12)
     cluster.silent = {"n2": HOUR_US}
 
-    assert told(cluster).lines == ["partitions 1-12 wait: no other node can take over from n2; start another node"]
+    assert reported(cluster).lines == ["partitions 1-12 wait: no other node can take over from n2; start another node"]
 
 
 def test_a_copy_unrelated_to_a_leaving_node_has_its_own_line(four: PlacedCluster) -> None:
     operate(four, "partition move", partition="2", source="n2", target="n1")
 
-    assert told(four).lines == ["n1 gets replicas: partition 2 at 62 %"]
+    assert reported(four).lines == ["n1 gets replicas: partition 2 at 62 %"]
 
 
 def test_a_partition_that_only_changes_its_leader_says_so(four: PlacedCluster) -> None:
     operate(four, "partition transfer", partition="2", node="n4")
 
-    assert told(four).lines == ["partition 2 will be led by n4"]
+    assert reported(four).lines == ["partition 2 will be led by n4"]
 
 
 def test_rebalancing_that_waits_for_an_unresponsive_node_names_it(four: PlacedCluster) -> None:
     operate(four, "balance")
     four.silent = {"n3": 60 * 10**6}
 
-    assert told(four).lines == ["replicas are being spread evenly; that goes on until n3 can take part, or is removed"]
+    assert reported(four).lines == [
+        "replicas are being spread evenly; that goes on until n3 can take part, or is removed"
+    ]
 
 
 def test_nodes_that_must_be_upgraded_first_are_named() -> None:
     cluster = PlacedCluster(node("n1"), node("n2", level=feature_levels.FIRST), node("n3"))
     cluster.join(node("n4"))
 
-    assert told(cluster).lines == ["n2 runs 0.1: upgrade all nodes, and replicas can be moved"]
+    assert reported(cluster).lines == ["n2 runs 0.1: upgrade all nodes, and replicas can be moved"]
 
 
 def test_of_two_nodes_of_one_name_the_former_is_called_so() -> None:
@@ -101,14 +103,14 @@ def test_of_two_nodes_of_one_name_the_former_is_called_so() -> None:
     cluster.join(node("n2", node_id="n2-anew"))
     cluster.step()
 
-    assert told(cluster).lines == ["the former n2 leaves: 0 of 3 partitions moved"]
+    assert reported(cluster).lines == ["the former n2 leaves: 0 of 3 partitions moved"]
 
 
 def test_a_partition_that_has_replicas_to_spare_waits_for_no_other_node() -> None:
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 4)), partitions=3)
     operate(cluster, "node remove", node="n2", replicas="1")
 
-    assert told(cluster).lines == ["n2 leaves: 0 of 3 partitions moved"]
+    assert reported(cluster).lines == ["n2 leaves: 0 of 3 partitions moved"]
 
 
 def test_numbers_in_a_row_are_shown_as_a_range() -> None:

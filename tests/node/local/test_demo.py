@@ -189,14 +189,14 @@ def test_the_demo_kills_a_leader_starts_it_again_and_finds_nothing_missing(
 ) -> None:
     assert run_demo(events, node=FAKE_NODE, client=FAKE_CLIENT) == 0
 
-    told = " ".join(capsys.readouterr().out.split())
+    reported = " ".join(capsys.readouterr().out.split())
     # Of the partitions 1 to 4 the fake nodes n1, n2, n3 lead 3; 1 and 4; 2.
-    assert "n2 is gone, which led partitions 1, 4." in told
-    assert "took over; n2 is started again." in told
-    assert "n2 has caught up and serves again." in told
-    assert "write gap 87 ms" in told
-    assert "events back 90 lost 0 duplicated 0 streams out of order 0" in told
-    assert "Nothing was lost, and nothing happened twice." in told
+    assert "n2 is gone, which led partitions 1, 4." in reported
+    assert "took over; n2 is started again." in reported
+    assert "n2 has caught up and serves again." in reported
+    assert "write gap 87 ms" in reported
+    assert "events back 90 lost 0 duplicated 0 streams out of order 0" in reported
+    assert "Nothing was lost, and nothing happened twice." in reported
 
 
 @pytest.mark.processes
@@ -215,9 +215,9 @@ def test_the_demo_fails_where_what_comes_back_differs(
 
     assert run_demo(events, node=FAKE_NODE, client=FAKE_CLIENT) == 1
 
-    told = " ".join(capsys.readouterr().out.split())
-    assert found in told
-    assert "What came back is not what went in." in told
+    reported = " ".join(capsys.readouterr().out.split())
+    assert found in reported
+    assert "What came back is not what went in." in reported
 
 
 @pytest.mark.processes

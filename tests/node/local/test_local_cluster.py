@@ -17,7 +17,7 @@ from rewind_node.local.dev import Watch
 from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, NotReadyError, readiness_problem
 
 FAKE_NODE = (sys.executable, str(Path(__file__).parent / "programs" / "fake_node.py"))
-PATIENCE_S = 30.0
+WAIT_MAX_S = 30.0
 
 pytestmark = pytest.mark.processes
 
@@ -29,7 +29,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def eventually(condition: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < give_up, "it never came to that"
         time.sleep(0.02)

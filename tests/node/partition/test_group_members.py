@@ -22,7 +22,7 @@ from rewind_cluster.group_messages import (
 from rewind_cluster.names import slot
 from rewind_node.partition.group_coordinator import Coordinator, assign
 
-PATIENCE_TURNS = COORDINATOR_GRACE_US // 1000
+GRACE_TURNS = COORDINATOR_GRACE_US // 1000
 EXPIRY_TURNS = MEMBER_EXPIRY_US // 1000
 PARTITIONS = 5
 
@@ -30,7 +30,7 @@ PARTITIONS = 5
 @pytest.fixture
 def cluster(make_cluster):
     cluster = make_cluster(3, partitions=PARTITIONS).start()
-    cluster.turns(PATIENCE_TURNS)
+    cluster.turns(GRACE_TURNS)
     return cluster
 
 
@@ -84,7 +84,7 @@ def test_a_new_coordinator_moves_nothing_until_all_members_had_time_to_send_a_he
     joining = Member(cluster.client("m4"), coordinator, 4).attend(coordinator)
     cluster.turns(1000)
     again = attend_all(members, coordinator, 1)
-    cluster.turns(PATIENCE_TURNS - 1000)
+    cluster.turns(GRACE_TURNS - 1000)
     later = attend_all(members, coordinator)
 
     assert (first, joining, again) == (before[:1], [], before)
@@ -172,11 +172,11 @@ def test_members_and_groups_beyond_the_limits_are_refused_until_others_are_gone(
     for number in range(COORDINATED_MAX - 1):
         assert isinstance(coordinator.attend(ask(1, f"g{number}"), (1, 2), 10), AssignmentIs)
 
-    told = [coordinator.attend(ask(MEMBERS_MAX), (1, 2), 20), coordinator.attend(ask(1, "more"), (1, 2), 20)]
+    reported = [coordinator.attend(ask(MEMBERS_MAX), (1, 2), 20), coordinator.attend(ask(1, "more"), (1, 2), 20)]
     known = coordinator.attend(ask(7), (1, 2), 20)
     later = 20 + MEMBER_EXPIRY_US
 
-    assert [each.code for each in told] == [Code.OVERLOADED, Code.OVERLOADED]
+    assert [each.code for each in reported] == [Code.OVERLOADED, Code.OVERLOADED]
     assert isinstance(known, AssignmentIs)
     assert isinstance(coordinator.attend(ask(MEMBERS_MAX), (1, 2), later), AssignmentIs)
     assert isinstance(coordinator.attend(ask(1, "more"), (1, 2), later), AssignmentIs)

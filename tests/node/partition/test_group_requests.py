@@ -122,9 +122,9 @@ def test_a_follower_names_the_leader(cluster, coordinator, anyone, kind, fields)
     leader = cluster.await_leader(coordinator)
     follower = next(host for host in cluster.hosts if host is not leader)
 
-    told = anyone.ask(kind, *fields, host=follower)
+    reported = anyone.ask(kind, *fields, host=follower)
 
-    assert told is Code.NOT_LEADER
+    assert reported is Code.NOT_LEADER
     assert anyone.refusal.node_id == leader.node_id
 
 
@@ -152,16 +152,16 @@ def test_a_partition_that_has_no_part_in_an_ordered_context_says_so(cluster, any
     client.hello(leader)
     cluster.until(lambda: context.number in leader.state.map.contexts)
 
-    told, _ = client.ask(leader, kind, other, context.number, *fields, client.deadline_us)
+    reported, _ = client.ask(leader, kind, other, context.number, *fields, client.deadline_us)
 
-    assert told.code == Code.WRONG_PARTITION
+    assert reported.code == Code.WRONG_PARTITION
 
 
 @pytest.mark.parametrize(("kind", "fields", "code"), OUTSIDE)
 def test_an_invalid_request_gets_its_code_and_changes_nothing(anyone, kind, fields, code):
-    told = anyone.ask(kind, *fields)
+    reported = anyone.ask(kind, *fields)
 
-    assert told is code
+    assert reported is code
     assert anyone.refusal.text
     assert anyone.names() == []
 
@@ -178,9 +178,9 @@ def test_a_protocol_violation_closes_the_connection_and_does_not_stop_the_node(
 
     header = CLIENT_CODEC.encode(kind(1, coordinator, CONTEXT, *fields, client.deadline_us))
     client.send_raw(leader, [header])
-    told, _ = client.await_message(lambda message: isinstance(message, Refused))
+    reported, _ = client.await_message(lambda message: isinstance(message, Refused))
 
-    assert told.code == "malformed"
+    assert reported.code == "malformed"
     assert whole.settle(epoch=whole.epoch)
     assert msgpack.unpackb(header)[0] >= 60
 
@@ -191,5 +191,5 @@ def test_response_messages_are_never_accepted_from_clients(cluster, coordinator,
 
     anyone.client.send(leader, GroupDone(1, 1))
 
-    told, _ = anyone.client.await_message(lambda message: isinstance(message, Refused))
-    assert told.code == "malformed"
+    reported, _ = anyone.client.await_message(lambda message: isinstance(message, Refused))
+    assert reported.code == "malformed"

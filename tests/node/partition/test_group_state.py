@@ -73,15 +73,15 @@ def test_settled_positions_are_those_reported_in_any_order(seed):
     log = Log(head=60)
     log.claim()
     chance = random.Random(seed)
-    told = set()
+    reported = set()
     for _ in range(25):
         starts = sorted(chance.sample(range(1, 60), 2 * chance.randint(1, 3)))
         ranges = [(first, last - 1) for first, last in zip(starts[::2], starts[1::2], strict=True)]
         log.settle(*ranges)
-        told |= {position for first, last in ranges for position in range(first, last + 1)}
+        reported |= {position for first, last in ranges for position in range(first, last + 1)}
 
         state = log.state
-        unsettled = [position for position in range(1, 61) if position not in told]
+        unsettled = [position for position in range(1, 61) if position not in reported]
         assert [position for position in range(1, 61) if not state.is_settled(position)] == unsettled
         assert state.checkpoint == min(unsettled) - 1
         assert all(first > state.checkpoint + 1 for first, _ in state.settled)
@@ -189,10 +189,10 @@ def test_at_the_parking_limit_the_position_stays_unsettled(claimed):
     for first in range(1, PARKED_MAX, 20):
         claimed.settle(parks=[(position, 1, "no") for position in range(first, first + 20)])
 
-    told = claimed.settle(parks=[(PARKED_MAX, 4, "anew"), (PARKED_MAX + 1, 1, "no")])
+    reported = claimed.settle(parks=[(PARKED_MAX, 4, "anew"), (PARKED_MAX + 1, 1, "no")])
 
-    assert told.code is Code.OK
-    assert told.unparked == [PARKED_MAX + 1]
+    assert reported.code is Code.OK
+    assert reported.unparked == [PARKED_MAX + 1]
     assert claimed.state.checkpoint == PARKED_MAX
     assert claimed.state.parked[PARKED_MAX].reason == "anew"
 
@@ -245,7 +245,7 @@ def test_positions_that_do_not_exist_yet_are_refused(claimed):
     before = claimed.state.pack()
     beyond = HEAD + 1
 
-    told = [
+    reported = [
         claimed.settle((1, beyond)),
         claimed.settle(attempts=[(beyond, 1, True)]),
         claimed.settle(parks=[(beyond, 1, "no")]),
@@ -253,7 +253,7 @@ def test_positions_that_do_not_exist_yet_are_refused(claimed):
         claimed.apply(Claim(1, "new", ONE, beyond, 5, 0)),
     ]
 
-    assert {each.code for each in told} == {Code.BEYOND_HEAD}
+    assert {each.code for each in reported} == {Code.BEYOND_HEAD}
     assert claimed.state.pack() == before
     assert claimed.table.names(1) == ["g"]
 

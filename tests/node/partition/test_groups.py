@@ -95,9 +95,9 @@ def test_a_fenced_members_requests_change_nothing(member, other, operator):
     member.settle(release=True)
     other.claim()
 
-    told = member.settle((1, 20), parks=[[21, 1, "late"]])
+    reported = member.settle((1, 20), parks=[[21, 1, "late"]])
 
-    assert told is Code.FENCED
+    assert reported is Code.FENCED
     assert (operator.row().checkpoint, operator.parked()) == (0, [])
     assert isinstance(other.settle((1, 2)), SettledIs)
 
@@ -118,12 +118,12 @@ def test_an_unresponsive_member_is_replaced_after_its_lease_and_fenced(cluster, 
 def test_a_made_up_epoch_keeps_no_claim_alive(cluster, member, other):
     member.claim()
 
-    told = []
+    reported = []
     for _ in range(12):
         cluster.turns(LEASE_TURNS // 10)
-        told.append(other.settle((1, 1), epoch=member.epoch + 1000))
+        reported.append(other.settle((1, 1), epoch=member.epoch + 1000))
 
-    assert set(told) == {Code.FENCED}
+    assert set(reported) == {Code.FENCED}
     assert other.claim().checkpoint == 0
 
 
@@ -167,12 +167,12 @@ def test_a_claim_and_what_was_settled_outlive_their_leader(cluster, partition, m
     member.settle((1, 4), (7, 8), attempts=[[5, 1, True]])
     cluster.await_leader(partition).crash()
 
-    told = member.settle((5, 5))
+    reported = member.settle((5, 5))
     refused = other.claim()
     member.settle(release=True)
     claim = other.claim()
 
-    assert (told.checkpoint, refused) == (5, Code.HELD)
+    assert (reported.checkpoint, refused) == (5, Code.HELD)
     assert (claim.checkpoint, claim.settled, claim.attempts) == (5, [[7, 8]], [])
 
 
@@ -184,9 +184,9 @@ def test_a_settlement_whose_answer_was_lost_can_be_retried_at_the_next_leader(cl
     cluster.until(lambda: leader.state.replicas[partition].index.groups.find(CONTEXT, GROUP).checkpoint == 4)
     leader.crash()
 
-    told = member.settle((1, 3), parks=[[4, 5, "no"]])
+    reported = member.settle((1, 3), parks=[[4, 5, "no"]])
 
-    assert told.checkpoint == 4
+    assert reported.checkpoint == 4
     assert operator.parked() == [(4, 5, "no", False)]
 
 
@@ -199,10 +199,10 @@ def test_an_isolated_leader_answers_pending_requests_and_settles_nothing(cluster
     fields = (GROUP, member.epoch, [[1, 3]], [], [], [], False)
     member.client.send(leader, SettleGroup(99, partition, CONTEXT, *fields, member.client.deadline_us))
 
-    told, _ = member.client.await_message(lambda message: getattr(message, "request", 0) == 99)
+    reported, _ = member.client.await_message(lambda message: getattr(message, "request", 0) == 99)
     cluster.until(lambda: cluster.leader(partition) not in (None, leader))
 
-    assert told.code == Code.OPEN
+    assert reported.code == Code.OPEN
     assert operator.row().checkpoint == 0
 
 
@@ -291,13 +291,13 @@ def test_operators_see_park_replay_and_discard(member, operator):
 
     marked = operator.replay([6])
     shown = operator.parked(count_max=2)
-    told = member.settle((4, 4))
+    reported = member.settle((4, 4))
     dropped = operator.replay([9], discard=True)
     member.settle(replayed=[6])
 
     assert (marked, dropped) == (1, 1)
     assert shown == [(3, 5, "first", False), (6, 2, "second", True)]
-    assert (told.replays, told.checkpoint) == ([6], 4)
+    assert (reported.replays, reported.checkpoint) == ([6], 4)
     assert operator.parked() == [(3, 5, "first", False)]
     assert operator.row()[3:] == (4, EVENTS, 2, 0, 1, 0)
 
@@ -352,13 +352,13 @@ def test_a_full_disk_refuses_logged_operations_and_accepts_heartbeats(cluster, m
         host.full = True
     cluster.turns(100)
 
-    told = [member.settle((1, 1)), member.settle()]
+    reported = [member.settle((1, 1)), member.settle()]
     for host in cluster.hosts:
         host.full = False
     cluster.turns(2000)  # until each node has heard of it from the others
 
-    assert told[0] is Code.STORAGE_FULL
-    assert isinstance(told[1], SettledIs)
+    assert reported[0] is Code.STORAGE_FULL
+    assert isinstance(reported[1], SettledIs)
     assert member.settle((1, 1)).checkpoint == 1
 
 

@@ -41,7 +41,7 @@ def marks_at(host):
 def test_events_and_marks_take_effect_together_or_not_at_all(cluster):
     client = cluster.client()
 
-    told = append(
+    reported = append(
         client,
         marked(1, {"m": 5}, ("s", 0, ["a"])),
         marked(2, {"other": 1, "m": 5}, ("s", 1, ["stale"])),
@@ -50,7 +50,7 @@ def test_events_and_marks_take_effect_together_or_not_at_all(cluster):
         run_of(5, [[("s", 1, ["b"])]]),
     )
 
-    assert told == [[[1, 1]], Code.STALE_MARK, Code.WRONG_VERSION, [], [[2, 2]]]
+    assert reported == [[[1, 1]], Code.STALE_MARK, Code.WRONG_VERSION, [], [[2, 2]]]
     assert client.read("s") == ["a", "b"]
     cluster.until(lambda: all(marks_at(host) == {"m": 6} for host in cluster.hosts))
 
@@ -74,9 +74,9 @@ def test_a_mark_is_set_once_whenever_its_leader_dies(cluster, parts, turns):
     old.crash()
     client.received.clear()
 
-    told = append(client, marked(1, {"m": 5}, *parts, opens=b"\1"), marked(2, {"m": 5}, ("s", -1, ["b"])), epoch=2)
+    reported = append(client, marked(1, {"m": 5}, *parts, opens=b"\1"), marked(2, {"m": 5}, ("s", -1, ["b"])), epoch=2)
 
-    assert told == [[[1, 1]] * len(parts), Code.STALE_MARK]
+    assert reported == [[[1, 1]] * len(parts), Code.STALE_MARK]
     assert client.read("s") == ["a"] * len(parts)
 
 
@@ -114,9 +114,9 @@ def test_a_logged_refusal_names_the_mark_to_each_retry(cluster):
 def test_the_same_events_get_their_first_answer_only_if_their_marks_are_set(cluster):
     client, part = cluster.client(), ("s", 0, ["a"])
 
-    told = append(client, marked(1, {"m": 5}, part), marked(2, {"m": 5}, part), marked(3, {"m": 6}, part))
+    reported = append(client, marked(1, {"m": 5}, part), marked(2, {"m": 5}, part), marked(3, {"m": 6}, part))
 
-    assert told == [[[1, 1]], [[1, 1]], Code.WRONG_VERSION]
+    assert reported == [[[1, 1]], [[1, 1]], Code.WRONG_VERSION]
 
 
 @pytest.mark.parametrize("fate", ["restart", "damage", "wipe"])
@@ -143,9 +143,9 @@ def test_invalid_marks_are_refused(cluster, monkeypatch):
     too_large = [{"m" * 256: 1}, dict.fromkeys(map(str, range(APPEND_MARKS_MAX + 1)), 1), {"c": 1}]
     each = [{"a": 1, "b": 1}, *invalid, *too_large, {"a": MARK_VALUE_MAX}]
 
-    told = append(cluster.client(), *(marked(*pair) for pair in enumerate(each, 1)))
+    reported = append(cluster.client(), *(marked(*pair) for pair in enumerate(each, 1)))
 
-    assert told == [[], *[Code.INVALID] * 4, *[Code.TOO_LARGE] * 3, []]
+    assert reported == [[], *[Code.INVALID] * 4, *[Code.TOO_LARGE] * 3, []]
 
 
 def test_a_mark_is_set_only_in_the_partition_of_its_name(make_cluster):
@@ -158,9 +158,9 @@ def test_a_mark_is_set_only_in_the_partition_of_its_name(make_cluster):
 def test_no_mark_is_logged_while_a_node_would_stop_at_it(make_cluster):
     client = at_its_level(make_cluster(3, partitions=1, level=feature_levels.PLACES)).client()
 
-    told = append(client, marked(1, {"m": 1}, ("s", 0, ["a"])), run_of(2, [[("s", 0, ["b"])]]))
+    reported = append(client, marked(1, {"m": 1}, ("s", 0, ["a"])), run_of(2, [[("s", 0, ["b"])]]))
 
-    assert told == [Code.INVALID, [[1, 1]]]
+    assert reported == [Code.INVALID, [[1, 1]]]
 
 
 @pytest.mark.parametrize(("appends", "marks"), [(2, {"m": 1}), (0, {}), (0, None), (1, {"m": "1"}), (1, [1])])

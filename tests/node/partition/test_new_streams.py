@@ -26,16 +26,16 @@ def begin(names, expected=0):
 @pytest.fixture
 def judged(monkeypatch):
     """Return a counter of how runs were validated: at once (True) or one by one (False)."""
-    told = Counter()
+    reported = Counter()
     at_once = AppendValidator._are_new
 
     def are_new(*arguments):
         answer = at_once(*arguments)
-        told[answer] += 1
+        reported[answer] += 1
         return answer
 
     monkeypatch.setattr(AppendValidator, "_are_new", are_new)
-    return told
+    return reported
 
 
 def play(make_cluster, *bursts):
@@ -43,15 +43,15 @@ def play(make_cluster, *bursts):
     cluster = make_cluster(3).start()
     client = cluster.client()
     number = 1
-    told = {}
+    reported = {}
     for burst in bursts:
         runs = []
         for appends in burst:
             runs.append(run_of(number, appends))
             number += len(appends)
         send(client, cluster.leader(PARTITION), PARTITION, runs)
-        told |= answers(client, sum(map(len, burst)))
-    return told
+        reported |= answers(client, sum(map(len, burst)))
+    return reported
 
 
 @pytest.fixture
@@ -159,8 +159,8 @@ def test_an_ordered_context_accepts_any_stream_in_its_partition_and_none_elsewhe
 
     for partition in (1, 2):
         send(client, cluster.leader(partition), partition, [run_of(1, begin(names))], context=created.number)
-        told = answers(client, 2)
+        reported = answers(client, 2)
 
         good = {1: [[1, 1]], 2: [[1, 2]]}
-        assert told == (good if partition == home else dict.fromkeys((1, 2), Code.WRONG_PARTITION))
+        assert reported == (good if partition == home else dict.fromkeys((1, 2), Code.WRONG_PARTITION))
     assert judged[True] == 1

@@ -102,9 +102,9 @@ def test_an_earlier_answer_is_not_made_of_an_index_with_a_hole(cluster, replica,
     again = run_of(1, [[(STREAM, 0, EVENTS)]])
 
     send(client, leader, replica.partition, [again])
-    told = cluster.until(lambda: replica.damage)
+    reported = cluster.until(lambda: replica.damage)
 
-    assert "hole" in told
+    assert "hole" in reported
 
 
 @pytest.mark.parametrize("reverse", [False, True])

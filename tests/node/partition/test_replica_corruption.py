@@ -377,9 +377,9 @@ def test_a_replica_that_is_corrupt_after_each_repair_is_given_up(cluster, named,
     cluster.turns(3000)
 
     assert len(loads) == damaged_replicas.REPAIRS_MAX
-    told = next(line for line in status(victim.state)["reasons"] if "must be replaced" in line)
-    assert "not after this replica's last" in told
-    assert "repairs have not fixed" in told
+    reported = next(line for line in status(victim.state)["reasons"] if "must be replaced" in line)
+    assert "not after this replica's last" in reported
+    assert "repairs have not fixed" in reported
 
 
 def test_occasional_corruption_is_repaired_every_time(cluster, named):

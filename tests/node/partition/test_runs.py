@@ -118,10 +118,10 @@ def test_an_append_beyond_the_window_is_refused_with_all_that_follow(cluster, cl
 
     send(client, cluster.leader(partition), partition, [run_of(1, appends)])
 
-    told = answers(client, SESSION_WINDOW + 2)
-    assert told[SESSION_WINDOW] == [[SESSION_WINDOW, SESSION_WINDOW]]
-    assert told[SESSION_WINDOW + 1] == Code.OVERLOADED
-    assert told[SESSION_WINDOW + 2] == Code.EPOCH
+    reported = answers(client, SESSION_WINDOW + 2)
+    assert reported[SESSION_WINDOW] == [[SESSION_WINDOW, SESSION_WINDOW]]
+    assert reported[SESSION_WINDOW + 1] == Code.OVERLOADED
+    assert reported[SESSION_WINDOW + 2] == Code.EPOCH
 
 
 def test_a_new_leader_knows_the_effects_of_an_earlier_run(cluster, client, partition):

@@ -22,12 +22,12 @@ def copied(engine):
     return copy
 
 
-def clone(cluster, host, name="clone"):
+def clone_of(cluster, host, name="clone"):
     """Return a machine, not yet started, with a copy of another's data directory."""
-    twin = cluster.add_host(name)
-    twin.node_id = host.node_id
-    twin.engine = copied(host.engine)
-    return twin
+    clone = cluster.add_host(name)
+    clone.node_id = host.node_id
+    clone.engine = copied(host.engine)
+    return clone
 
 
 def ends(cluster, host, turns=3000):
@@ -49,15 +49,15 @@ def test_a_clone_beside_its_original_exits_and_names_both(make_cluster, named, h
     cluster = make_cluster(hosts).start()
     original = cluster.hosts[-1]
     cluster.turns(SOLE_MEMBER_DELAY_US // 1000 + 1500)
-    twin = clone(cluster, original)
+    clone = clone_of(cluster, original)
 
-    twin.start()
-    told = ends(cluster, twin)
+    clone.start()
+    reported = ends(cluster, clone)
     cluster.turns(2000)
 
-    assert twin.peer_address in told
-    assert original.peer_address in told
-    assert "stop it, copy its directory then" in told
+    assert clone.peer_address in reported
+    assert original.peer_address in reported
+    assert "stop it, copy its directory then" in reported
     assert hosts == 1 or all_reach(cluster, original.node_id)
     assert cluster.client().append("order-1", named("a"), 0)[0] == Code.OK
 
@@ -65,30 +65,30 @@ def test_a_clone_beside_its_original_exits_and_names_both(make_cluster, named, h
 def test_a_clone_that_has_exited_never_replaces_its_original(cluster):
     original = cluster.hosts[1]
     cluster.turns(3000)
-    twin = clone(cluster, original)
-    twin.start()
-    told = ends(cluster, twin)
+    clone = clone_of(cluster, original)
+    clone.start()
+    reported = ends(cluster, clone)
 
     original.crash()
 
     with pytest.raises(DataDirectoryInUseError) as ended:
-        twin.start()
-    assert str(ended.value).startswith(told)
+        clone.start()
+    assert str(ended.value).startswith(reported)
 
 
 def test_an_original_that_returns_beside_its_clone_exits(cluster):
     original = cluster.hosts[1]
     cluster.turns(3000)
     original.crash()
-    twin = clone(cluster, original)
-    twin.start()
+    clone = clone_of(cluster, original)
+    clone.start()
     cluster.until(lambda: all_reach(cluster, original.node_id))
 
     original.start()
-    told = ends(cluster, original)
+    reported = ends(cluster, original)
 
-    assert twin.peer_address in told
-    assert twin.node is not None
+    assert clone.peer_address in reported
+    assert clone.node is not None
 
 
 def test_a_killed_node_is_back_at_once(cluster):
@@ -137,14 +137,14 @@ def test_an_older_process_that_cannot_be_dialled_is_accepted_once_it_proves_live
     cluster.turns(3000)
     original.paused = True
     cluster.lose(original.peer_address)
-    twin = clone(cluster, original)
-    twin.start()
-    cluster.until(lambda: other.state.peers.link_answered_by(twin.state.nonce))
+    clone = clone_of(cluster, original)
+    clone.start()
+    cluster.until(lambda: other.state.peers.link_answered_by(clone.state.nonce))
     cluster.turns(100)
 
     original.paused = False
 
-    assert original.peer_address in ends(cluster, twin)
+    assert original.peer_address in ends(cluster, clone)
 
 
 def test_a_clone_that_reaches_a_restarted_node_first_is_not_kept(cluster):
@@ -153,17 +153,17 @@ def test_a_clone_that_reaches_a_restarted_node_first_is_not_kept(cluster):
     cluster.cut(restarted, original)
     restarted.crash()
     restarted.start()
-    twin = clone(cluster, original)
-    cluster.cut(twin, other)
-    cluster.cut(twin, original)
-    twin.start()
+    clone = clone_of(cluster, original)
+    cluster.cut(clone, other)
+    cluster.cut(clone, original)
+    clone.start()
     cluster.until(lambda: original.node_id in restarted.state.peers.routes.values())
 
     cluster.heal()
-    told = ends(cluster, twin)
+    reported = ends(cluster, clone)
     cluster.turns(2000)
 
-    assert twin.peer_address in told
+    assert clone.peer_address in reported
     assert all_reach(cluster, original.node_id)
 
 
@@ -171,25 +171,25 @@ def test_of_two_members_the_older_stays_whichever_more_nodes_accept(make_cluster
     cluster = make_cluster(5).start()
     cluster.turns(3000)
     original, near, *far = cluster.hosts
-    twin = clone(cluster, original)
+    clone = clone_of(cluster, original)
     for host in far:
         cluster.cut(original, host)
     cluster.drop_links(original)
-    cluster.cut(twin, near)
-    cluster.cut(twin, original)
-    twin.start()
+    cluster.cut(clone, near)
+    cluster.cut(clone, original)
+    clone.start()
     cluster.until(
         lambda: (
-            0 < twin.core.peer_protocol.clone_detector.member_us < original.core.peer_protocol.clone_detector.member_us
+            0 < clone.core.peer_protocol.clone_detector.member_us < original.core.peer_protocol.clone_detector.member_us
         )
     )
     assert all(original.node_id in host.state.peers.routes.values() for host in far)
 
     cluster.heal()
-    told = ends(cluster, twin)
+    reported = ends(cluster, clone)
     cluster.turns(2000)
 
-    assert original.peer_address in told
+    assert original.peer_address in reported
     assert all_reach(cluster, original.node_id)
 
 
@@ -218,10 +218,10 @@ def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monk
         host.state.peers.incarnations[original.node_id] = Incarnation(incarnation.nonce, incarnation.node, None, 0)
     monkeypatch.setattr(original.core.peer_protocol, "_introduce", first_release(original))
     monkeypatch.setattr("rewind_node.peers.clone_detection.CloneDetector.met_clone", lambda *_: None)
-    twin = clone(cluster, original)
+    clone = clone_of(cluster, original)
 
-    twin.start()
-    ends(cluster, twin)
+    clone.start()
+    ends(cluster, clone)
 
     assert all_reach(cluster, original.node_id)
 
@@ -249,14 +249,14 @@ def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(ma
     cluster = make_cluster(1).start()
     original = cluster.hosts[0]
     cluster.client().append("order-1", named("a"), 0)
-    twin = clone(cluster, original)
+    clone = clone_of(cluster, original)
     cluster.client("later").append("order-1", named("b"), 1)
     original.crash()
-    twin.start()
+    clone.start()
     cluster.turns(SOLE_MEMBER_DELAY_US // 1000 + 1500)
     original.start()
     ends(cluster, original)
-    twin.crash()
+    clone.crash()
 
     original.start()
 
@@ -266,15 +266,15 @@ def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(ma
 def test_an_operator_can_clear_the_mark_that_a_directory_is_a_clone(cluster):
     original = cluster.hosts[1]
     cluster.turns(3000)
-    twin = clone(cluster, original)
-    twin.start()
-    ends(cluster, twin)
+    clone = clone_of(cluster, original)
+    clone.start()
+    ends(cluster, clone)
     with pytest.raises(DataDirectoryInUseError, match="--original"):
-        twin.start()
+        clone.start()
     original.crash()
 
-    clear_clone_mark(Store(twin.engine))
-    twin.start()
+    clear_clone_mark(Store(clone.engine))
+    clone.start()
 
     cluster.until(lambda: all_reach(cluster, original.node_id))
 

@@ -110,8 +110,8 @@ def test_reported_addresses_count_only_for_members(cluster):
     node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {}).pack()
     moved = [["9" * 32, "stranger:1"], [host.node_id, "self:1"], [third.node_id, "third:1"]]
 
-    told = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, moved)
-    send_as_peer(host, peer_hello(cluster, node), told)
+    reported = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, moved)
+    send_as_peer(host, peer_hello(cluster, node), reported)
     cluster.until(lambda: "third:1" in host.state.peers.links)
 
     assert not {"stranger:1", "self:1"} & host.state.peers.links.keys()
@@ -124,9 +124,9 @@ def test_reported_addresses_count_only_for_members(cluster):
 def test_nonsense_about_other_nodes_ends_the_connection_only(cluster, nonsense):
     host, other = cluster.hosts[:2]
     node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {}).pack()
-    told = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, **nonsense)
+    reported = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, **nonsense)
 
-    send_as_peer(host, peer_hello(cluster, node), told)
+    send_as_peer(host, peer_hello(cluster, node), reported)
     cluster.turns(5)
 
     assert b"\0stranger" not in host.state.peers.routes

@@ -247,7 +247,7 @@ def test_a_node_that_has_just_joined_says_nothing_of_upgrades(make_cluster):
     late.start()
     cluster.until(lambda: late.state.map)
 
-    told = status(late.state)
+    reported = status(late.state)
 
-    assert told["work"] == [UNREAD]
-    assert not any(word in line for line in told["attention"] for word in ("upgrade", "version"))
+    assert reported["work"] == [UNREAD]
+    assert not any(word in line for line in reported["attention"] for word in ("upgrade", "version"))

@@ -29,12 +29,12 @@ def elastic(make_cluster):
 def write(cluster, *changes):
     """Have changes of the map written, and wait until every host has them; return their index."""
     control = cluster.await_leader(CONTROL).state.control
-    told = []
-    control.change(lambda: changes, lambda code, _: told.append((code, control.map.index)))
-    cluster.until(lambda: told)
-    assert told[0][0] == Code.OK
-    cluster.until(lambda: all(host.state.map.index >= told[0][1] for host in cluster.hosts))
-    return told[0][1]
+    reported = []
+    control.change(lambda: changes, lambda code, _: reported.append((code, control.map.index)))
+    cluster.until(lambda: reported)
+    assert reported[0][0] == Code.OK
+    cluster.until(lambda: all(host.state.map.index >= reported[0][1] for host in cluster.hosts))
+    return reported[0][1]
 
 
 def place(cluster, *hosts):

@@ -74,12 +74,12 @@ def append(cluster, stream, events):
 def operate(cluster, verb, **arguments):
     """Let an operator ask for something."""
     state = cluster.await_leader(CONTROL).state
-    told = []
+    reported = []
     state.control.change(
-        lambda: changes_for(verb, arguments, current_situation(state)), lambda *answer: told.append(answer)
+        lambda: changes_for(verb, arguments, current_situation(state)), lambda *answer: reported.append(answer)
     )
-    cluster.until(lambda: told)
-    assert told == [(Code.OK, "")]
+    cluster.until(lambda: reported)
+    assert reported == [(Code.OK, "")]
 
 
 def test_a_fourth_node_is_given_its_share_and_the_others_delete_what_they_gave_away(elastic, named):
@@ -99,8 +99,8 @@ def test_a_fourth_node_is_given_its_share_and_the_others_delete_what_they_gave_a
 
 def is_well(cluster):
     """Return whether the status of each running host has neither work nor anything that needs attention."""
-    told = [status(host.state) for host in cluster.hosts if host.node is not None]
-    return not any(each["work"] or each["attention"] for each in told)
+    reported = [status(host.state) for host in cluster.hosts if host.node is not None]
+    return not any(each["work"] or each["attention"] for each in reported)
 
 
 def test_a_fourth_and_a_fifth_node_get_replicas_and_leaderships_and_then_all_is_well(make_cluster, named, monkeypatch):

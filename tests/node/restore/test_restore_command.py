@@ -81,7 +81,7 @@ def test_the_result_has_the_documented_fields(site):
     site.assert_restored(until_us)
 
 
-def test_people_are_told_the_time_the_progress_and_the_revoked_users(site, monkeypatch):
+def test_the_output_has_the_time_the_progress_and_the_revoked_users(site, monkeypatch):
     monkeypatch.setattr(output, "PROGRESS_INTERVAL_S", 0)
     audit, key = AuditEntry("", "", ""), UserKey(ClientFile("mailer", "key", (), False), 0)
     site.history.change(UserChange(User("mailer", (key,), ()), audit))

@@ -264,10 +264,10 @@ def test_entries_on_a_corrupt_page_are_reported_and_those_beyond_it_are_dumped(d
     lines = lines_of(directory)
 
     dumped = {line["index"] for line in lines if line["kind"] == "entry"}
-    told = {where for _, _, where in damage_in(lines)}
-    assert 50 in told
+    reported = {where for _, _, where in damage_in(lines)}
+    assert 50 in reported
     assert {1, 2, 3, 99, 100} <= dumped
-    assert dumped | told == set(range(1, 101))
+    assert dumped | reported == set(range(1, 101))
 
 
 def test_entries_that_a_corrupt_tree_does_not_lead_to_are_reported(

@@ -319,7 +319,7 @@ def test_a_row_is_merged_once_for_each_power_of_eight(store: Store) -> None:
     assert len(segments.names(1, "", None, 10_000)) == 2400
 
 
-def test_many_small_contexts_are_kept_tidy_by_few_turns(store: Store) -> None:
+def test_many_small_contexts_are_compacted_in_few_turns(store: Store) -> None:
     segments = segments_of(store)
     for number in range(30):
         for context in range(1, 41):

@@ -19,7 +19,7 @@ from rewind_node.transport import Transport
 KEY, OTHER = ClusterKey.of("ab" * 32), ClusterKey.of("cd" * 32)
 AS_ADMINISTRATOR, AS_NODE = Curve(KEY.clients_port.public, KEY.administrator), Curve(KEY.peers_port.public, KEY.node)
 CLIENTS, PEERS = 0, 1
-PATIENCE_S = 60
+WAIT_MAX_S = 60
 GREETING_BYTES, HELLO_BYTES, INITIATE_BYTES = 64, 202, 290
 
 
@@ -44,7 +44,7 @@ class Ports:
         self.transport.receive(ready, *[lambda *message: self.heard.append(message)] * 2)
 
     def until(self, condition, *others):
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while not condition():
             assert time.monotonic() < give_up
             for each in (self, *others):

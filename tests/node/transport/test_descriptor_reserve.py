@@ -15,7 +15,7 @@ from rewind_node.exits import UsageError
 from rewind_node.transport import Transport, descriptor_reserve
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
-PATIENCE_S = 30.0
+WAIT_MAX_S = 30.0
 LIMIT = 200
 CROWD = (
     "import resource, socket, sys\n"
@@ -37,7 +37,7 @@ def limit_to(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int], None]]
 
 
 def eventually(condition: Callable[[], bool], meanwhile: Callable[[], object] = lambda: time.sleep(0.01)) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < give_up, "it never came to that"
         meanwhile()

@@ -8,7 +8,7 @@ import pytest
 
 from rewind_node.transport.resolver import EndpointPicker
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 NAMED = "b.example:7071"
 
 
@@ -21,7 +21,7 @@ class NameServer:
         self._answers: SimpleQueue[list[str] | int] = SimpleQueue()
 
     def getaddrinfo(self, _host: str, port: int, **_: int) -> list[tuple]:
-        answer = self._answers.get(timeout=PATIENCE_S)
+        answer = self._answers.get(timeout=WAIT_MAX_S)
         if isinstance(answer, int):
             raise socket.gaierror(answer, "no address")
         return [(0, 0, 0, "", (host, port)) for host in answer]

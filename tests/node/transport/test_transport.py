@@ -16,7 +16,7 @@ from restartable_router import TIMEOUT_MS, RestartableRouter
 from rewind_node.connections.frames import BULK_SUFFIX
 from rewind_node.transport.transport import CLIENT_BACKLOG_BYTES, Transport
 
-PATIENCE_S = 20.0
+WAIT_MAX_S = 20.0
 
 
 class Linked:
@@ -28,7 +28,7 @@ class Linked:
         self._address = address
 
     def until(self, condition: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while not condition():
             assert time.monotonic() < give_up, self.told
             self.transport.dial({self._address})
@@ -78,7 +78,7 @@ def test_what_came_before_a_drop_is_handed_over_before_it(peer: RestartableRoute
     peer.router.send_multipart([route, b"last", b"words"])
     peer.router.close(TIMEOUT_MS)
     monitor = linked.transport._links._by_address[peer.address].monitor
-    assert select.select([monitor], [], [], PATIENCE_S)[0], "both are there"
+    assert select.select([monitor], [], [], WAIT_MAX_S)[0], "both are there"
     linked.until(lambda: "down" in linked.told)
 
     assert linked.told == ["up", "last words", "down"]

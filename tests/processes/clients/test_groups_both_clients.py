@@ -141,8 +141,8 @@ def test_failures_are_counted_and_in_the_end_parked_and_replayed(join: Any, oper
         nothing_parked = member.meanwhile(lambda: not operator.parked("mailer"))
         eventually(nothing_parked, "the replay is acknowledged")
 
-    told = [(each.event.version, each.attempt) for each in (first, second, third, replayed)]
-    assert told == [(1, 1), (1, 2), (2, 1), (1, 1)]
+    reported = [(each.event.version, each.attempt) for each in (first, second, third, replayed)]
+    assert reported == [(1, 1), (1, 2), (2, 1), (1, 1)]
     assert (parked.event.version, parked.attempts, parked.reason) == (1, 2, "given back 2 times")
 
 

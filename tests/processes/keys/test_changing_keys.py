@@ -63,7 +63,9 @@ def gets_in(cluster, credentials):
 
 def wait_for_security_line(cluster, text):
     """Wait for a line of the status and, as the guide asks, until all nodes have read the same key file."""
-    eventually(lambda: text in (told := cluster.security()) and "differs" not in told, f"the status says: {text}")
+    eventually(
+        lambda: text in (reported := cluster.security()) and "differs" not in reported, f"the status says: {text}"
+    )
 
 
 def test_an_open_cluster_becomes_secure_and_open_again(tmp_path):

@@ -43,8 +43,8 @@ def partitions_by(node: LocalNode) -> list[dict[str, Any]]:
 
 def holds_all(row: dict[str, Any]) -> bool:
     """Return whether a partition has a leader and two followers that hold all that is committed."""
-    told = sorted((replica["role"], replica["match"] == row["commit"]) for replica in row["replicas"])
-    return told == [("follower", True), ("follower", True), ("leader", True)]
+    reported = sorted((replica["role"], replica["match"] == row["commit"]) for replica in row["replicas"])
+    return reported == [("follower", True), ("follower", True), ("leader", True)]
 
 
 def test_health_metrics_and_status_answer_on_every_node(served: RealCluster) -> None:

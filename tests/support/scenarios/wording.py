@@ -98,9 +98,9 @@ def output_words(output: Output) -> str:
 def _message(message: Message) -> str:
     match message:
         case Vote():
-            told = ", told to by the leader" if message.transfer else ""
+            reported = ", told to by the leader" if message.transfer else ""
             last = f"{message.last_index}@{message.last_term}"
-            words = f"{kind_of(message)} for term {message.term}? log ends at {last}{told}"
+            words = f"{kind_of(message)} for term {message.term}? log ends at {last}{reported}"
         case VoteReply():
             words = f"{'yes' if message.granted else 'no'} to {'pre-vote' if message.pre else 'vote'}"
         case Append():

@@ -4,12 +4,15 @@ Each node's data directory is a file system of 64 MiB in memory. Mounting needs 
 """
 
 import os
+import shutil
 import signal
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from append_load import append_load
+from keyed_cluster import command
 from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record, RecordedStore
 
@@ -167,3 +170,38 @@ def test_reads_go_on_after_a_restart_on_full_disks_though_an_append_was_in_fligh
         events = [event.data for event in store.read(stream, timeout=WAIT_MAX_S)]
 
     assert events[0] == b"acknowledged"
+
+
+def test_a_disk_that_fills_during_a_defragmentation_refuses_no_append_before_it_is_full(
+    make_cluster: Callable[..., RealCluster], mount: Callable[..., Path]
+) -> None:
+    cluster = make_cluster(nodes=1, partitions=1)
+    node, event = cluster.nodes[0], NewEvent("Happened", bytes(500_000))
+    mount(node.directory, size=100 << 20)
+    with rewind.connect(cluster.serve().url, timeout=WAIT_MAX_S) as store:
+        versions = [store.append("large", event).version for _ in range(60)]
+        for setting in (("copy-share", "1%"), ("defrag-every", "1s")):
+            assert command("--servers", cluster.servers, "settings", *setting).code == 0
+        store.append("doomed", NewEvent("Happened", b""))
+        store.delete_stream("doomed")
+        # The reads keep the throttle in force, so that the copy cannot finish.
+        eventually(lambda: bool(store.version("large") and draft_bytes(node)), "a part of the data is copied")
+
+        with suppress(rewind.StorageFull):
+            while True:
+                versions.append(store.append("large", event, timeout=5).version)
+        free_bytes = shutil.disk_usage(node.directory).free
+
+        assert free_bytes < DISK_RESERVE_BYTES_MIN
+        assert not draft_bytes(node)
+        assert [each.version for each in store.read("large")] == versions
+    log = node.log_file.read_text()
+    assert "the disk lacks" in log
+    assert "defragmented the database" not in log
+
+
+def draft_bytes(node: LocalNode) -> int:
+    """Return the size of a defragmentation's new file, or 0 if there is none."""
+    with suppress(FileNotFoundError):
+        return (node.directory / "shard-0.defrag" / "data.mdb").stat().st_size
+    return 0

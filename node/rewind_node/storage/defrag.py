@@ -120,7 +120,7 @@ class FileDefragmentation:
         self._error = DefragmentationError("it has ended")  # This is raised whenever there is no draft.
         self._copied: dict[str, bytes] = {}  # This is the last key copied of each table that was begun.
         self._compared: dict[str, bytes] = {}
-        self._uncommitted_bytes = self._unsynced_bytes = 0
+        self._uncommitted_bytes = self._unsynced_bytes = self._unchecked_bytes = 0
         self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.
         with self._abandoning_on_error():
             self._check_not_moved()
@@ -221,6 +221,8 @@ class FileDefragmentation:
         kind, table = change[:2]
         if kind in ("delete_run", "replace_run"):  # These find rows by their position among corrupt keys.
             raise DefragmentationError(f"table {table} is being repaired")
+        if kind in ("put", "append_again"):
+            self._count_old_file_growth(_cost(change[2]))
         if table not in self._copied:
             return
         if kind in ("put", "append_again"):
@@ -232,6 +234,13 @@ class FileDefragmentation:
             # A deletion is repeated unchanged: even if limited to a count, it has the same effect on the copied prefix.
             # Each deleted row is counted as one page.
             self._count_written(draft, draft.apply(change) * 4096)
+
+    def _count_old_file_growth(self, size: int) -> None:
+        """Check the room as the old file grows, because the throttle may delay the next slice for seconds."""
+        self._unchecked_bytes += size
+        if self._unchecked_bytes >= COMMIT_BYTES:
+            check_room(self._shard, self._unchecked_bytes)
+            self._unchecked_bytes = 0
 
     def _count_written(self, draft: _Draft, size: int) -> None:
         self._uncommitted_bytes += size

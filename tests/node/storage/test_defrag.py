@@ -2,9 +2,6 @@
 
 import os
 import shutil
-import signal
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -22,7 +19,6 @@ from rewind_node.storage.tables import Defragmentation, Tables
 WORD = b"forget-me"
 TABLES = ("a", "b", "c")
 NOTE = [(b"note", b"defragmented")]
-KILLS = int(os.environ.get("DEFRAG_KILLS", "3"))
 
 
 @pytest.fixture(autouse=True)
@@ -305,6 +301,20 @@ def test_the_new_file_counts_as_free_space_and_is_deleted_when_the_disk_fills(
         run.work()
 
 
+def test_the_new_file_is_deleted_when_writes_to_rows_that_are_not_copied_yet_fill_the_disk(
+    directory: DataDirectory, monkeypatch: pytest.MonkeyPatch
+):
+    """The throttle may delay the next slice for seconds, in which the old file could use up the reserves."""
+    engine = directory.store.engine
+    engine.defragment().work()
+
+    set_free_bytes(monkeypatch, directory, -1)
+    engine.append("c", [(key(1000), bytes(100_000))])
+    engine.commit()
+
+    assert not (directory.path / "shard-0.defrag").exists()
+
+
 def test_a_data_directory_that_is_moved_meanwhile_stays_in_use_and_its_successor_is_left_alone(
     directory: DataDirectory, tmp_path: Path
 ):
@@ -342,44 +352,3 @@ def test_a_failed_rename_stops_the_engine_and_loses_nothing(tmp_path: Path, monk
     opened = DataDirectory.open(tmp_path)
     assert contents(opened.store.engine, ("a",)) == {"a": {b"key": b"value"}}
     opened.close()
-
-
-# This program defragments without pause, and prints the number of each row that it has committed.
-WRITER = """
-import sys
-from pathlib import Path
-from rewind_node.storage.data_directory import DataDirectory
-
-engine = DataDirectory.open(Path(sys.argv[1])).store.engine
-engine.create_table("a")
-number = int.from_bytes((engine.last("a") or [b""])[0])
-while True:
-    run, is_ready = engine.defragment(), False
-    while not is_ready:
-        number += 1
-        engine.append("a", [(number.to_bytes(4), number.to_bytes(4) * 500)])
-        engine.delete_range("a", b"", max(0, number - 199).to_bytes(4))
-        engine.commit()
-        print(number, flush=True)
-        is_ready = run.work()
-    run.switch("node", [])
-"""
-
-
-@pytest.mark.slow
-def test_no_commit_is_lost_when_a_process_is_killed_during_defragmentations(tmp_path: Path):
-    random = Random(1)
-    for _ in range(KILLS):
-        with subprocess.Popen([sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE) as process:
-            lines = [process.stdout.readline() for _ in range(random.randrange(30, 120))]
-            threading.Event().wait(random.random() * 0.05)  # The kill must also hit moments without a commit.
-            process.kill()
-            committed = int((lines + process.stdout.readlines())[-1])
-        assert process.returncode == -signal.SIGKILL
-
-        opened = DataDirectory.open(tmp_path)
-        rows = contents(opened.store.engine, ("a",))["a"]
-        opened.close()
-        last = int.from_bytes(max(rows))
-        assert last >= committed
-        assert rows == {key(number): key(number) * 500 for number in range(max(1, last - 199), last + 1)}

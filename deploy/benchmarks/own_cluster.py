@@ -1,6 +1,6 @@
 """Clusters of Rewind alone on this machine, and the CPU time of their nodes."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,7 +11,7 @@ import psutil
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import cpu_seconds
 from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import LocalCluster, LocalNode
+from rewind_node.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 from rewind_node.storage.disk_reserve import DiskReserve
 
 NODES = 3
@@ -19,24 +19,26 @@ MEGABYTE = 1_000_000
 COMMIT_SECONDS = "rewind_store_commit_seconds"  # the histogram of each node's `/metrics`
 
 
-def check_disk_space(directory: Path, node_bytes: float, advice: str) -> None:
+def check_disk_space(directory: Path, node_bytes: float, advice: str, nodes: int = NODES) -> None:
     """Raise if the disk cannot hold `node_bytes` for each node. Call this before starting any."""
     disk = DiskReserve(directory)
-    needed = NODES * node_bytes + disk.reserve_bytes()
+    needed = nodes * node_bytes + disk.reserve_bytes()
     if disk.free_bytes() < needed:
         raise BenchError(
-            f"{NODES} nodes with {node_bytes / MEGABYTE:,.0f} MB each need about {needed / MEGABYTE:,.0f} MB in "
+            f"{nodes} nodes with {node_bytes / MEGABYTE:,.0f} MB each need about {needed / MEGABYTE:,.0f} MB in "
             f"{directory}, where {disk.free_bytes() / MEGABYTE:,.0f} MB are free; {advice}, or set TMPDIR to a "
             "directory on another disk"
         )
 
 
 @contextmanager
-def running(name: str, partitions: int, nodes: int = NODES) -> Iterator[LocalCluster]:
+def running(name: str, partitions: int, nodes: int = NODES, program: Sequence[str] = PROGRAM) -> Iterator[LocalCluster]:
     """Run a cluster in a temporary directory named after `name`, and remove both afterwards."""
     with (
         TemporaryDirectory(prefix=f"rewind-{name}-", ignore_cleanup_errors=True) as directory,
-        LocalCluster(Path(directory), nodes=nodes, partitions=partitions, port_base=free_port_base(nodes)) as cluster,
+        LocalCluster(
+            Path(directory), nodes=nodes, partitions=partitions, port_base=free_port_base(nodes), program=program
+        ) as cluster,
     ):
         cluster.start()
         cluster.wait_ready()

@@ -1,124 +1,97 @@
-"""Measures a context with retention under a steady load: whether files and memory stop growing, and what appends pay.
+"""Measures retention and defragmentation under load.
 
-    python deploy/benchmarks/retention.py [--seconds 600] [--rate 5000] [--max-events 10000] [--json]
+    python deploy/benchmarks/retention.py sizes [--seconds 600] [--rate 5000] [--max-events 10000] [--json]
+    python deploy/benchmarks/retention.py appends [--rate 1000] [--rounds 3] [--json]
+    python deploy/benchmarks/retention.py defrag [--megabytes 10000] [--replicas 3] [--json]
 
-Three nodes are started in a temporary directory (`TMPDIR`). Each append creates a stream, with one event of 256 bytes.
-Two consumer groups acknowledge every event, and a new client opens a session twice a second. The same load runs first
-without retention, on another cluster, for comparison.
+Three nodes are started in a temporary directory (`TMPDIR`). The measured appends have one event of 256 bytes each.
 """
 
 import json
-import threading
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from functools import partial
-from typing import Any
-from uuid import uuid4
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from statistics import median
 
 import click
-import psutil
-from maintenance.steady_load import SteadyLoad, figures_between
-from own_cluster import MEGABYTE, running
-from programs import exit_on_error
+from maintenance.defragmenting import PHASES, measure_defragmentation, measure_phases
+from maintenance.steady_size import measure_sizes
+from own_cluster import MEGABYTE, check_disk_space
+from programs import exit_on_error, say
 
-import rewind
-from rewind.bench.plan import Target
-from rewind_node.local.local_cluster import LocalCluster
-from rewind_node.storage.data_directory import SHARD
-from rewind_node.storage.lmdb_reader import DATA_FILE
+from rewind.bench.machine import sample_machine_load
 
-CONTEXT = "clicks"
-EVENT_BYTES = 256
-GROUPS = ("billing", "statistics")
-SESSION_INTERVAL_S = 0.5
-EARLY_SHARE = 0.3  # Sizes are first taken after this share of the time: three of ten minutes.
-BASELINE_S_MAX = 60.0  # The run without retention only grows, so it is kept short.
+COMPARED = ("appends a second", "append p50, ms", "append p99, ms")
+COPIES = 2.2  # A defragmentation needs room for a second copy of the data, and some more.
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print one object.")
+partitions_option = click.option("--partitions", default=4, type=click.IntRange(1, 64))
 
 
-def consume(servers: str, name: str, stop: threading.Event) -> None:
-    """Acknowledge a group's events until `stop` is set. New sessions keep appending, so there always is a next one."""
-    with rewind.connect(servers, context=CONTEXT) as store, store.group(name, skip_expired=True) as group:
-        while not stop.is_set():
-            for delivery in group.poll(timeout=SESSION_INTERVAL_S):
-                delivery.ack()
+@click.group(context_settings={"show_default": True})
+def main() -> None:
+    """Measure retention and defragmentation under load."""
 
 
-def open_sessions(servers: str, stop: threading.Event) -> None:
-    """Append one event through a new client, again and again, until `stop` is set."""
-    while not stop.wait(SESSION_INTERVAL_S):
-        with rewind.connect(servers, context=CONTEXT) as store:
-            store.append(f"visitor-{uuid4()}", rewind.NewEvent("Visited", b""))
-
-
-@contextmanager
-def other_clients(servers: str) -> Iterator[None]:
-    """Run the groups and the short-lived clients within the block."""
-    stop = threading.Event()
-    tasks: list[Callable[[threading.Event], None]] = [partial(consume, servers, name) for name in GROUPS]
-    tasks.append(partial(open_sessions, servers))
-    with ThreadPoolExecutor(len(tasks)) as pool:
-        futures = [pool.submit(task, stop) for task in tasks]
-        try:
-            yield
-        finally:
-            stop.set()
-        for future in futures:
-            future.result()
-
-
-def sizes_of(cluster: LocalCluster) -> dict[str, float]:
-    """Return the largest database file and the largest memory of a node. Mapped file pages do not count as memory."""
-    memories = [psutil.Process(node.pid).memory_info() for node in cluster.nodes]
-    return {
-        "file, MB": max((node.directory / SHARD / DATA_FILE).stat().st_size for node in cluster.nodes) / MEGABYTE,
-        "memory, MB": max(memory.rss - getattr(memory, "shared", 0) for memory in memories) / MEGABYTE,
-    }
-
-
-def measure(seconds: float, rate: float, partitions: int, max_events: int | None) -> dict[str, Any]:
-    """Run the load on a new cluster, and return the sizes at two times and the appends' figures between them."""
-    with running("retention", partitions) as cluster:
-        with rewind.connect(cluster.servers) as store:
-            store.create_context(CONTEXT)
-            if max_events is not None:
-                store.set_retention(CONTEXT, max_events=max_events)
-        with (
-            other_clients(cluster.servers),
-            SteadyLoad(Target(cluster.servers, CONTEXT, None), rate, EVENT_BYTES) as load,
-        ):
-            time.sleep(seconds * EARLY_SHARE)
-            early_s, early = time.monotonic(), sizes_of(cluster)
-            time.sleep(seconds * (1 - EARLY_SHARE))
-            late_s, late = time.monotonic(), sizes_of(cluster)
-            appends = figures_between(load.end(), early_s, late_s)
-    growth = {f"{name.partition(',')[0]}, growth in %": 100 * (late[name] / early[name] - 1) for name in late}
-    return late | growth | appends
-
-
-@click.command()
-@click.option(
-    "--seconds", default=600.0, type=click.FloatRange(2), show_default=True, help="Of the run with retention."
-)
-@click.option("--rate", default=5000.0, type=click.FloatRange(1), show_default=True, help="Appends a second.")
-@click.option("--max-events", default=10_000, type=click.IntRange(1), show_default=True, help="In each partition.")
-@click.option("--partitions", default=4, type=click.IntRange(1, 64), show_default=True)
-@click.option("--json", "as_json", is_flag=True, help="Print one object.")
-def main(seconds: float, rate: float, max_events: int, partitions: int, as_json: bool) -> None:
-    """Measure a context with retention under a steady load."""
+@main.command()
+@click.option("--seconds", default=600.0, type=click.FloatRange(2))
+@click.option("--rate", default=5000.0, type=click.FloatRange(1), help="Appends a second.")
+@click.option("--max-events", default=10_000, type=click.IntRange(1), help="In each partition.")
+@partitions_option
+@json_option
+def sizes(seconds: float, rate: float, max_events: int, partitions: int, as_json: bool) -> None:
+    """Compare file size and memory at the end with those after 30 % of the time."""
     with exit_on_error("retention"):
-        results = {
-            "without retention": measure(min(seconds, BASELINE_S_MAX), rate, partitions, None),
-            "with retention": measure(seconds, rate, partitions, max_events),
-        }
+        show(measure_sizes(seconds, rate, partitions, max_events), as_json=as_json)
+
+
+@main.command()
+@click.option("--rate", type=click.FloatRange(5), help="Appends a second.  [default: as many as possible]")
+@click.option("--rounds", default=3, type=click.IntRange(1))
+@click.option("--megabytes", default=300, type=click.IntRange(1), help="Other data that each node defragments.")
+@partitions_option
+@json_option
+def appends(rate: float | None, rounds: int, megabytes: int, partitions: int, as_json: bool) -> None:
+    """Compare appends beside retention, and beside defragmentations too, with those of the ten seconds before."""
+    with exit_on_error("retention"):
+        check_disk_space(Path(tempfile.gettempdir()), COPIES * megabytes * MEGABYTE, "lower --megabytes")
+        say(f"machine: {sample_machine_load([])}")
+        results = []
+        for _ in range(rounds):
+            results.append(phases := measure_phases(rate, partitions, megabytes))
+            for name in COMPARED:
+                say(f"{name}: " + ", ".join(f"{phases[phase][name]:,.1f}" for phase in PHASES))
+    first, *others = PHASES
+    medians = {first: {name: median(each[first][name] for each in results) for name in COMPARED}}
+    for phase in others:
+        ratios = {name: median(each[phase][name] / each[first][name] for each in results) for name in COMPARED}
+        medians[f"{phase}, ratios"] = ratios
+    show(medians, as_json=as_json)
+
+
+@main.command()
+@click.option("--megabytes", default=10_000, type=click.IntRange(1), help="Data in each replica of one partition.")
+@click.option("--replicas", default="3", type=click.Choice(["1", "3"]), help="With 1, only one node has the data.")
+@click.option("--rate", default=100.0, type=click.FloatRange(1), help="Appends a second meanwhile.")
+@json_option
+def defrag(megabytes: int, replicas: str, rate: float, as_json: bool) -> None:
+    """Time a large defragmentation and the node's turns meanwhile, and count the elections."""
+    with exit_on_error("retention"):
+        node_bytes = COPIES * megabytes * MEGABYTE
+        check_disk_space(Path(tempfile.gettempdir()), node_bytes, "lower --megabytes", int(replicas))
+        say(f"machine: {sample_machine_load([])}")
+        show(measure_defragmentation(megabytes, int(replicas), rate), as_json=as_json)
+
+
+def show(results: Mapping[str, Mapping[str, float]], *, as_json: bool) -> None:
+    """Print figures under their titles."""
     if as_json:
         click.echo(json.dumps(results))
         return
     for title, figures in results.items():
         click.echo(f"{title}:")
         for name, value in figures.items():
-            click.echo(f"  {name:32}{value:12,.1f}")
+            click.echo(f"  {name:32}{value:12,.2f}")
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from rewind.bench.tasks import AppendTask, EventSpec, Pace, TaskResult
 SLICE_S = 1.0
 PROCESSES = 2
 IN_FLIGHT = 8192  # nearly a second at the usual rate, so that slow appends do not delay the next ones
+IN_FLIGHT_UNPACED = 512  # as in the workload `singles`
 JOIN_S = 60.0  # for the last answers: beyond the timeout of every call
 LATENCIES = ("append p50, ms", "append p99, ms", "append max, ms")
 
@@ -33,9 +34,9 @@ class Slice:
 
 
 class SteadyLoad:
-    """A context manager that appends at a steady rate until `end` is called or the block exits."""
+    """A context manager that appends at a steady rate, or with None at full speed, until `end` or the block's exit."""
 
-    def __init__(self, target: Target, rate: float, event_bytes: int) -> None:
+    def __init__(self, target: Target, rate: float | None, event_bytes: int) -> None:
         self._fleet = Fleet(target.client(paced=True).line(), PROCESSES)
         self._rate = rate
         self._event_bytes = event_bytes
@@ -87,7 +88,8 @@ class SteadyLoad:
 
     def _give(self, number: int) -> None:
         events = EventSpec(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)
-        pace = Pace(self._begins_s(number), SLICE_S, ENDLESS, IN_FLIGHT, self._rate)
+        in_flight = IN_FLIGHT if self._rate else IN_FLIGHT_UNPACED
+        pace = Pace(self._begins_s(number), SLICE_S, ENDLESS, in_flight, self._rate)
         self._fleet.processes[number % PROCESSES].give(AppendTask(pace, events))
 
     def _begins_s(self, number: int) -> float:

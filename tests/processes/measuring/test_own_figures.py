@@ -65,13 +65,33 @@ def test_backup_restore_and_recovery_are_measured() -> None:
     assert figures["switch to standbys"]["seconds"] > 0
 
 
-def test_retention_is_measured_beside_a_run_without_it() -> None:
-    result = run("retention.py", "--seconds", "3", "--rate", "20", "--partitions", "1", "--json")
+def test_the_sizes_under_retention_are_measured_twice() -> None:
+    result = run("retention.py", "sizes", "--seconds", "3", "--rate", "20", "--partitions", "1", "--json")
 
     assert result.returncode == 0, result.stderr
     figures = json.loads(result.stdout)
-    assert set(figures) == {"without retention", "with retention"}
-    assert all(each["file, MB"] > 0 and each["memory, MB"] > 0 for each in figures.values())
+    assert all(figures[name]["file, MB"] > 0 < figures[name]["memory, MB"] for name in ("early", "late"))
+
+
+def test_appends_are_measured_beside_retention_and_defragmentation() -> None:
+    small = ["--rate", "5", "--rounds", "1", "--megabytes", "10", "--partitions", "1"]
+
+    result = run("retention.py", "appends", *small, "--json")
+
+    assert result.returncode == 0, result.stderr
+    figures = json.loads(result.stdout)
+    assert len(figures) == 3
+    assert all(each["appends a second"] > 0 < each["append p99, ms"] for each in figures.values())
+
+
+def test_a_defragmentation_is_timed_with_the_turns_of_its_node() -> None:
+    result = run("retention.py", "defrag", "--megabytes", "2", "--rate", "5", "--json")
+
+    assert result.returncode == 0, result.stderr
+    figures = json.loads(result.stdout)["defragmentation"]
+    assert figures["file, MB"] > 2
+    assert figures["seconds"] > 0 < figures["longest turn, CPU ms"]
+    assert "elections" in figures
 
 
 def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started() -> None:

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -30,9 +31,10 @@ def make_cluster(tmp_path: Path) -> Iterator[Callable[..., RealCluster]]:
     """Return a function that makes a cluster in a directory of its own; its nodes end with the test."""
     with ExitStack() as stack:
 
-        def make(nodes: int = 3, partitions: int = PARTITIONS, name: str = "cluster") -> RealCluster:
+        def make(nodes: int = 3, partitions: int = PARTITIONS, name: str = "cluster", **more: Any) -> RealCluster:
             base = free_port_base(nodes)
-            return stack.enter_context(RealCluster(tmp_path / name, nodes=nodes, partitions=partitions, port_base=base))
+            cluster = RealCluster(tmp_path / name, nodes=nodes, partitions=partitions, port_base=base, **more)
+            return stack.enter_context(cluster)
 
         yield make
 

@@ -1,5 +1,6 @@
 """Retention as applications see it, against the real node with short steps."""
 
+import asyncio
 import itertools
 import logging
 import time
@@ -15,6 +16,7 @@ from both_shells import PAUSE_S
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, NewEvent
+from rewind.core import reads
 from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
 
@@ -247,15 +249,37 @@ def test_a_subscription_to_one_stream_does_not_skip_expired_events_unasked(click
             assert next(subscription).version == 4
 
 
-def test_a_hundred_readers_that_start_under_load_get_no_error(clicks: Clicks) -> None:
-    clicks.append(3)
-    clicks.expire()
+def test_a_hundred_readers_that_start_under_load_get_no_error_when_the_step_ends(monkeypatch: Any) -> None:
+    steps, make_step = [], retention._Step
+    monkeypatch.setattr(retention, "STEP_US", 3_600_000_000)  # The test ends the step, so no reader can be too slow.
+    monkeypatch.setattr(retention, "_Step", lambda *fields: steps.append(make_step(*fields)) or steps[-1])
+    monkeypatch.setattr(reads, "CHUNK_EVENTS_MAX", 2)  # Each reader needs further chunks after the step.
 
-    with patch.object(retention, "STEP_US", 10_000_000):  # A reader has a step's head start, on a slow machine too.
-        clicks.store.set_retention(clicks.name, max_events=3)
-        for _ in range(100):
-            clicks.append(1)
-            assert len(list(clicks.store.read_all())) == 6
+    async def start_reading(store: rewind.AsyncStore, number: int) -> tuple[Any, rewind.Event]:
+        await store.append("page", CLICK)
+        reader = store.read_all() if number % 2 else await store.subscribe()
+        return reader, await anext(reader)
+
+    async def finish_reading(reader: Any, first: rewind.Event) -> list[int]:
+        return [first.position] + [(await anext(reader)).position for _ in range(19)]
+
+    async def run(url: str) -> list[list[int]]:
+        async with await rewind.connect_async(url, timeout=60) as store:
+            for _ in range(200):
+                await store.append("page", CLICK)
+            await store.set_retention("default", max_events=20)
+            await asyncio.to_thread(until, lambda: steps)
+            started = await asyncio.gather(*(start_reading(store, number) for number in range(100)))
+            steps[0].end_us = 0
+            await store.create_context("other")  # A new map makes the leader check its steps.
+            while (await anext(store.read("page", after=None))).position <= 180:
+                await store.append("page", CLICK)
+            return await asyncio.gather(*itertools.starmap(finish_reading, started))
+
+    with MemoryCluster(partitions=1) as cluster:
+        results = asyncio.run(run(cluster.url))
+
+    assert all(each[0] > 180 and each == list(range(each[0], each[0] + 20)) for each in results)
 
 
 @pytest.mark.parametrize("limits", [{"max_age": 5}, {"max_age": timedelta(0)}, {"max_events": 0}, {"max_events": 1.0}])

@@ -5,6 +5,7 @@ Each script checks after every step that no disk has a word whose deletion count
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest, run_of
+from corruption_by_hand import flip
 from histories.remembering_engine import RememberingEngine
 from planted.gone import PLANTS
 from planted.plant import planted
@@ -21,8 +22,10 @@ from rewind_node.health.status import status
 from rewind_node.partition import data_partition
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.pending_deletions import CONTEXTS_MAX, Gone, PendingDeletions
+from rewind_node.partition.repair import Repair
 from rewind_node.placement import defragmenter, replica_lifecycle
 from rewind_node.placement.deletion_progress import DeletionProgress, pending_since
+from rewind_node.storage import layout
 
 KEPT = "deleted data is on a disk after gone_before"
 STEP_MS = 50
@@ -207,6 +210,50 @@ def a_context_is_deleted(script):
     script.until_gone()
 
 
+def a_member_is_corrupt(script):
+    """The corrupt entry is one that compaction must rewrite, and the replica cannot be repaired for a while."""
+    host = script.hosts[2]
+    script.write("secret-a")
+    script.write("public-b")
+    script.run(200)
+    table = layout.log_table(1)
+    (key,) = (key for key, value in host.engine.scan(table, b"", layout.NUMBERS_END) if b"secret-a" in value)
+    flip(host, table, key)
+    with script.monkeypatch.context() as patch:
+        patch.setattr(Repair, "received", lambda *_: None)
+        script.erase("secret-a")
+        script.until(lambda: host.state.repairs)
+
+        script.assert_stays("compaction", ["n3"])
+
+    script.until_gone()
+    assert script.holders("public-b") == ["n1", "n2", "n3"]
+
+
+def a_member_is_recreated(script):
+    """The replica loses its vote after it has compacted, and its old log has the word until the node defragments."""
+    host = script.hosts[2]
+    script.write("secret-a")
+    script.write("public-b")
+    script.run(200)
+    host.engine.has_room_to_defragment = False
+    script.erase("secret-a")
+    script.until(lambda: host.state.replicas[1].compacted)
+    lost = host.state.replicas[1].raft.replica
+    host.state.store.engine.delete(layout.RAFT, [layout.U16.pack(1)])
+    host.state.store.commit()
+    host.crash()
+    host.start()
+    script.until(lambda: 1 in host.state.replicas and host.state.replicas[1].raft.replica > lost, 60_000)
+
+    script.assert_stays("no-space", ["n3"])
+    assert script.holders("secret-a") == ["n3"]
+    host.engine.has_room_to_defragment = True
+
+    script.until_gone()
+    assert {"n1", "n2", "n3"} <= set(script.holders("public-b"))
+
+
 FINDERS = {
     "gone by a majority": a_member_is_down,
     "gone without non-members": a_former_member_has_no_room,
@@ -219,7 +266,11 @@ FINDERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", dict.fromkeys(FINDERS.values()), ids=lambda steps: steps.__name__)
+@pytest.mark.parametrize(
+    "steps",
+    [*dict.fromkeys(FINDERS.values()), a_member_is_corrupt, a_member_is_recreated],
+    ids=lambda steps: steps.__name__,
+)
 def test_gone_before_passes_a_deletion_and_only_when_no_disk_has_the_data(script, steps):
     steps(script)
 

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import tarfile
 import threading
 from contextlib import contextmanager, suppress
 from itertools import count
@@ -22,6 +23,13 @@ pytestmark = pytest.mark.processes
 
 WORD = b"Rumpelstiltskin"
 GONE_MAX_S = 150
+NODE_WITH_SHORT_DELAYS = """
+from rewind_node import cli
+from rewind_node.partition import data_partition
+from rewind_node.placement import controller
+controller.LEVEL_INCREASE_DELAY_US = data_partition.SNAPSHOT_INTERVAL_US = 1_000_000
+cli.main()
+"""
 
 
 def run(cluster: RealCluster, *words: object):
@@ -136,6 +144,43 @@ def assert_restorable(restored: RealCluster, repository: Path, expected: list) -
         assert contents(store) == expected
         assert {context.max_events for context in store.contexts()} == {None}
         assert run(restored, "deletions", "--wait").code == 0
+
+
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(make_cluster, tmp_path, version):
+    """The archives have the directories of three nodes of that version, which were stopped once and killed later.
+
+    The word is in the streams `erased`, `truncated` and `deleted`, and in the context `doomed`, which 0.2.0 has deleted.
+    """
+    with tarfile.open(Path(__file__).parent / "released" / f"{version}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none.
+        archive.extractall(tmp_path / "cluster")  # noqa: S202 - The archive is our own.
+    cluster = make_cluster(partitions=2, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
+    assert len(files_with_word(cluster)) >= 3
+
+    def erase() -> bool:
+        with suppress(rewind.InvalidArgument):
+            return bool(store.erase("erased", versions=[1, 2, 3]))
+        return False
+
+    with rewind.connect(cluster.serve().url, timeout=60) as store:
+        eventually(erase, "the feature level allows deletions")
+        store.truncate_stream("truncated", before=4)
+        store.delete_stream("deleted")
+        if version == "0.1.0":
+            store.delete_context("doomed")
+        assert run(cluster, "settings", "defrag-every", "1s").code == 0
+
+        assert run(cluster, "deletions", "--wait").code == 0
+
+        assert files_with_word(cluster) == []
+        assert [each[:4] for each in contents(store) if not each[2].startswith("$")] == [
+            *[("erased", number, "Secret", b"") for number in (1, 2, 3)],
+            *[
+                (stream, number, "Public", b"stays")
+                for stream, number in (("erased", 4), ("kept", 1), ("truncated", 4))
+            ],
+        ]
 
 
 def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_has_room(make_cluster, mount):

@@ -211,7 +211,7 @@ def a_context_is_deleted(script):
 
 
 def a_member_is_corrupt(script):
-    """The corrupt entry is one that compaction must rewrite, and the replica cannot be repaired for a while."""
+    """Corrupt an entry that compaction must rewrite, and delay the repair."""
     host = script.hosts[2]
     script.write("secret-a")
     script.write("public-b")
@@ -231,7 +231,7 @@ def a_member_is_corrupt(script):
 
 
 def a_member_is_recreated(script):
-    """The replica loses its vote after it has compacted, and its old log has the word until the node defragments."""
+    """Make a replica lose its vote after it has compacted, while its node's file still has the word."""
     host = script.hosts[2]
     script.write("secret-a")
     script.write("public-b")

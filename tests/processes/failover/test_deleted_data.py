@@ -150,7 +150,7 @@ def assert_restorable(restored: RealCluster, repository: Path, expected: list) -
 def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(make_cluster, tmp_path, version):
     """The archives have the directories of three nodes of that version, which were stopped once and killed later.
 
-    The word is in the streams `erased`, `truncated` and `deleted`, and in the context `doomed`, which 0.2.0 has deleted.
+    The word is in the streams `erased`, `truncated` and `deleted`, and in the context `doomed`, which 0.2.0 deleted.
     """
     with tarfile.open(Path(__file__).parent / "released" / f"{version}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none.

@@ -49,6 +49,11 @@ class Lifetime:
     removed: int = NEVER
     deleted_us: int = NEVER
 
+    def __repr__(self) -> str:
+        indexes = {"appended": self.appended, "erased": self.erased, "removed": self.removed}
+        steps = ", ".join(f"{step} at index {index}" for step, index in indexes.items() if index < NEVER)
+        return f"{self.seen(is_erased=False)}, {steps}"
+
     def seen(self, *, is_erased: bool) -> Seen:
         """Return the event as a reader gets it."""
         event = self.event.erased if is_erased else self.event
@@ -147,7 +152,7 @@ class DeletionChecker:
                 stored = events.get((context, each.position))
                 is_erased = each.erased < NEVER and stored == each.event.erased
                 if not (stored == each.event or is_erased or each.removed < NEVER):
-                    yield LOST, f"partition {partition} on {node} has {stored} in place of {each}"
+                    yield LOST, f"partition {partition} on {node} {'has changed' if stored else 'lacks'} {each}"
                     return
 
     def secrets(self, gone_before_us: int) -> tuple[set[str], set[str]]:

@@ -28,10 +28,11 @@ covers (8 bytes), its horizon (8), and the digest of the original entry (16), wh
 - A *gap* replaces adjacent entries of one term, and has no events. It has the index, the digest and the last timestamp
   of the last of them.
 
-A *split* entry replaces an entry in one of the partitions that `restore --split` has made of its own. It has only that
-partition's events, but keeps the positions, the event count and the timestamp. Its records number these events without
-holes, and its body ends with a trailer: each event's offset in the original entry (4 bytes each), the number of events
-(4), the digest of the original entry (16), and the CRC-32 of all that (4). It needs no snapshot, so its horizon is 0.
+`restore --split` divides a partition into several *children*. A *split* entry is one child's version of an entry. It
+has only that child's events, but keeps the original's positions, event count and timestamp, so the positions of the
+other children's events are *holes*. Its records number the remaining events consecutively. A trailer at the end of the
+body maps them back: each event's offset in the original entry (4 bytes each), the number of events (4), the digest of
+the original entry (16), and the CRC-32 of all that (4). A split entry needs no snapshot, so its horizon is 0.
 
 The digests detect corruption by disks, memory and networks, at the speed of a memory copy. They do not protect against
 deliberate forgery: anyone who can write to a log is trusted.

@@ -94,9 +94,10 @@ class Replay(NamedTuple):
 
 
 class Prune(NamedTuple):
-    """The removal of what a split has copied into this partition although it is a sibling's. It ends the claim.
+    """The removal of group state about events that belong to another partition. It also ends the current claim.
 
-    `positions` are those of failed and parked events, and `streams` those of backlogs.
+    `restore --split` divides a partition into several, and each inherits the group's whole state. `positions` are those
+    of the failed and parked events to remove, and `streams` those of the backlogs to remove.
     """
 
     context: int

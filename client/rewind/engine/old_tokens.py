@@ -4,8 +4,8 @@ A token or checkpoint is a string with a cluster's ID and a position for each pa
 positions of such an *ancestor* unchanged, so an old token means the same events here, but only up to each partition's
 *checkpoint limit*. Beyond it the ancestor may have had events that were lost, and whose positions now belong to others.
 
-If the restore has split the partitions, each child has inherited its parent's positions. So an old position applies to
-all of them.
+A restore can split each partition into several *children*. Each child inherits the positions of its parent, so an old
+position applies to all of that partition's children.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -90,7 +90,7 @@ def _print_result(options: Options, result: AppendResult | None, outcome: str, *
         print_json({**request, "version": 0})
     else:
         location = {"version": result.version, "partition": result.partition, "position": result.position}
-        print_json({**request, **location, "time": format_time(result), "token": result.token})
+        print_json({**request, **location, "time": format_time(result.time), "token": result.token})
 
 
 class _CountingStore(Store):

@@ -2,14 +2,14 @@
 
 import time
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import click
 
 from rewind.blocking.store import Store
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import escape_text, result_console, text_table
+from rewind.cli.output import escape_text, format_time, result_console, text_table
 from rewind.cli.times import parse_time
 from rewind.deletion_status import Deletions, WaitingPartition
 from rewind.errors import DeadlineExceeded, InvalidArgument, Unavailable
@@ -41,7 +41,7 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
             found = _wait(store, found, limit)
     is_gone = limit <= found.gone_before
     if options.as_json:
-        print_json({"gone_before": _shown(found.gone_before), "waiting": list(map(_fields, found.waiting))})
+        print_json({"gone_before": format_time(found.gone_before), "waiting": list(map(_fields, found.waiting))})
     else:
         _print(found)
     return 0 if is_gone else EXIT_NOT_GONE
@@ -74,16 +74,14 @@ def _reasons(waiting: list[WaitingPartition]) -> list[str]:
 
 
 def _print(found: Deletions) -> None:
-    click.echo(f"All that was deleted before {_shown(found.gone_before)} is gone from the nodes' files.")
+    click.echo(f"All that was deleted before {format_time(found.gone_before)} is gone from the nodes' files.")
     if found.waiting:
-        rows = ((str(each.partition), _shown(each.since), each.stage, ", ".join(each.nodes)) for each in found.waiting)
+        rows = (
+            (str(each.partition), format_time(each.since), each.stage, ", ".join(each.nodes)) for each in found.waiting
+        )
         result_console().print(text_table(("PARTITION", "WAITS SINCE", "STAGE", "NODES"), rows, right=("PARTITION",)))
 
 
 def _fields(waiting: WaitingPartition) -> dict[str, Any]:
-    since, nodes = _shown(waiting.since), list(waiting.nodes)
+    since, nodes = format_time(waiting.since), list(waiting.nodes)
     return {"partition": waiting.partition, "since": since, "stage": waiting.stage, "nodes": nodes}
-
-
-def _shown(moment: datetime) -> str:
-    return moment.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")

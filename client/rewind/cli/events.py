@@ -90,13 +90,13 @@ def append(
                 "position": result.position,
                 "partition": result.partition,
                 "timestamp": str(result.timestamp),
-                "time": format_time(result),
+                "time": format_time(result.time),
             }
         )
     else:
         click.echo(
             f"{stream} is at version {result.version} (partition {result.partition}, position {result.position}, "
-            f"{format_time(result)})"
+            f"{format_time(result.time)})"
         )
 
 
@@ -142,7 +142,7 @@ def read(
                 print_json(event_fields(event))
             else:
                 text = f"{event.type}  {format_data(event.data)}{format_metadata(event)}"
-                click.echo(f"{event.version:>6}  {format_time(event)}  {text}")
+                click.echo(f"{event.version:>6}  {format_time(event.time)}  {text}")
 
 
 @click.command()
@@ -304,4 +304,4 @@ def _print_live(options: Options, event: Event, subscription: Subscription) -> N
         print_json({**event_fields(event), "checkpoint": subscription.checkpoint})
     else:
         text = f"{event.stream} {event.version}  {event.type}  {format_data(event.data)}{format_metadata(event)}"
-        click.echo(f"{format_time(event)}  {text}")
+        click.echo(f"{format_time(event.time)}  {text}")

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from datetime import UTC
+from datetime import UTC, datetime
 from typing import Any
 
 from rich import box
@@ -15,7 +15,7 @@ from rewind.cli.json_values import compact, load
 from rewind.cli.lines import data_fields, json_metadata, metadata_fields
 from rewind.cli.terminal import EscapingConsole, EscapingTable
 from rewind.errors import InvalidArgument
-from rewind.events import AppendResult, Event
+from rewind.events import Event
 from rewind_cluster.util.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
 UNWRAPPED_WIDTH = 10_000  # wider than any line
@@ -56,7 +56,7 @@ def event_fields(event: Event) -> dict[str, Any]:
         "id": str(event.id),
         **metadata_fields(event.packed_metadata),
         "timestamp": str(event.timestamp),
-        "time": format_time(event),
+        "time": format_time(event.time),
         "position": event.position,
         "partition": event.partition,
         **({"erased": True} if event.erased else {}),
@@ -71,9 +71,9 @@ def _data_fields(data: bytes) -> dict[str, Any]:
     return fields
 
 
-def format_time(written: Event | AppendResult) -> str:
-    """Format the time of an event or an append as ISO 8601, in UTC."""
-    return written.time.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+def format_time(time: datetime) -> str:
+    """Format a time as ISO 8601, in UTC."""
+    return time.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 def format_data(data: bytes) -> str:

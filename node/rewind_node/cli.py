@@ -24,7 +24,7 @@ from rewind_node.base.version import VERSION
 from rewind_node.config import config_text
 from rewind_node.config.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
 from rewind_node.exits import INTERNAL_ERROR, NodeExit
-from rewind_node.storage.errors import StorageError
+from rewind_node.storage.errors import StorageError, StorageFailedError
 
 PROGRAM = "rewind-node"
 BACKUP_KEY_VARIABLE = "REWIND_BACKUP_KEY"
@@ -203,11 +203,15 @@ def demo(file: Path | None) -> int:
 @command_line.command()
 @click.argument("data_dir", type=_ExpandedPath(exists=True, file_okay=False, path_type=Path))
 def dump(data_dir: Path) -> None:
-    """Print what a data directory holds, one JSON object per line. The node must not be running."""
+    """Print what a data directory holds, one JSON object per line. The node must not be running.
+
+    Exits with 7 if it finds corruption.
+    """
     from rewind_node.storage.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
 
     write = sys.stdout.write  # unlike click.echo it does not flush each of what may be millions of lines
-    dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write)
+    if count := dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write):
+        raise StorageFailedError(f"{data_dir} is corrupt; see the lines of the kind `damage`, {count} in all")
 
 
 def execute(arguments: Sequence[str]) -> int:

@@ -40,6 +40,7 @@ from rewind_node.storage.subprocess_isolation import run_isolated
 
 Line = dict[str, Any]
 
+DAMAGE_FIELD = '"kind": "damage"'  # No name can contain this text, because JSON escapes its quotes.
 LATER_TABLES = (layout.MARKS, layout.SNAPSHOTS, layout.DELETIONS)  # Data of earlier releases lacks these.
 
 UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index row also verifies it.
@@ -55,17 +56,25 @@ UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index ro
 }
 
 
-def dump(path: Path, write: Callable[[str], object]) -> None:
-    """Pass the data in directory `path` to `write`, one newline-terminated line at a time.
+def dump(path: Path, write: Callable[[str], object]) -> int:
+    """Pass the data in directory `path` to `write`, one line at a time, and return the number of `damage` lines.
 
     Raises `DataDirectoryInUseError`, `UnknownFormatError` or, where there is no data or it cannot be read to its end,
     `StorageFailedError`.
     """
+    damage_count = 0
+
+    def count_and_write(line: str) -> None:
+        nonlocal damage_count
+        damage_count += DAMAGE_FIELD in line
+        write(line)
+
     try:
-        run_isolated(partial(_dump, path), write)
+        run_isolated(partial(_dump, path), count_and_write)
     except DamagedError as error:
         write(_json_line(_damage(None, None, None, error)))
         raise StorageFailedError(f"{path} cannot be read to its end, as the last line shows: {error}") from error
+    return damage_count
 
 
 def _dump(path: Path, write: Callable[[str], object]) -> None:

@@ -80,7 +80,7 @@ def test_a_dump_of_flipped_bits_ends_with_a_known_exit_code_and_reports_the_corr
         damage = [line for line in map(json.loads, lines) if line["kind"] == "damage"]
         if code == 0:
             assert complaint == "", number
-            assert damage or lines == whole, f"round {number}: something is missing, and nothing told"
+            assert lines == whole, f"round {number}: something is missing or corrupt, and the exit code is 0"
         else:
             assert code == 7, number
             assert complaint.startswith("rewind-node: "), number

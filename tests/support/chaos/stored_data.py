@@ -19,6 +19,8 @@ from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.errors import StorageFailedError
 from rewind_node.storage.store import Store
 
+READ_PAST_CORRUPTION = "see the lines of the kind `damage`"  # The logs then list that corruption.
+
 
 @dataclass(slots=True)
 class StoredData:
@@ -81,6 +83,6 @@ def _dump(node: ChaosNode) -> list[StoredLog]:
         assert process.stderr is not None
         logs = logs_of_dump(node.name, process.stdout)
         complaint = process.stderr.read().decode(errors="replace").strip()
-    if process.returncode:
+    if process.returncode and READ_PAST_CORRUPTION not in complaint:
         raise StorageFailedError(f"its dump ended with {process.returncode}: {complaint}")
     return logs

@@ -49,7 +49,7 @@ def revenue_by_country(events: Iterable[Event]) -> Counter[str]:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Write the history unless it is there, and print the read model."""
+    """Write the history unless it exists, and print the read model."""
     parser = argparse.ArgumentParser(description="Print the revenue by country.")
     parser.add_argument("--servers", default="127.0.0.1:7070", help="addresses of nodes, separated by commas")
     parser.add_argument("--unordered", action="store_true", help="read without ordered=True, to see what goes wrong")

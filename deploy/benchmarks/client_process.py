@@ -19,8 +19,8 @@ from rewind.bench.machine import anonymous_bytes
 from rewind.bench.tasks import AppendTask, CommandTask, FillTask, ReadTask, TaskResult, parse_task
 from rewind.bench.worker_channel import Lines, first_line, send_outcome, send_ready, serve
 
-LOAD_MAX_S = 3600.0  # of a load that ends with a count, or a read: a store that is stuck must not hold up the others
-ANSWER_TIMEOUT_S = 60.0  # for the last answers
+LOAD_MAX_S = 3600.0  # This limits loads without a duration, so that a stuck store does not hold up the others.
+ANSWER_TIMEOUT_S = 60.0  # The last answers may take this long.
 
 
 def main() -> None:

@@ -41,12 +41,12 @@ from rewind_node.storage.store import Store
 
 NAMES = ("n1", "n2", "n3")
 CLIENT_ROUTE = b"\0client"
-STEP_US = 400  # from one turn to the next: a round takes four, so 8 appends a round are 5,000 a second
+STEP_US = 400  # The time between turns. A round takes four, so 8 appends a round are 5,000 a second.
 WALL_US = 1_800_000_000_000_000
 TIMEOUT_US = 10_000_000
 START_STEPS = 3000  # for the bootstrap, the elections and the feature level
 WARM_ROUNDS = 100
-TRACED_APPENDS = 1000  # a heartbeat interval by default, and no more: tracing is slow
+TRACED_APPENDS = 1000  # By default this spans one heartbeat interval. It is no more, because tracing is slow.
 EVENT_BYTES = 256
 
 

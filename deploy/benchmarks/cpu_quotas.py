@@ -11,7 +11,7 @@ from typing import Self
 from rewind.bench.fleet import BenchError
 
 PERIOD_US = 10_000  # short, so that a throttled node pauses for milliseconds and no election timer fires
-QUOTA_US_MIN = 1000  # the kernel's
+QUOTA_US_MIN = 1000  # The kernel accepts no less.
 REMOVE_TIMEOUT_S = 10.0  # a node's HTTP process exits shortly after the node
 POLL_S = 0.05
 

@@ -30,15 +30,15 @@ from rewind.bench.tasks import ReadTask
 from rewind_node.local.local_cluster import LocalCluster
 
 EVENT_BYTES = 256
-SHARES = (0.01, 0.1, 0.2, 0.4, 0.7, 1.0)  # of the streams, after each step
+SHARES = (0.01, 0.1, 0.2, 0.4, 0.7, 1.0)  # Each step ends at this share of the streams.
 SIZE_STEPS = 4
 ROUNDS = 5  # last step and new cluster alternate this often, because a shared machine's speed drifts
 STREAM_BYTES = 450  # approximate bytes on disk for an event with a stream of its own
 GIGABYTE = 1000 * MEGABYTE
-SLACK = 1.2  # of the disk, for what LMDB leaves free
+SLACK = 1.2  # The disk must be this much larger, because LMDB leaves pages partly empty.
 READ_EVENTS = 1_000_000
-SETTLE_S = 0.7  # for the background work of the nodes
-GLANCE_S = 0.1  # length of a latency sample that is not shown
+SETTLE_S = 0.7  # The nodes get this long to finish their background work.
+HIDDEN_SAMPLE_S = 0.1  # length of a latency sample that is not shown
 READY_TIMEOUT_S = 120.0
 HEAD = (
     "events held",
@@ -72,7 +72,7 @@ class Step:
 
 @dataclass(slots=True)
 class Found:
-    """Everything: steps with a new stream for each event, then steps of larger appends."""
+    """All results: steps with a new stream for each event, then steps of larger appends."""
 
     streams: list[Step] = field(default_factory=list)
     sizes: list[Step] = field(default_factory=list)
@@ -158,7 +158,7 @@ def grow(cluster: LocalCluster, streams: int, gigabytes: float, seconds: float, 
     def measure_a_new_one() -> None:
         first = found.streams[0].held
         with running("growth", partitions) as new:
-            found.new.append(_step(new, SINGLES, first, first, GLANCE_S))
+            found.new.append(_step(new, SINGLES, first, first, HIDDEN_SAMPLE_S))
 
     for share in SHARES:
         events = round(streams * share) - held

@@ -41,7 +41,7 @@ WARM_UP_SHARE = 0.1
 
 Application = Follower[UUID]  # one that can track
 Step = Callable[[], int]  # does something once, and returns how many events that were
-Module = tuple[dict[str, str], str]  # its variables, and what it is for readers
+Module = tuple[dict[str, str], str]  # A module's environment variables, and its description.
 
 
 def inserting(application: Application, events: int = 1, tracking: Tracking | None = None) -> int:
@@ -128,7 +128,7 @@ def start_rewind(directory: Path, stack: ExitStack) -> Module:
 
 
 def start_sqlite(directory: Path, _: ExitStack) -> Module:
-    """Name a file."""
+    """Configure SQLite with a file."""
     env = {"PERSISTENCE_MODULE": "eventsourcing.sqlite", "SQLITE_DBNAME": str(directory / "events.sqlite")}
     return env, f"SQLite {sqlite3.sqlite_version}: a file with the module's defaults, in WAL mode; one copy."
 
@@ -137,7 +137,7 @@ def start_postgresql(directory: Path, stack: ExitStack) -> Module:
     """Start one server."""
     postgres = program("postgres", BINARIES)
     if postgres is None or find_spec("psycopg_pool") is None:
-        raise BenchError("run `apt-get install postgresql-15` and `pip install --group peers`, or say --no-postgresql")
+        raise BenchError("run `apt-get install postgresql-15` and `pip install --group peers`, or give --no-postgresql")
     servers = PostgresqlServers()
     stack.callback(servers.stop)
     servers.start_primary(directory)
@@ -180,8 +180,8 @@ def main(rounds: int, seconds: float, no_postgresql: bool, output: Path | None) 
         envs = {}
         for name, start in (others | {OURS: start_rewind}).items():
             directory = stack.enter_context(TemporaryDirectory(prefix="rewind-modules-"))
-            envs[name], told = start(Path(directory), stack)
-            notes.append(told.removesuffix("."))
+            envs[name], description = start(Path(directory), stack)
+            notes.append(description.removesuffix("."))
         found: dict[str, list[dict[str, float]]] = {load: [] for load in LOADS}
         for number in range(rounds):
             say(f"round {number + 1} of {rounds}")

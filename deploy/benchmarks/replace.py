@@ -29,7 +29,7 @@ from rewind_cluster.names import PARTITIONS_MAX
 EVENT_BYTES = 256
 GIGABYTE = 1000 * MEGABYTE
 RATE_MAX = 100_000
-NEWCOMERS_SHARE = 1.5  # of the disk: nodes that join take half as much, and files of the others do not shrink
+NEWCOMERS_SHARE = 1.5  # The nodes that join need half as much disk again, and the others' files do not shrink.
 APPEND_FIGURES = (
     "seconds",
     "appends a second",
@@ -122,7 +122,8 @@ def main(
             say(f"appending {gigabytes:g} GB of events")
             fill(cluster, sizes)
             idle = replace_idle(cluster, cluster.nodes[-1])
-            beside = replace_beside(cluster, cluster.nodes[-2], sizes)  # it leads, the one that is new does not yet
+            # Another node is replaced this time, because the new one does not lead anything yet.
+            beside = replace_beside(cluster, cluster.nodes[-2], sizes)
             drains_ms = drain_in_turn(cluster, joining)
             spreading = spread(cluster, joining, after)
         found = Found(sizes, idle, beside, drains_ms, spreading)

@@ -69,7 +69,7 @@ def test_each_native_function_is_tested() -> None:
 def test_a_native_function_behaves_like_its_reference(native: ModuleType, name: str, data: st.DataObject) -> None:
     pair, arguments = PAIRS[name], data.draw(CALLS[name])
 
-    assert outcome(pair.twin(native), arguments) == outcome(pair.reference, arguments)
+    assert outcome(pair.replacement(native), arguments) == outcome(pair.reference, arguments)
 
 
 @pytest.mark.parametrize("name", USUAL)
@@ -78,7 +78,7 @@ def test_a_native_function_handles_typical_calls_without_falling_back(native: Mo
     alone = Pair(reference, tuple(None if each is reference else each for each in handed))
 
     assert "Error" not in outcome(reference, USUAL[name])
-    assert outcome(alone.twin(native), USUAL[name]) == outcome(reference, USUAL[name])
+    assert outcome(alone.replacement(native), USUAL[name]) == outcome(reference, USUAL[name])
 
 
 @pytest.mark.parametrize("oddity", ODD_APPENDS, ids=str)
@@ -86,7 +86,7 @@ def test_an_unusual_append_is_packed_identically(native: ModuleType, oddity: dic
     pair, ((first, second),) = PAIRS["runs_of"], USUAL["runs_of"]
     arguments = ([replace(first, **oddity), second],)
 
-    assert outcome(pair.twin(native), arguments) == outcome(pair.reference, arguments)
+    assert outcome(pair.replacement(native), arguments) == outcome(pair.reference, arguments)
 
 
 @pytest.mark.parametrize("beyond", [0, 1])
@@ -96,7 +96,7 @@ def test_limits_are_the_same_to_the_byte(native: ModuleType, beyond: int) -> Non
     differing = [
         name
         for name, arguments in calls
-        if outcome(PAIRS[name].twin(native), arguments) != outcome(PAIRS[name].reference, arguments)
+        if outcome(PAIRS[name].replacement(native), arguments) != outcome(PAIRS[name].reference, arguments)
     ]
 
     assert differing == []
@@ -108,7 +108,7 @@ def test_corruption_at_any_offset_is_handled_identically(native: ModuleType, nam
 
     for damaged in corrupted(sound):
         if type(damaged) is type(sound):
-            assert outcome(pair.twin(native), (damaged, *others)) == outcome(pair.reference, (damaged, *others))
+            assert outcome(pair.replacement(native), (damaged, *others)) == outcome(pair.reference, (damaged, *others))
 
 
 @pytest.mark.parametrize("part", [("a", 1, 2), ("{b}", 7, 1), ("a", 3, 1), ("a", 1, 1)], ids=str)
@@ -116,23 +116,23 @@ def test_a_wrong_record_under_a_valid_checksum_is_handled_identically(
     native: ModuleType, part: tuple[str, int, int]
 ) -> None:
     pair = PAIRS["read_part"]
-    twin = pair.twin(native)
+    compiled = pair.replacement(native)
     entries = [stored(run, STORED_EVENTS) for run in corrupted(STORED_RUN) if isinstance(run, bytes)]
     entries += [stored(STORED_RUN, events) for events in corrupted(STORED_EVENTS) if isinstance(events, bytes)]
 
     for entry in entries:
-        assert outcome(twin, (*entry, *part)) == outcome(pair.reference, (*entry, *part))
+        assert outcome(compiled, (*entry, *part)) == outcome(pair.reference, (*entry, *part))
 
 
 @pytest.mark.parametrize("name", USUAL)
 def test_invalid_arguments_cause_no_crash_and_no_reference_leak(native: ModuleType, name: str) -> None:
-    twin = PAIRS[name].twin(native)
+    compiled = PAIRS[name].replacement(native)
 
     for arguments in corrupted(USUAL[name]):
         with suppress(Exception):
-            twin(*deepcopy(arguments))
+            compiled(*deepcopy(arguments))
     stranger = object()
     with suppress(Exception):
-        twin(*[stranger] * len(USUAL[name]))
+        compiled(*[stranger] * len(USUAL[name]))
 
     assert sys.getrefcount(stranger) == 2

@@ -23,7 +23,7 @@ class Pair(NamedTuple):
     reference: Callable[..., Any]
     given: tuple[object, ...]
 
-    def twin(self, native: ModuleType) -> Callable[..., Any]:
+    def replacement(self, native: ModuleType) -> Callable[..., Any]:
         """Return the native replacement for the reference."""
         compiled = getattr(native, self.reference.__name__.removeprefix("_"))
         return update_wrapper(partial(compiled, *self.given), self.reference)
@@ -65,4 +65,4 @@ def native_fast_path(*given: object) -> Callable[[F], F]:
 
 def _choose(reference: F, given: tuple[object, ...]) -> F:
     pair = PAIRS[reference.__name__] = Pair(reference, given)
-    return reference if NATIVE is None else cast("F", pair.twin(NATIVE))
+    return reference if NATIVE is None else cast("F", pair.replacement(NATIVE))

@@ -28,7 +28,7 @@ BATCH = 100  # events in each append of the data that is missed
 BYTES_ON_DISK = 2.0  # for each byte of events on each node: IDs, types, indexes and what LMDB leaves free
 POLL_S = 0.05
 ANSWER_TIMEOUT_S = 60.0  # for a running node to report its status
-STALL_S = 120.0  # without any progress: then it will not catch up
+STALL_S = 120.0  # After this long without progress, the benchmark gives up.
 EVER_S = float("inf")
 
 
@@ -48,7 +48,7 @@ class Sizes:
 
     @property
     def events(self) -> int:
-        """How many events are missed."""
+        """The number of events that the node misses."""
         return max(1, self.missed_bytes // self.event_bytes)
 
 
@@ -114,13 +114,13 @@ def _append_missed(target: Target, sizes: Sizes) -> float:
             [AppendTask(plan.pace(number, begin_s), plan.events_of(f"{tag}-{number}")) for number in range(CLIENTS)]
         )
     if failures := sum((Counter(each.failures) for each in outcomes), Counter[str]()):
-        told = ", ".join(f"{count:,} times {name}" for name, count in failures.items())
-        raise BenchError(f"not all that is to be missed could be appended ({told}); is the disk full, or too slow?")
+        causes = ", ".join(f"{count:,} times {name}" for name, count in failures.items())
+        raise BenchError(f"some of the data to be missed was not appended ({causes}); is the disk full, or too slow?")
     return max(each.ended_s for each in outcomes) - begin_s
 
 
 def _watch(load: SteadyLoad, seconds: float) -> None:
-    """Let the steady load go on for a while."""
+    """Let the steady load run for a while."""
     until_s = time.monotonic() + seconds
     while time.monotonic() < until_s:
         load.check()
@@ -132,11 +132,11 @@ def _committed(cluster: LocalCluster, away: LocalNode) -> dict[int, int]:
     goal: Counter[int] = Counter()
     for node in cluster.nodes:
         if node is not away:
-            goal |= _commits_told_by(cluster, node)
+            goal |= _commits_reported_by(cluster, node)
     return dict(goal)
 
 
-def _commits_told_by(cluster: LocalCluster, node: LocalNode) -> Counter[int]:
+def _commits_reported_by(cluster: LocalCluster, node: LocalNode) -> Counter[int]:
     """Return a node's commit indexes, from a report that is no older than the request."""
     asked_s = time.monotonic()
     while time.monotonic() < asked_s + ANSWER_TIMEOUT_S:

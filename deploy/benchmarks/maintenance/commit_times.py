@@ -14,17 +14,17 @@ from rewind_node.local.local_cluster import LocalNode, fetch
 
 @dataclass(frozen=True, slots=True)
 class CommitTimes:
-    """How many commits took no longer than each bound, in seconds."""
+    """A cumulative histogram: the number of commits at or below each bound, in seconds."""
 
     within: Counter[float]
 
     def less(self, earlier: "CommitTimes") -> "CommitTimes":
-        """Return the commits since."""
+        """Return the commits since an earlier sample."""
         return CommitTimes(Counter({bound: count - earlier.within[bound] for bound, count in self.within.items()}))
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """The number of commits."""
         return max(self.within.values(), default=0)
 
     def quantile_ms(self, share: float) -> float:

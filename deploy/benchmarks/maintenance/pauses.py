@@ -10,7 +10,7 @@ from rewind.bench.plan import ENDLESS
 from rewind.bench.position_times import decoded
 from rewind.bench.tasks import AppendTask, EventSpec, Pace
 
-NEAR_S = 0.05  # a group's steps are a tenth of a second apart: so each has a time of its own
+NEAR_S = 0.05  # A group's changes are a tenth of a second apart, so these windows do not overlap.
 
 Moment = tuple[int, float]  # a partition, and when by the monotonic clock
 

@@ -22,7 +22,7 @@ from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
 POLL_S = 0.1
 SETTLE_S = 2.0  # for the nodes' background work after the last appends
-STALL_S = 120.0  # without any progress: then it will not be done
+STALL_S = 120.0  # After this long without progress, the benchmark gives up.
 KILL_S = 1.5  # for the killed node's partitions to elect leaders; measured apart from the copying
 
 Status = Mapping[str, Any]
@@ -115,13 +115,13 @@ def wait_until(cluster: LocalCluster, is_done: Callable[[Status], object], check
         if status["work"] != work:
             work, moved_s = status["work"], time.monotonic()
         elif time.monotonic() > moved_s + STALL_S:
-            told = "; ".join([*status["work"], *status["attention"]]) or "the cluster says nothing of it"
-            raise BenchError(f"nothing has advanced for {STALL_S:.0f} s: {told}")
+            reasons = "; ".join([*status["work"], *status["attention"]]) or "no reason is reported"
+            raise BenchError(f"nothing has advanced for {STALL_S:.0f} s: {reasons}")
         time.sleep(POLL_S)
 
 
 def watch(seconds: float, check: Callable[[], None]) -> None:
-    """Let a steady load go on for a while."""
+    """Let a steady load run for a while."""
     until_s = time.monotonic() + seconds
     while time.monotonic() < until_s:
         check()

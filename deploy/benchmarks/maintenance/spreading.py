@@ -24,7 +24,7 @@ from rewind_node.placement.replica_lifecycle import GRACE_US
 
 GRACE_S = GRACE_US / 1e6  # between a replica's end and the deletion of its data
 SAMPLE_S = 1.0
-ROW_S = 15.0  # of each line about commits after the deletion has begun
+ROW_S = 15.0  # After the deletion has begun, each row of the table of commits covers this long.
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,16 +60,16 @@ class _Samples:
         self._check = check
         self._found: list[tuple[float, CommitTimes]] = []
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Take a sample if one is due."""
         self._check()
         if not self._found or time.monotonic() > self._found[-1][0] + SAMPLE_S:
             self._found.append((time.monotonic(), commit_times(self._nodes)))
 
-    def look_until(self, until_s: float) -> None:
+    def poll_until(self, until_s: float) -> None:
         """Take samples for a while."""
         while time.monotonic() < until_s:
-            self.look()
+            self.poll()
             time.sleep(POLL_S)
 
     def between(self, from_s: float, until_s: float) -> CommitTimes:
@@ -81,19 +81,19 @@ class _Samples:
 
 
 def spread(cluster: LocalCluster, sizes: Sizes, after_s: float) -> Spread:
-    """Start as many nodes again as there are, and watch until long after the data that moved has been deleted."""
+    """Double the number of nodes, and watch until long after the data that moved has been deleted."""
     old = list(cluster.nodes)
     before = _replicas(status_of(cluster))
     with TimedLoad(Target(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
         samples = _Samples(old, load.check)
-        samples.look_until(time.monotonic() + sizes.around_s)
+        samples.poll_until(time.monotonic() + sizes.around_s)
         say(f"starting {NODES} more nodes beside {sizes.rate:,.0f} appends a second")
         started_s = time.monotonic()
         _start_more(cluster)
-        wait_until(cluster, lambda status: _is_spread(status, len(cluster.nodes)), samples.look)
+        wait_until(cluster, lambda status: _is_spread(status, len(cluster.nodes)), samples.poll)
         spread_s = time.monotonic()
         say(f"replicas were spread after {spread_s - started_s:.1f} s; watching until their old data has been deleted")
-        samples.look_until(spread_s + GRACE_S + after_s)
+        samples.poll_until(spread_s + GRACE_S + after_s)
         ended_s = time.monotonic()
         slices = load.end()
     changes, times_s = changes_logged_by(cluster.nodes).between(started_s, ended_s), acknowledged(slices)

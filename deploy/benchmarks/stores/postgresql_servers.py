@@ -18,7 +18,7 @@ from stores.system import Facts, Servers
 BINARIES = "/usr/lib/postgresql/15/bin"  # Debian keeps the servers of all its versions apart
 OWNER = "postgres"  # PostgreSQL refuses to run as root
 USER = "bench"
-CONNECTIONS = 32  # of each client process: one carries one append at a time
+CONNECTIONS = 32  # Each client process has this many, and each carries one append at a time.
 STANDBYS = ("s1", "s2")
 SYNCHRONOUS = "ANY 1 (s1, s2)"
 FOLLOWERS = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
@@ -97,7 +97,7 @@ class PostgresqlServers(Servers):
         await connection.execute("SELECT pg_reload_conf()")
         while await connection.fetchval(FOLLOWERS) < len(STANDBYS):
             if time.monotonic() > give_up:
-                raise BenchError("PostgreSQL's standbys do not follow; look at their logs with a smaller --rounds")
+                raise BenchError("PostgreSQL's standbys do not follow; see their logs with a smaller --rounds")
             await asyncio.sleep(POLL_S)
         await connection.close()
 

@@ -39,7 +39,7 @@ class RedisClient(Client):
         return cls(connections)
 
     async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
-        """Let the events wait for a connection that is free."""
+        """Queue the events for the next free connection."""
         future: Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting.append((stream, events, future))
         if self._idle:

@@ -73,14 +73,14 @@ def test_scheduled_operations_that_never_began_are_reported() -> None:
 
 
 def test_the_in_flight_limit_is_kept() -> None:
-    under_way = most = 0
+    running = most = 0
 
     async def operate() -> None:
-        nonlocal under_way, most
-        under_way += 1
-        most = max(most, under_way)
+        nonlocal running, most
+        running += 1
+        most = max(most, running)
         await asyncio.sleep(0.01)
-        under_way -= 1
+        running -= 1
 
     async def run() -> None:
         pace = Pace(begin_s=0.0, seconds=60.0, operations=1000, in_flight=7)

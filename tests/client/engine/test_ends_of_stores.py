@@ -73,16 +73,16 @@ def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any
 
 
 def test_ctrl_c_does_not_wait_for_an_append_that_hangs(server: Any) -> None:
-    under_way: list[Any] = []
+    submitted: list[Any] = []
 
     def interrupted() -> None:
         with suppress(KeyboardInterrupt), rewind.connect(server.addresses, timeout=600) as store:
             pause(server)
-            under_way.append(store.submit("s", EVENT))
+            submitted.append(store.submit("s", EVENT))
             raise KeyboardInterrupt
 
     assert kinds([in_a_thread(interrupted)]) == ["NoneType"]
-    assert isinstance(under_way[0].exception(), rewind.RewindError)
+    assert isinstance(submitted[0].exception(), rewind.RewindError)
 
 
 def test_closing_waits_for_appends_started_in_the_same_loop_iteration(server: Any) -> None:

@@ -64,11 +64,11 @@ def test_a_follower_that_fails_while_it_is_needed_delays_one_entry_and_no_more(g
 
 def test_a_needed_follower_whose_connection_drops_delays_nothing(group: Any) -> None:
     group[2].holds_disk = True
-    under_way = append(group)
+    in_flight = append(group)
     group.crash(2, noticed=True)
     group.settle()
 
-    assert group.raft(1).commit == under_way
+    assert group.raft(1).commit == in_flight
     assert append(group) == group.raft(1).commit
 
 

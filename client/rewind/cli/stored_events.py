@@ -29,10 +29,11 @@ class StoredEvents:
         self._timeout_s = timeout_s
         self._check_give_up = check_give_up
         self._context: AsyncIterator[Event] | None = None  # opened on first use: most imports compare nothing
+        # Several tasks may call `find` at once, but only one at a time can advance the read of the context.
         self._reading = asyncio.Lock()
         self._buffer: dict[StreamVersion, Event] = {}
         self._buffered_bytes = 0
-        self._reads_ahead = True
+        self._reads_ahead = True  # It turns false for good when the context ends or the buffer is full.
 
     async def find(self, keys: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
         """Return the events with these streams and versions, except deleted ones. A stream's versions must ascend."""

@@ -11,6 +11,7 @@ from rewind.errors import InvalidArgument
 from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import ISO_TIME
 
+# This matches a fraction of more than six digits. Group 1 has the first six, unless they are all zero.
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 
 
@@ -32,6 +33,7 @@ def time_text(given: object) -> str:
     found = ISO_TIME.fullmatch(given)
     if not found:
         raise _invalid_time(given)
+    # A `datetime` drops the digits below a microsecond, so they are taken from the text.
     digits = (found["below_microseconds"] or "").rstrip("0")
     return f"{time.isoformat(timespec='microseconds' if digits else 'auto')}{digits}Z"
 

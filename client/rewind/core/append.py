@@ -39,7 +39,11 @@ RetryKey = tuple[tuple[str, int, tuple[int, ...]], ...]  # each part's stream, e
 
 @dataclass(eq=False, frozen=True, slots=True)
 class AppendAttempt:
-    """An append whose outcome is unknown, as it was sent. `given` keeps its events alive, and so their identities."""
+    """An append whose outcome is unknown, as it was sent. `rewind.engine.deduplication` matches retries against it.
+
+    `caller`: the thread or task that made it. `reported_s`: when that caller got `OutcomeUnknown`.
+    `given`: the caller's event objects. Keeping them alive prevents the reuse of the `id()` values in `retry_key`.
+    """
 
     caller: ref[object]
     reported_s: float
@@ -161,7 +165,11 @@ def first_few(names: Sequence[str]) -> str:
 def results_of(
     versions: list[int], position: Any, timestamp: Any, counts: Counts, partition: int, origin: Origin
 ) -> list[AppendResult]:
-    """Return the result of each part of a run, from a node's answer."""
+    """Return the result of each part of a run, from a node's answer.
+
+    `position` and `timestamp` are those of the run's first event, and both rise by one with each further event. A
+    part's result has those of its last event. `counts`: the number of events in each part, or None if each has one.
+    """
     count = len(versions)
     if type(position) is not list:  # A deduplicated append gets a list, because its parts can be anywhere.
         offsets = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
@@ -223,6 +231,8 @@ def _run_of_parts(appends: Sequence[Append], in_doubt_flags: bytes) -> AppendRun
         reduce(iadd, [column.datas for column in columns], []),
         metadatas,
     )
+    # The numbers of events per part and of parts per append are sent as None if they are all 1. Marks and a deletion
+    # are taken from the first append, because an append that has them is alone in its run.
     return AppendRun(
         appends[0].sequence,
         in_doubt_flags,

@@ -98,6 +98,7 @@ class Connection:
     @property
     def is_starting(self) -> bool:
         """Whether the node answers, but has no cluster yet or has not caught up with it."""
+        # The refusal code "founding" means that the node is still bootstrapping or joining its cluster.
         return self.refusal_code == "founding" and self.phase is not Phase.DOWN and not self.ready
 
     def send(self, now_us: int, *frames: Frame) -> None:
@@ -115,7 +116,10 @@ class Connection:
         return min(UINT_MAX, max(0, time_us + self._clock_offset_us))
 
     def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str, file: bytes | None) -> None:
-        """Send the `Hello` that must come first."""
+        """Send the `Hello` that must come first.
+
+        `clock`: the newest event timestamp that the client has seen. `file`: the public part of its credentials.
+        """
         self.phase = Phase.GREETING
         self.connect_error = ""
         self.outbox.clear()
@@ -131,6 +135,7 @@ class Connection:
         self.node_id = welcome.node_id
         self.name = welcome.name
         self.level = welcome.level
+        # The node read its clock before the message travelled, so the offset is too small rather than too large.
         self._clock_offset_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
         self._pings_unanswered = 0

@@ -117,7 +117,9 @@ class Connections:
                     self._node_by_seed[address] = connection.node_id
         nodes = self._routing.addresses.keys()
         are_all_reached = bool(nodes) and nodes <= address_by_node.keys()
+        # A seed whose node is known is kept, unless that node is connected through another address.
         known = {seed for seed, node_id in self._node_by_seed.items() if address_by_node.get(node_id, seed) == seed}
+        # While a node is missing, any seed that has never answered may be the way to it.
         return known if are_all_reached else known | (set(self._seeds) - self._node_by_seed.keys())
 
     def redial(self, connection: Connection) -> None:
@@ -203,6 +205,7 @@ class Connections:
         """Record why a handshake has failed (None if unknown), and return whether the reason has changed."""
         before, connection.handshake_failure = connection.handshake_failure, None
         if handshake_failure is not None:
+            # `FOREIGN` means that the program at the address is not a node. All other failures concern keys.
             error = Unavailable if handshake_failure is HandshakeFailure.FOREIGN else AccessDenied
             connection.handshake_failure = error, self._keychain.explain(connection.address, handshake_failure)
             if connection.handshake_failure != before and self.cluster_id and self.rejection_by_all() is None:
@@ -210,7 +213,11 @@ class Connections:
         return connection.handshake_failure != before
 
     def is_trusted(self, connection: Connection, message: object, now_us: int) -> bool:
-        """Return whether to accept a message from a node that is not yet authenticated."""
+        """Return whether to accept a message from a node that is not yet authenticated.
+
+        On an unencrypted connection, the node's `Welcome` must prove that it has the cluster key (see
+        `Keychain.wants_consent`). Until then only a refusal is accepted.
+        """
         if isinstance(message, Welcome):
             connection.is_unverified = not self._keychain.is_consent(message.consent, self._client_id)
             if connection.is_unverified:
@@ -225,7 +232,7 @@ class Connections:
         refuses the old cluster's clients, and the nodes that were lost will never answer.
         """
         failures = [each.handshake_failure for each in self if each.handshake_failure is not None]
-        if len(failures) < len(self.by_address):
+        if len(failures) < len(self.by_address):  # Some addresses have not rejected this client.
             is_cut_off = failures and self.cluster_id and not self.ready()
             return next((each for each in failures if each[0] is ProtocolError), None) if is_cut_off else None
         # Something else at a node's address, such as a proxy's error page, may be gone in a moment.

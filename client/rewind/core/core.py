@@ -111,9 +111,11 @@ class Core:
     def append(self, append: Append, now_us: int) -> None:
         """Submit an append."""
         deadline_us = append.deadline_us = append.deadline_us or now_us + append.timeout_us
+        # `take` must compute a new wakeup only if no timer is set, or if this deadline is the earliest.
         if not self._check_us or self._deadline_us is None or deadline_us < self._deadline_us:
             self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
+        # An idempotent append runs as a series of steps, reads and conditional appends. The latter come back here.
         if append.idempotent and not self._idempotent.is_step(append):
             self._idempotent.add(append, now_us)
             return
@@ -138,7 +140,7 @@ class Core:
             self._has_new_requests = True
 
     def withdraw(self, call: Call, now_us: int) -> None:
-        """Expire a call whose caller has given up waiting, so that it is not sent late.
+        """Expire a call whose caller has given up waiting (see `rewind.engine.deadlines`), so that it is not sent late.
 
         An append that has succeeded meanwhile is remembered, because its caller has got `OutcomeUnknown` and may retry.
         """
@@ -248,6 +250,7 @@ class Core:
             self._continue_idempotent(now_us)
         writers.send(self._in_flight, self._work.completed, now_us)
         has_consumers = self.subscriptions.active or self.groups.members
+        # If new requests are the only change, sending them here avoids the slower `_process_others` below.
         if self._has_new_requests and not (self._dirty or writers.has_changes or has_consumers):
             self._dispatch_requests(now_us)
             self._dirty |= bool(self._requests.waiting)
@@ -377,6 +380,7 @@ class Core:
         self._requests.leader_changed(partition)
 
     def _request_done(self, request: Request) -> None:
+        """Pass a completed request to the component that made it, or to the shell if the application made it."""
         if (
             self._writers.session_opened(request, self._work.completed)
             or self.subscriptions.answered(request)
@@ -422,6 +426,7 @@ class Core:
         return [each for each in self._connections.ready() if each.requests or each in targets]
 
     def _want_map(self, now_us: int) -> None:
+        """Have the map requested soon. Requests are spaced by a backoff, because an election takes a while."""
         self._map_wanted = True
         self._map_due_us = min(self._map_due_us, now_us + self._map_backoff.next_us())
 
@@ -446,6 +451,7 @@ class Core:
         """Return the time of the next wakeup. Other activity never postpones a timer that is already set."""
         if self._in_flight:
             self._check_us = self._next_check_us(now_us)
+        # An idle core still wakes up once a second.
         due = [self._check_us or now_us + CHECK_INTERVAL_US * 20]
         due.extend(self._writers.next_ticks_us(now_us))
         times_us = (self._deadline_us, self._connections.next_tick_us())

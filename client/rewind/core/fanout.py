@@ -96,7 +96,8 @@ class ReadBudget:
 class Follower:
     """One partition of a subscription that a shared feed serves.
 
-    `through`: the position up to which everything was delivered. While attached, the shared feed's counts if higher.
+    `through`: the position up to which everything was delivered. While the follower is attached, the shared
+    feed's position applies instead if that is higher.
     `version`: in a subscription to one stream, the version of the last delivered event.
     `head`: the partition's newest position when the subscription began, None until that is known.
 
@@ -166,6 +167,7 @@ class Follower:
         """Free the window of a batch, and resume if the follower waited for that."""
         self.buffered_bytes -= batch.size
         if batch.progress is None:
+            # A batch without `progress` came from catching up, so it was charged to the budget too.
             self.budget.release(batch.size)
         if not self.is_busy:
             self.shared.schedule(self)
@@ -176,6 +178,7 @@ class Index:
 
     def __init__(self) -> None:
         self._followers: dict[Key, dict[Follower, None]] = {}
+        # This counts the followers by the length of their prefix. `match` looks a stream's name up cut to each length.
         self._prefix_lengths: Counter[int] = Counter()
 
     def __contains__(self, follower: Follower) -> bool:
@@ -286,6 +289,7 @@ class SharedFeed:
         if events:
             self._remember(events, batch.size)
         batch.feed.consumed(batch)
+        # The feed has advanced, so it may now have reached the heads that these followers wait for.
         early, self._ahead = self._ahead, []
         for follower in early:
             self.schedule(follower)
@@ -299,7 +303,10 @@ class SharedFeed:
         self._history_bytes, self._oldest = 0, through
 
     def put(self, batch: Batch) -> None:
-        """Publish the end of a range; the store calls this after it has queued the followers' batches."""
+        """Publish the end of a range. The store calls this after it has queued the followers' batches.
+
+        This method and `end` make the shared feed the `BatchConsumer` of its own subscription.
+        """
         self.published = batch.through
 
     def end(self, error: RewindError | None) -> None:
@@ -326,6 +333,10 @@ class SharedFeed:
         self._deliver(follower, EventList(follower.partition, events, len(events)), through, size, attached=attached)
 
     def _deliver(self, follower: Follower, rows: Rows | EventList, through: int, size: int, *, attached: bool) -> None:
+        """Queue a batch for a follower's consumer, and charge it to the follower's window.
+
+        `attached`: the follower is attached after this batch. Otherwise the batch is charged to its `ReadBudget` too.
+        """
         follower.through = max(follower.through, through)
         size = size if rows.count else 0
         follower.buffered_bytes += size
@@ -474,6 +485,8 @@ class SharedFeed:
         if chunk.expired and follower.has_reached_version:
             follower.reads_by_position = True
             return
+        # `first_version` is the stream's first event that is left. Versions below `truncated` were deleted, and those
+        # between the two have expired. `StreamRead.accept` raises `EventsDeleted` if the event after `after` is gone.
         may_skip = subscription.skip_expired or subscription.starts_at_oldest
         # Deleted events are skipped in any case, because the tombstone reports them.
         after = max(follower.version, (chunk.first_version if may_skip else chunk.truncated) - 1)

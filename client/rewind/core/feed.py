@@ -179,7 +179,7 @@ class PartitionFeed:
     @property
     def known(self) -> int:
         """The highest position that is known to exist: a replica that has less is behind."""
-        if self.through == self.subscription.positions[self.partition]:
+        if self.through == self.subscription.positions[self.partition]:  # The start position may not exist yet.
             return self.subscription.ahead.get(self.partition, self.through)
         return self.through
 
@@ -252,7 +252,8 @@ class PartitionFeed:
         """Validate a range and return the batch to deliver, if any.
 
         Raises `ProtocolError` or `DamagedError` if it is not contiguous with the last one, or not what was requested,
-        and `EventsDeleted` if it has expired.
+        and `EventsDeleted` if it has expired. An empty range is a heartbeat and gives no batch, unless it is the
+        replica's first: that one tells the consumer the replica's newest position.
         """
         if message.after != self.through or message.through < message.after:
             kind = "leaves a hole" if message.after > self.through else "overlaps"
@@ -315,7 +316,7 @@ class StartPosition:
     ) -> None:
         self._origin = origin
         self._skip_expired = skip_expired
-        self._watermarks: dict[int, int] = {}
+        self._watermarks: dict[int, int] = {}  # the position of each partition's last expired event, from a seek
         self._seek = seek
         self._ahead: dict[int, int] = {}
         self._newest: dict[int, int] = {}
@@ -325,7 +326,7 @@ class StartPosition:
         self._from_leaders = from_leaders
 
     def requests(self) -> list[tuple[int, Request]]:
-        """Return the requests that determine the start position, by partition."""
+        """Return the requests that determine the start position, by partition. Position 0 needs no validation."""
         make_request = self._seek or get_position
         consistency = ReadConsistency(fresh=True, at_least=0)
         return [

@@ -85,6 +85,7 @@ class _Operation:
         self._first_version = 1  # the stream's first event that is left
 
     def _run(self) -> Steps[AppendResult]:
+        """Alternate between searching and appending, until the events are written or found to be stored already."""
         found = self._search(self._cache.get(self.key)) or (yield from self._search_new_events())
         while not found:
             if ANY < self._expected < self._first_version - 1:
@@ -103,6 +104,7 @@ class _Operation:
 
     def _search(self, ids: bytes | bytearray) -> bool:
         """Return whether `ids` has one of the append's IDs, and advance `_searched` to just before it or to the end."""
+        # A substring search is fast, but can match across two IDs. So it only decides whether the loop is needed.
         if len(self._ids) > FEW_IDS or any(each in ids for each in self._ids):
             own = set(self._ids)
             for number, (stored,) in enumerate(iter_unpack(f"{ID_BYTES}s", bytes(ids))):
@@ -113,6 +115,7 @@ class _Operation:
         return False
 
     def _search_new_events(self) -> Steps[bool]:
+        """Read the stream after `_searched`, and return whether it has one of the append's IDs."""
         read = self._read(limit=None)
         while (request := read.next_request()) is not None:
             chunk = yield request
@@ -191,6 +194,7 @@ class IdempotentAppends:
 
     def add(self, append: Append, now_us: int) -> None:
         """Begin an append that has its deadline, or queue it behind the others to its stream."""
+        # In a context with retention, each append gets an empty cache of its own, because cached IDs could be stale.
         operation = _Operation(append, IdCache() if append.origin.context in self._routing.expiring else self._cache)
         if operation.key in self.queues:
             self.queues[operation.key].append(operation)

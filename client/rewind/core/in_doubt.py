@@ -94,6 +94,7 @@ class InDoubtAppends:
 
     def start_probe(self, append: Append, now_us: int) -> OutcomeProbe | None:
         """Return a probe for an expired append, or None if none is needed or one is already pending."""
+        # `open` is empty if every attempt was refused, so that the append is known not to be written.
         if not append.open or append.is_conditional or type(append) is OutcomeProbe or append.key in self.probes:
             return None
         probe = self.probes[append.key] = OutcomeProbe(append, now_us)
@@ -145,7 +146,10 @@ class InDoubtAppends:
         return ready
 
     def _expect_original_versions(self, append: Append) -> None:
-        """Make a retry conditional on the versions before the original, and remember it under its old and new key."""
+        """Make a retry conditional on the versions before the original, and remember it under its old and new key.
+
+        The old entry is removed and inserted again, because `_forget_old` expects the oldest entries first.
+        """
         found, _ = self.written.pop(append.key)
         known = found, append.deadline_us + REMEMBER_US
         self.written[append.key] = known

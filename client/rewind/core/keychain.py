@@ -60,8 +60,10 @@ class Keychain:
         credentials = self._credentials
         if credentials is None:
             return [None]
+        # A client that has the cluster key is the administrator, whose key pair differs for each cluster key.
         pairs = {key.clients_port.public: key.administrator for key in credentials.cluster}
         security_options: list[Mechanism] = [Curve(key, pairs.get(key, credentials.pair)) for key in self.cluster_keys]
+        # Plaintext comes last. The file must allow it, or else the node must prove its key, see `wants_consent`.
         return [*security_options, None] if credentials.file.insecure or credentials.cluster else security_options
 
     def learn(self, address: str, keys: Sequence[str]) -> None:
@@ -73,7 +75,7 @@ class Keychain:
             self._unlisted = [key for key in self._unlisted if key not in keys]
 
     def disconnected(self, address: str) -> None:
-        """Forget the keys that a disconnected node has listed, unless no other node has listed any."""
+        """Forget the keys that a disconnected node has listed. The last list is kept, because reconnecting needs it."""
         if len(self._listed) > 1:
             self._listed.pop(address, None)
 

@@ -112,6 +112,7 @@ class StreamRead:
         events = [event for event in chunk.events if low < event.version <= high][: self._remaining]
         if events:
             self._check_order(events)
+        # Only a reverse read's first chunk may have no wanted event: the whole stream can be at or below `after`.
         elif chunk.more and (self._last_version is not None or not self._reverse):
             raise ProtocolError(f"reading stream {self._stream!r}: a node said there is more and sent none; try again")
         if self._last_version is None:
@@ -121,8 +122,8 @@ class StreamRead:
         if self._remaining is not None:
             self._remaining -= len(events)
         self._seen_position = max(self._seen_position, chunk.position)
-        first = self._after + 1 if self._reverse else None
-        self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == first
+        final_version = self._after + 1 if self._reverse else None
+        self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == final_version
         return events
 
     def _ends_at_missing_events(self, chunk: StreamChunk) -> bool:
@@ -248,6 +249,8 @@ class ContextRead:
         if not ended and chunk.through == chunk.after:
             raise ProtocolError(f"{self._describe(partition)}: a node sent nothing where there is more; try again")
         if chunk.expired and chunk.through != chunk.after:
+            # This is the low end of the wanted part of the chunk, in either direction. If events above it have expired,
+            # the read has missed them.
             reached = max(min(chunk.after, chunk.through), self._lowest[partition])
             self._check_overtaken({**self._cursor.positions, partition: reached}, {partition: chunk.expired})
         self._in_flight -= 1

@@ -169,6 +169,7 @@ class ReceiveBuffer(BaseBuffer):
                 self._cursor.extend(batch.through)
 
     def _catch_up(self, batch: Batch) -> None:
+        """Track which partitions still lack past events. A range from one of them restarts the time limit `HOLD_US`."""
         if self.caught_up:  # only a new range can make this false again, so checking here is enough
             self._catching_up = False
             self._incomplete.clear()
@@ -207,6 +208,7 @@ class ReceiveBuffer(BaseBuffer):
         return max(0, self._held_until_us - now_us)
 
     def _hold(self, batch: Batch) -> None:
+        """Hold a batch's last event back, but report the batch as consumed so that its window is free."""
         if self._held is None:
             self._held = batch
             self._on_consumed(batch)

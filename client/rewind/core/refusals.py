@@ -59,7 +59,11 @@ class Rejection:
 
 
 def conflict(answer: list[Any]) -> RewindError:
-    """Return the error of an answer with one of the `CONFLICTS`. Raises `ValueError` if it is malformed."""
+    """Return the error of an answer with one of the `CONFLICTS`. Raises `ValueError` if it is malformed.
+
+    The answer has the append's sequence number, the code, the stream or mark, its expected and its actual value, and
+    whether the refusal is in the log. An event ID for the error message may follow.
+    """
     _, code, name, expected, actual, _, *more = answer
     if code == Code.STALE_MARK:
         return StaleMark(name, expected, actual)

@@ -49,14 +49,17 @@ class RequestQueue:
                 self.waiting.append(request)
             elif connection.level < request.level:  # the node would close the connection, failing its other calls
                 text = f"node {connection.name} runs a release that cannot do this: upgrade all nodes"
+                # Nothing is sent. The request is treated as if the node had received and refused it.
                 request.sent(connection.node_id, now_us)
                 request.refused(Failed(0, Code.INVALID, text, "", 0))
                 self._done(request)
             else:
+                # A replica gets an earlier deadline, so that one that lags refuses in time for another to answer.
                 until_us = now_us + FAILOVER_US if request.target is RequestTarget.REPLICA else request.deadline_us
                 connection.send_request(request, now_us, min(until_us, request.deadline_us))
 
     def _choose(self, request: Request) -> Connection | None:
+        """Return a connection that suits the request's target. If it can, a retry avoids the previous node."""
         if request.node_id:
             return self._connections.to_node(request.node_id)
         if request.target is RequestTarget.REPLICA:
@@ -100,7 +103,7 @@ class RequestQueue:
         if request.refused(failed):
             self._done(request)
         elif failed.code == Code.NOT_LEADER and current.node_id and current.term > known.term:
-            request.not_before_us = 0
+            request.not_before_us = 0  # A newer leader is known, so there is no reason to back off.
             self.waiting.append(request)
         else:
             self._retry_later(request, now_us)

@@ -73,7 +73,8 @@ class ReadConsistency(Struct, frozen=True):
 class StreamChunk(Struct, frozen=True):
     """One page of a stream: the events of whole appends, the context's newest position, and whether more follow.
 
-    The other fields are those of `StreamIs`.
+    `version`: the stream's current version. `first_version`: that of its first event that is left. `truncated`: the
+    versions below it were deleted. `expired`: the position of the context's last expired event in the partition.
     """
 
     events: list[Event]
@@ -92,7 +93,7 @@ class ContextRange:
     It covers the positions above `after` up to `through`. In a reverse read `through` is the lower, exclusive bound.
 
     `last_timestamp`: that of the event at which the range ends, filtered or not; 0 from a node before 0.3.0.
-    `expired`: the partition's low watermark.
+    `expired`: the partition's low watermark, which is the position of its last expired event.
     """
 
     after: int
@@ -105,7 +106,10 @@ class ContextRange:
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """One page of stream names, and whether more follow. `last_examined` is set if deleted streams were left out."""
+    """One page of stream names, and whether more follow.
+
+    `last_examined` is set if deleted streams were left out. The next page then starts after that name.
+    """
 
     names: list[str]
     more: bool

@@ -188,13 +188,13 @@ class Request(Call):
     def refused(self, failed: Failed) -> bool:
         """Handle a refusal. Return True if the request is complete, False if it must be retried."""
         self.last_refusal = failed
-        if failed.code != Code.OPEN:
+        if failed.code != Code.OPEN:  # With `OPEN`, the node does not know whether the attempt will take effect.
             self.unanswered -= 1
         final = FINAL_ERRORS.get(failed.code)
         if final is None or failed.code in self.retry_codes:
             return False
         if failed.code == Code.HELD and self.kind is RequestKind.WRITE and self.unanswered:
-            return False  # the conflict may be with its own earlier attempt, which is not committed yet
+            return False  # `HELD` reports a conflict, which may be with this request's own uncommitted attempt.
         refusal = f"{self._text}: {failed.text or Code(failed.code).name.lower()}"
         if self.kind is RequestKind.WRITE and self.unanswered:
             text = f"{refusal}; but an earlier attempt got no answer and may have taken effect: check, then try again"

@@ -45,7 +45,8 @@ class Routing:
     def __init__(self) -> None:
         self.index = -1
         self.level = feature_levels.FIRST  # the cluster's feature level
-        # The IDs of the clusters that it was restored or recovered from, and into how many each partition was split.
+        # The keys are the IDs of the clusters that this one was restored or recovered from. A value is the number of
+        # partitions that each partition of that cluster has been split into since; 1 if the map gives none.
         self.ancestors: dict[str, int] = {}
         self.expiring: frozenset[int] = frozenset()  # the contexts whose events may expire, or may have expired
         self.slots: Slots | None = None
@@ -66,7 +67,8 @@ class Routing:
     def learn_leader(self, partition: int, leader: Leader, *, reported_by: str) -> bool:
         """Record a partition's leader, and return whether that changed anything.
 
-        Within one term, the first leader reported is kept.
+        Within one term, the first leader reported is kept. A leader that steps down raises the known term by one at
+        most, because a higher term would hide a leader that the other nodes elect in a term between.
         """
         known = self.leader(partition)
         if leader.term < known.term:

@@ -113,7 +113,7 @@ def accept_chunk(partition: int, stream: str, frames: Sequence[Frame], *, revers
     for row in unpack_chunk(frames[0]) if frames else ():
         version, position, timestamp, packed = astuple(row)
         ids, types, datas, metadatas = events = unpack_events(packed)
-        if len(types) == 1:
+        if len(types) == 1:  # Most appends have one event, which is faster to build directly.
             metadata = metadatas[0] if metadatas else None
             decoded.append(_EVENT((stream, version, types[0], datas[0], timestamp, position, partition, ids, metadata)))
         else:
@@ -139,6 +139,7 @@ def accept_rows(
     """
     low, high = sorted((after, through))
     rows = unpack_rows(frames[0], low + 1, high) if frames else []
+    # A row that lacks some events, filtered or deleted, lists the `offsets` of the others from its position.
     last = low
     for row in reversed(rows) if reverse else rows:
         lowest = row.position + (row.offsets[0] if row.offsets else 0)

@@ -89,7 +89,12 @@ class Subscriptions:
         return subscriptions * len(self._routing.partitions) > PARTITIONS_MAX
 
     def add(self, subscription: SubscriptionState, now_us: int) -> None:
-        """Begin a subscription."""
+        """Begin a subscription, with feeds of its own while the store has few, and otherwise on shared feeds.
+
+        One without `may_share` (a group's claim, an ordered subscription, a shared feed) always gets its own. One to a
+        single stream always goes through the fan-out, which alone can start at a version. While there is room for a
+        dedicated feed, it gets a shared feed there that the node filters by the stream's name.
+        """
         if not subscription.may_share:
             self._add_feeds(subscription, now_us)
             return
@@ -116,6 +121,7 @@ class Subscriptions:
         if not isinstance(subscription.consumer, SharedFeed):
             self._dedicated_count += len(feeds)
         for feed in feeds:
+            # A new feed counts as failing until it is served, so that one that never finds a replica is logged.
             self._record_failure(feed, "no replica of the partition is connected", now_us)
         self._unassigned.extend(feeds)
         if subscription.ordered:
@@ -341,6 +347,10 @@ class Subscriptions:
             watermark.warn_if_stalled(now_us)
 
     def _check_feed(self, feed: PartitionFeed, now_us: int) -> None:
+        """Move a feed whose replica is silent, lags or is not the preferred leader. Probe the leader if it is idle.
+
+        `feed.expected` is a position that is known to exist, and the time since which the feed has waited for it.
+        """
         feed.report()
         assert feed.connection is not None
         progress_us = feed.connection.progress_us  # a large range in transit delays the heartbeats

@@ -150,6 +150,8 @@ class Writer:
 
         A batch costs a commit on every replica, whatever its size. So the next waits until it is as large as the last
         one, but at most `LINGER_US` if no batch is in flight, and `BEHIND_US` if one is.
+
+        It first drops the answered batches from `_in_flight`: those whose last append is settled.
         """
         in_flight, unsettled = self._in_flight, self.unsettled
         while in_flight and in_flight[0] not in unsettled:
@@ -216,7 +218,8 @@ class Writer:
         """Return one batch's appends in order: retries first, then waiting appends, which get their numbers here.
 
         An append that is close to its deadline and not in doubt is not sent. It then fails with its last refusal,
-        whereas an unanswered attempt would leave its outcome unknown.
+        whereas an unanswered attempt would leave its outcome unknown. The comparison with `late_us` only saves the call
+        of `is_late` for most appends. `sequence_end`: the first number that may not be assigned yet.
         """
         late_us = now_us + ANSWER_US
         unsettled, unsent, waiting = self.unsettled, self._unsent, self.waiting
@@ -245,6 +248,7 @@ class Writer:
         """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`.
 
         Each answer is `[sequence, code, ...]`. Finished outcome probes have no caller, and are kept out of `completed`.
+        Of several rejections, one that names a leader is preferred.
         """
         unsettled = self.unsettled
         rejection = None
@@ -272,7 +276,10 @@ class Writer:
         return rejection
 
     def _done(self, answer: list[Any], completed: list[Call]) -> None:
-        """Complete a run of appends that has taken effect, and give each append its share of the results."""
+        """Complete a run of appends that has taken effect, and give each append its share of the results.
+
+        The answer has one result for each stream written. `parts` says how many belong to each append; None means one.
+        """
         sequence, _, versions, position, timestamp, counts, parts = answer[:7]
         self.backoff = self.refusal = None
         results = results_of(versions, position, timestamp, counts, self.partition, self.origin)
@@ -427,7 +434,11 @@ class Writer:
         completed.extend(unsent)
 
     def _remove_expired(self, expired: list[Append], now_us: int) -> None:
-        """Remove expired appends. One in doubt with `expected=ANY` leaves an outcome probe in its place."""
+        """Remove expired appends. One in doubt with `expected=ANY` leaves an outcome probe in its place.
+
+        A batch that ends with a probe's number no longer counts as in flight, or it could keep that probe from being
+        sent.
+        """
         expired_ids = set(map(id, expired))
         self.waiting = deque(append for append in self.waiting if id(append) not in expired_ids)
         self._orphans = [append for append in self._orphans if id(append) not in expired_ids]

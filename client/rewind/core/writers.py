@@ -264,7 +264,7 @@ class BatchCoalescer:
         self._round_deadline_us = 0  # the latest time for the next round; 0 while no batch waits for it
 
     def update(self, now_us: int, appends: int, writers: int, *, some_completed: bool) -> bool:
-        """Set `due_us`. Return whether the waiting writers must be rescheduled, because it is now or has moved earlier.
+        """Set `due_us`. Return whether the waiting writers must be rescheduled, because their round is due earlier.
 
         `appends` is the number in flight, and `writers` the number of writers. `some_completed`: calls have completed,
         and their callers may submit new ones once they are notified.
@@ -288,7 +288,7 @@ class BatchCoalescer:
         return self.due_us != 0 and writer.has_small_batch and min(map(_TIMEOUT_US, writer.waiting)) >= TIMEOUT_US_MIN
 
     def sent(self, writer: Writer, appends: int) -> None:
-        """Record the number of appends that a writer has sent in this round."""
+        """Record the number of appends that a writer has sent. The first writer of a round restarts the count."""
         self._appends_sent = appends + (self._appends_sent if self.awaited else 0)
         self.awaited.add(writer)
 

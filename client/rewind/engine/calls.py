@@ -67,6 +67,7 @@ class Calls:
     def __init__(self, routing: Routing, timeout_us: int, tracing: Tracing | None = None) -> None:
         self.timeout_us = timeout_us
         self._tracing = tracing
+        # This says whether the tracer's `begin` accepts the trace contexts that events already carry, see `_trace`.
         self._passes_brought = tracing is not None and takes_brought(tracing)
         self.origin = Origin("", 0)
         self._routing = routing
@@ -108,6 +109,7 @@ class Calls:
         version = arguments.check_expected(expected)
         partition = self.partition_of(name)
         timeout_us = self.timeout_us if timeout is None else arguments.check_timeout(timeout)
+        # A single event, the usual case, is kept as a flat tuple, which is cheaper than building columns.
         only = only_event(events, self._ids)
         if only is None:
             given = given_events(events)
@@ -118,7 +120,7 @@ class Calls:
             size, event_id, kind, data, metadata, event = only
             single = (name, version, event_id, kind, data, metadata)
             append = Append((), size + len(name), partition, self.origin, timeout_us, False, single, event)
-        if idempotent is not False:
+        if idempotent is not False:  # Other false values, such as None, must reach the validation.
             append.idempotent = arguments.check_flag("idempotent", idempotent)
             check_own_ids(given if only is None else event)
         if self._tracing is not None:
@@ -197,6 +199,7 @@ class Calls:
     def _common_partition(self, names: list[str]) -> int:
         partition_by_name = {name: self.partition_of(name) for name in names}
         if len(set(partition_by_name.values())) > 1:
+            # The error names the first stream or mark of each partition. In reverse order, that one is stored last.
             examples = {partition: name for name, partition in reversed(partition_by_name.items())}
             listed = first_few(
                 [
@@ -294,7 +297,7 @@ class Calls:
         )
 
     def _needs_cut(self, after: object, *, may_ask_leaders: bool = True) -> bool:
-        """Return whether `ordered=True` needs a cut.
+        """Return whether `ordered=True` needs a cut: a timestamp up to which all partitions' events are final.
 
         A single partition is in order anyway. A read after a time still takes a cut if it can, so that it starts
         exactly where a read `until` that time ends.
@@ -345,7 +348,10 @@ class Calls:
         ordered: bool = False,
         skip_expired: bool = False,
     ) -> StartPosition:
-        """Return the start position of a subscription."""
+        """Return the start position of a subscription.
+
+        Below feature level `V0_3`, an ordered one always asks for a cut, so that it fails at once and not later.
+        """
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
         prefers_leaders = arguments.check_flag("from_leaders", from_leaders)

@@ -107,7 +107,11 @@ class CallFuture(Future[Any]):
         return Future.exception(self, timeout if self.call is None else self._wait(timeout))
 
     def _wait(self, timeout_s: float | None) -> float | None:
-        """Wait until the future is complete, unless `timeout_s` ends first; return how long is left to wait."""
+        """Wait for the call's deadline and then for the grace period, and give up on the call after both.
+
+        Returns the timeout that the caller must pass on to `Future`: what is left of `timeout_s` if that ends before
+        the next of these waits would, and otherwise 0 or None, because the future is complete or about to be.
+        """
         if self.watchdog.pid != getpid():
             raise fork_error(self.watchdog.pid)
         left_s = max(0, self.deadline_us - now_us()) / 1e6

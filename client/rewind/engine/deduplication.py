@@ -81,8 +81,10 @@ class RetryDeduplicator:
                     append.parts, append.single, append.size = attempt.parts, attempt.single, attempt.size
                     append.previous_attempt = attempt
             if not self._attempts:
+                # `record_unknown` takes no lock. The flag is cleared before `_reported` is read, so that an attempt
+                # which another thread has just reported sets it again.
                 self.has_attempts = False
-                self.has_attempts = bool(self._reported)  # read last, because more may have been reported meanwhile
+                self.has_attempts = bool(self._reported)
 
     def _index_reported(self) -> None:
         """Index the newly reported attempts, and evict those that have expired or exceed the limit."""

@@ -83,7 +83,11 @@ class StreamDeletion:
         return max(1, self._deadline_us - now_us())
 
     def steps(self) -> Steps[AppendResult | None]:
-        """Append the tombstone and return its result, or None if the stream does not exist."""
+        """Append the tombstone and return its result, or None if the stream does not exist.
+
+        A node also answers `WrongExpectedVersion` if the expected version was right, but the stream does not exist or
+        lacks a version that the request names.
+        """
         while True:
             try:
                 expected = self._expected if self._force else (yield from self._prepare())
@@ -102,6 +106,7 @@ class StreamDeletion:
                 return result
 
     def _check_reached(self, version: int) -> None:
+        """Raise `InvalidArgument` if the stream exists, but has not reached a version that the request names."""
         if NO_STREAM < version < self._request.version_needed:
             raise InvalidArgument(
                 f"{self._description}: the stream is at version {version}, and has no version "
@@ -114,6 +119,7 @@ class StreamDeletion:
         last_version = None if is_whole else self._request.before - 1
         consistency = ReadConsistency(fresh=True, at_least=0)
         where = self._origin, self._partition, self._stream
+        # Reading one event backwards gives the stream's version, and the position of the last event to be deleted.
         chunk: StreamChunk = yield read_chunk(
             *where, consistency, self._left_us, after=last_version, count_max=1, bytes_max=1, reverse=True
         )

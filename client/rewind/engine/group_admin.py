@@ -189,6 +189,7 @@ class GroupAdmin:
     def reset(self, name: str, after: After | Now) -> Steps[bool]:
         """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
         checked = arguments.check_group(name)
+        # A checkpoint from before a restore or recovery is converted, and then verified against this cluster's logs.
         old = self._calls.old_tokens(self._left_us / 1e6)
         start_position = self._calls.subscribe(old.convert("checkpoint", after), None, "", self._left_us / 1e6)
         if old:
@@ -249,6 +250,7 @@ class GroupAdmin:
             for row in page.rows:
                 event = events[row.position]
                 if not isinstance(event, Event):
+                    # The event was deleted or has expired. A placeholder still lets the operator discard it.
                     event = Event("", 0, "", b"", 0, row.position, partition, ERASED_ID, ERASED_METADATA)
                 found.append(ParkedEvent(event, row.reason, row.attempts, row.replaying))
             if not (page.more and positions):
@@ -257,6 +259,7 @@ class GroupAdmin:
         return found
 
     def _find(self, name: str) -> Steps[tuple[dict[int, GroupRow], list[MemberRow]]]:
+        """Return a group's state by partition, and its members. Raises `InvalidArgument` if it has neither."""
         listings = yield from self._list(name)
         rows = {partition: row for partition, listing in listings.items() for row in listing.groups}
         members = [member for listing in listings.values() for member in listing.members]
@@ -293,6 +296,7 @@ async def run_async(
 
 
 def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], unclaimed: int = 0) -> GroupStatus:
+    """Return a group's status. `unclaimed`: the number of events in partitions where it has no state yet."""
     partitions = {
         number: GroupPartition(
             row.owner.hex() or None,

@@ -53,7 +53,13 @@ class HeldEvent(OpenEvent):
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """The state that a member receives with a granted claim."""
+    """The state that a member receives with a granted claim.
+
+    `epoch`: the claim's fencing token. `checkpoint`: the position up to which all events are settled. `settled`: the
+    settled ranges of positions beyond it. `attempts`: positions that have failed, each with its number of failures.
+    `replays`: parked positions that an operator has asked to redeliver. `level`: the cluster's feature level.
+    `delays`: the retry delays that are still running. `backlogs`: see `rewind.core.groups.window`.
+    """
 
     epoch: int
     checkpoint: int
@@ -67,7 +73,7 @@ class Granted:
 
 @dataclass(frozen=True, slots=True)
 class ClaimTerms:
-    """The settings of a claim. `requested_us`: when its lease began at the earliest; `granted_us`: at the latest."""
+    """The settings of a claim. Its lease began between `requested_us` and `granted_us`."""
 
     max_attempts: int
     window: int
@@ -145,8 +151,8 @@ class PartitionClaim:
         last = None
         reached = max(self._scanned, self._settled.highest)
         for event in events:
-            # A backlog that has continued in a forgotten stream's successor must not overtake the feed, which may still
-            # bring events of the forgotten one.
+            # If all events of a stream expire, a new stream can reuse its name, and the read returns the new events.
+            # They must not overtake the feed, which may still bring events of the old stream.
             if event.position > reached:
                 self.window.end_backlog_before(event)
                 break
@@ -256,7 +262,9 @@ class PartitionClaim:
             and self.window.is_successor(event)
             and event.position not in self._settled
         ):
-            self._events = iter([event, *self._events])  # It waits until the backlog ends, which would swallow it.
+            # The event belongs to a new stream that reuses the name of an expired one. The old stream's backlog already
+            # covers its version and would lose it, so it is put back until that backlog has ended.
+            self._events = iter([event, *self._events])
             return False
         self._events_left -= 1
         self._skip_through(event.position - 1)
@@ -293,7 +301,11 @@ class PartitionClaim:
             self._begin(held, now_us)
 
     def _begin(self, held: HeldEvent, now_us: int) -> None:
-        """Take the next step toward delivering an event that is the first of its stream."""
+        """Take the next step toward delivering an event that is the first of its stream.
+
+        While other events are blocked, the lowest unsettled position need not be the one in progress. So during serial
+        delivery a first attempt is then announced too, and the cluster can blame the right event for a crash.
+        """
         if held.attempts >= self._max_attempts:
             self._start_parking(held, f"failed {held.attempts} times", now_us)
         elif held.due_us > now_us:
@@ -380,6 +392,7 @@ class PartitionClaim:
         """Record that the application is failing, perhaps because of this event, so that the next owner isolates it.
 
         Only certain blame parks it. A replay's attempts cannot be reported, so it is parked again at its first failure.
+        Lesser blame never counts the last attempt, and blame that is shared with a batch counts none.
         """
         is_last = held.attempts + 1 >= self._max_attempts
         if held.replayed or (is_last and blame is Blame.CERTAIN):
@@ -447,6 +460,7 @@ class PartitionClaim:
             self._report_delays(now_us)
 
     def _report_delays(self, now_us: int) -> None:
+        """Report the remaining delay of each nacked event. Suspects and events that wait to be parked have none."""
         for due_us, position, held in self._delayed:
             if not held.suspect and held.reason is None:
                 self.reporting.delayed(position, due_us, now_us)
@@ -458,8 +472,8 @@ class PartitionClaim:
     def confirmed(self, unparked: Sequence[int], replays: Sequence[int], requested_us: int) -> list[HeldEvent]:
         """Handle a confirmed report, and return the `unparked` events, which the cluster had no room to park.
 
-        `replays`: the parked positions whose replay is requested and not acknowledged. `requested_us`: when it was
-        sent.
+        `replays`: the parked positions whose replay is requested and not acknowledged. `requested_us`: when the report
+        was sent.
         """
         report = self.reporting.confirmed()
         self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_reported(each)}
@@ -525,7 +539,7 @@ class PartitionClaim:
 
     @property
     def release_due_us(self) -> int:
-        """The time at which to release the claim, if it is stopped."""
+        """The time at which to release a stopped claim: at once (0), unless the application still holds events."""
         if self.stop_by_us is None:
             return NEVER_US
         return self.stop_by_us if self.delivered and not self.releasing else 0

@@ -69,7 +69,8 @@ class Deliveries:
     def take(self, consumer_id: int | None = None, *, in_batch: bool = False) -> HeldEvent | None:
         """Return the next event to deliver, or None while there is none. Call it with the lock held.
 
-        `consumer_id`: the thread or task that gets it. `in_batch`: it would be added to a batch.
+        `consumer_id`: the thread or task that gets the event. `in_batch`: the event would be added to a batch.
+        A claim that delivers moves to the end of the schedule. One without events is removed from it.
         """
         now_us = self.clock()
         while not self.ended and (claim := self._next_claim(now_us)) is not None:
@@ -124,6 +125,7 @@ class Deliveries:
     def fail(self, error: BaseException | None, kind: type[DeliveryLike], *, guess: bool) -> None:
         """Count an attempt for the events that caused an exception which is about to end this member.
 
+        `kind`: the class of the objects in which the application receives events.
         `guess`: if the traceback shows no event, suspect the first unsettled delivery of each partition.
         """
         if error is None or not is_failure(error):
@@ -153,6 +155,7 @@ class Deliveries:
             self._fail_all(blamed)
 
     def _fail_all(self, blamed: list[tuple[HeldEvent, Blame, str]]) -> None:
+        """Record a failure for each event once. If an event is listed twice, certain blame takes precedence."""
         for held, blame, reason in sorted(blamed, key=lambda each: each[1] is not Blame.CERTAIN):
             if held.state is EventState.DELIVERED:
                 held.claim.fail(held, reason, blame, self.clock())
@@ -162,6 +165,10 @@ class Deliveries:
         return [events for claim in self.claims.values() if not claim.lost and (events := claim.delivered_events())]
 
     def _settle(self, held: HeldEvent, attempt: int, record_outcome: Callable[[int], None]) -> bool:
+        """Record an outcome, and return whether it holds. If the lease may have ended, wait until that is known.
+
+        `attempt` is the number of the delivery that is settled, so that a stale one cannot settle a redelivery.
+        """
         self._check()
         claim = held.claim
         with self.lock:
@@ -225,7 +232,11 @@ class Deliveries:
 
 
 def _blame(failure: Failure, delivered: list[HeldEvent]) -> list[tuple[HeldEvent, Blame]]:
-    """Return the events that a failure may have come from."""
+    """Return the events that a failure may have come from.
+
+    An event is *involved* if the failing frame refers to it. Its `batch` is the other unsettled events of its thread or
+    task. `batch_size` is 0 if the application got the event by iterating, and not from `poll`.
+    """
     variable_ids, collection_ids = set(map(id, failure.in_variables)), set(map(id, failure.in_collections))
     involved = [held for held in delivered if id(held.event) in variable_ids or id(held.event) in collection_ids]
     first, batch = involved[0], _taken_with(involved[0], delivered)

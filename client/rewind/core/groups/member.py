@@ -36,7 +36,8 @@ FULL_US = 30_000_000  # a full window in which nothing is settled for so long is
 REPLAYS_MAX = 16  # per partition, this many parked events are being read or delivered at once
 READS_MAX = 4  # per partition, this many reads of evicted events run at once; each returns 1 MiB or one append
 READ_TIMEOUT_US = 5_000_000
-TRANSIENT_CODES = frozenset({Code.FENCED, Code.HELD})  # these fail a request, but not the member
+# These codes fail a request, but not the member: its claim has ended, or another member holds the partition.
+TRANSIENT_CODES = frozenset({Code.FENCED, Code.HELD})
 
 logger = logging.getLogger("rewind.client")
 
@@ -129,10 +130,10 @@ class LocalMember:
         accept = self._pending.pop(request, None)
         if accept is None or self.has_ended:
             return accept is not None
-        final = None if request.error is None or request.last_refusal is None else request.last_refusal.code
-        # `AllIs` is the reply to a read by position.
-        can_end_member = request.answer is not AllIs  # failing to read a parked event is not fatal
-        if can_end_member and final in FINAL_ERRORS and final not in TRANSIENT_CODES:
+        code = None if request.error is None or request.last_refusal is None else request.last_refusal.code
+        # A read of one parked or evicted event, which is answered with `AllIs`, is retried whatever its error.
+        can_end_member = request.answer is not AllIs
+        if can_end_member and code in FINAL_ERRORS and code not in TRANSIENT_CODES:
             self.end(request.error)
         elif self._is_overtaken(request):
             self.end_overtaken(request.partition)
@@ -209,7 +210,7 @@ class LocalMember:
                 self.deliveries.changed()
 
     def _warn_of_other_filter(self, unlike: str, now_us: int) -> None:
-        """Log a warning if another member has a different filter."""
+        """Log a warning if another member has a different filter. `unlike` describes that member, or is empty."""
         if unlike and now_us >= self._warn_unlike_us:
             self._warn_unlike_us = now_us + WARN_AGAIN_US
             self._log(

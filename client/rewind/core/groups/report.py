@@ -32,7 +32,12 @@ Outcome = TypeVar("Outcome", Attempt, Park)
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The outcomes that one message reports."""
+    """The outcomes that one message reports.
+
+    `settled`: ranges of positions that need no further delivery. `attempts`: failures and announced redeliveries.
+    `parks`: events to dead-letter. `replayed`: parked positions whose redelivery was acknowledged. `waits`: the state
+    of the events that wait for a retry, or behind one.
+    """
 
     settled: list[tuple[int, int]]
     attempts: list[Attempt]
@@ -119,7 +124,8 @@ class Reporting:
         """Return the next report, which is then in flight.
 
         It has the current `backlogs` (see `rewind.core.groups.window`). Their unsettled events lie within settled
-        ranges, so the cluster must never get such a range without them.
+        ranges, so the cluster must never get such a range without the backlogs. `blocked_below`: unsettled positions
+        below it are waiting, so the cluster must not blame them if this member crashes.
         """
         assert self.in_flight is None
         self.in_flight = Report(
@@ -135,6 +141,7 @@ class Reporting:
         return self.in_flight
 
     def _take_waits(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Waits | None:
+        """Return the retry delays, backlogs and `blocked_below` to report, or None if none of them has changed."""
         # The cluster drops the delay of a position whose failure has not been reported.
         positions = sorted(self._delays.keys() - self._attempts.keys())[:SETTLE_DELAYS_MAX]
         delays = [Delay(position, max(0, self._delays.pop(position) - now_us)) for position in positions]

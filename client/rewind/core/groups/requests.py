@@ -103,6 +103,8 @@ class SettleResult:
 def heartbeat(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
     """Return a heartbeat request. Its result is an `Assignment`. `holds`: the partitions held or being claimed."""
     types, prefix = spec.event_filter.wire_types(), spec.event_filter.prefix
+    # The coordinator compares the members' filters. One with very many types is left out, because it would not fit into
+    # the request.
     is_short = sum(map(len, types or ())) <= WANTED_BYTES_MAX
 
     def make(number: int, deadline_us: int) -> AttendGroup:
@@ -243,7 +245,9 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
 
 def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
     """Return the gap at the beginning of a backlog, if a chunk of its stream shows one."""
-    # If the position has expired, so have all versions before the backlog, and its first one too if that is exact.
+    # Suppose that the backlog's position has expired. Then so have all versions before the backlog, and its first
+    # version too if the position is exact. A stream that still has one of them, or that ends before the backlog does,
+    # cannot be the stream that the backlog was made for.
     is_forgotten = backlog.position <= chunk.expired and (
         chunk.version < backlog.last_version or chunk.first_version < backlog.version + backlog.exact
     )

@@ -6,6 +6,9 @@ A stream that makes no progress must not fill the window, or it would block the 
 but the first of its events can be evicted. The stream then has a *backlog*: a range of versions that is read from the
 log again when its turn has come. Later events of the stream only extend that range. While the first event waits for a
 retry, its data can be dropped too, and read again later.
+
+A stream whose events have all expired is *forgotten*. A *successor* is a new stream of the same name, whose versions
+start at 1 again. A *replayed* event is a parked one that an operator has asked to redeliver; it is in no backlog.
 """
 
 from collections import deque
@@ -133,7 +136,10 @@ class Window(Generic[E]):
     # ── backlogs ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def evict(self, stream: str) -> list[E]:
-        """Make a stream's queued events part of its backlog, and return them. Only the first stays in the queue."""
+        """Make a stream's queued events part of its backlog, and return them, or nothing if that is not possible.
+
+        The first event stays in the queue. It is returned too, because the cluster's copy of the backlog includes it.
+        """
         queue = self.queues[stream]
         events = [held for held in queue if not held.replayed]
         evicted = events[1:]
@@ -152,7 +158,11 @@ class Window(Generic[E]):
         return events
 
     def is_successor(self, event: Event) -> bool:
-        """Return whether an event reuses a version, because retention has forgotten the stream that has the backlog."""
+        """Return whether an event belongs to the successor of the stream that has the backlog.
+
+        It does if it comes after the backlog's beginning, but does not have a higher version. If `exact` is true, the
+        backlog's position is that of its first event, so both limits move up by one; otherwise it is a lower bound.
+        """
         backlog = self.unread[event.stream]
         return event.position >= backlog.position + backlog.exact and event.version < backlog.version + backlog.exact
 
@@ -185,6 +195,7 @@ class Window(Generic[E]):
         self._end_backlog(stream)
 
     def _end_backlog(self, stream: str) -> None:
+        """Drop a stream's backlog if all its events were read and settled."""
         backlog = self.unread[stream]
         if backlog.version > backlog.last_version and self._first_event(stream) is None:
             del self.unread[stream]

@@ -100,6 +100,7 @@ def _never_sent(*_: Any) -> NoReturn:
 
 
 def _end_of_microsecond(timestamp: int) -> int:
+    """Return the last timestamp of the same microsecond. A timestamp's low bits count within its microsecond."""
     return timestamp | ((1 << COUNTER_BITS) - 1)
 
 
@@ -161,6 +162,7 @@ class _PendingCut:
             self._target = max(self._lowest, _end_of_microsecond(highest) if request.whole_microsecond else highest)
 
     def _find_positions(self, result: CutResult, now_us: int) -> None:
+        """Run round 3: ask each partition for its position at the cut, and at `after`, as far as they are wanted."""
         request = self.request
         self._result = result
         searches = [(result.timestamp, result.ends)] if request.find_ends else []
@@ -178,7 +180,7 @@ class _PendingCut:
         self._finish_if_complete()
 
     def _found(self, found: dict[int, int], search: Request) -> None:
-        if self not in self._resolver.listeners:
+        if self not in self._resolver.listeners:  # The cut has failed or expired meanwhile.
             return
         if search.error is not None:
             self.fail(search.error)
@@ -221,7 +223,7 @@ class Cuts:
         begin: Callable[[Request, int], None],
         done: Callable[[Request], None],
     ) -> None:
-        self.resolvers: dict[int, Resolver] = {}  # A context has one for as long as somebody listens.
+        self.resolvers: dict[int, Resolver] = {}  # A context has one while a cut or a subscription needs it.
         self._make_resolver = partial(
             Resolver, connections=connections, routing=routing, random=random, submit=self.submit
         )

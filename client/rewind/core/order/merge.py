@@ -87,6 +87,7 @@ class Merge:
         runs = []
         for number, (row, columns) in enumerate(rows.rows):
             count = len(columns.types)
+            # A row that lacks some events lists the `offsets` of the others from its position and timestamp.
             low, high = (row.offsets[0], row.offsets[-1]) if row.offsets else (0, count - 1)
             oldest, newest = row.timestamp + low, row.timestamp + high
             first, last = (-newest, -oldest) if rows.reverse else (oldest, newest)
@@ -128,18 +129,19 @@ class Merge:
         return self._sign * self._heads[0][0] if self._heads else None
 
     def pop(self) -> Event | None:
-        """Deliver the next event, or return None if there is none up to the watermark."""
+        """Deliver the next event, from a new slice if needed. Return None if there is none up to the watermark."""
         event = next(self._output, None)
         return next(self._output, None) if event is None and self._next_slice() else event
 
     def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return."""
+        """Yield the events that `pop` would return. Only the first event of each slice costs a call of `pop`."""
         while (event := self.pop()) is not None:
             output = self._output
             yield event
             yield from output
 
     def _has_head_up_to(self, key: int | None) -> bool:
+        """Return whether a waiting run begins at or before a sort key."""
         return key is not None and bool(self._heads) and self._heads[0][0] <= key
 
     def _next_slice(self) -> bool:
@@ -156,6 +158,7 @@ class Merge:
             last = self._key(events[-1]) if last is None else max(last, self._key(events[-1]))
         if overlaps:
             events.sort(key=attrgetter("timestamp", "partition"), reverse=self._sign < 0)
+        # With `hold_last`, the slice's last event is kept back if no further event up to the watermark follows it.
         count = len(events) - (self._holds_last and not self._has_head_up_to(self._watermark))
         if self._limit is not None:
             count = min(count, self._limit - self._count_before)

@@ -80,7 +80,7 @@ class OrderedRead:
         self._filter = event_filter
         self._limit = limit
         self._received = 0  # So many events were added to the merge.
-        self._missing = RANGE_EVENTS_MAX  # So many more events are worth asking for; with a limit this shrinks.
+        self._missing = RANGE_EVENTS_MAX  # A request asks for at most this many events; `limit` lowers it.
         self._reverse = reverse
         self._after = after
         self._until = until
@@ -184,6 +184,8 @@ class OrderedRead:
                 f"reading partition {number}: a node sent positions {chunk.after} to {chunk.through} with the last "
                 f"timestamp {chunk.last_timestamp}, when asked for those after {partition.through}; try again"
             )
+        # This is the low end of the wanted part of the chunk, in either direction. If events above it have expired, the
+        # read has missed them.
         reached = max(min(chunk.after, chunk.through), partition.start)
         if reached < chunk.expired:
             positions = {**self._merge.positions, number: reached}

@@ -26,9 +26,8 @@ from rewind_cluster.ranges import Cut, CutIs, CutRow
 REQUEST_TIMEOUT_US = WARN_AFTER_US
 NOW_CLOCK = 0  # A `Cut` with this `clock` asks for the node's current time.
 
-Submit = Callable[
-    [Request, Callable[[Request], None], int], None
-]  # The inner function is called when the request ends.
+# This submits a request. Its arguments are the request, a function to call when it has ended, and the current time.
+Submit = Callable[[Request, Callable[[Request], None], int], None]
 
 
 class Listener(Protocol):
@@ -110,6 +109,7 @@ class Resolver:
         )
 
     def _send(self, wanted: dict[int, int], now_us: int, *, is_now: bool) -> None:
+        """Send each leader one request for its wanted partitions, unless one is in flight or its backoff runs."""
         by_leader: dict[str, list[int]] = {}
         for partition in wanted:
             by_leader.setdefault(self._routing.leader(partition).node_id, []).append(partition)
@@ -131,7 +131,8 @@ class Resolver:
                 self._submit(channel.request, done, now_us)
 
     def _request(self, node_id: str, partitions: list[int], clock: int) -> Request:
-        # A node that is behind the cluster's feature level refuses only until it has caught up.
+        # Once the cluster has the feature level for cuts, a node that answers `INVALID` has merely not learnt that yet.
+        # So the request is then retried.
         has_level = self._routing.level >= feature_levels.V0_3
         request = Request(
             "one order over all partitions",
@@ -148,6 +149,7 @@ class Resolver:
         return request
 
     def _answered(self, channel: _Channel, partitions: list[int], clock: int, number: int, request: Request) -> None:
+        """Cache the rows of an answer. A timeout or a missing row causes a retry; other errors fail all listeners."""
         channel.request = None
         if request.error is not None and not isinstance(request.error, DeadlineExceeded | ProtocolError):
             for listener in list(self.listeners):

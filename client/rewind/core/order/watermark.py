@@ -119,6 +119,7 @@ class Watermark:
             self._host.deliver(Batch(feed, nothing, feed.through, 0, None, watermark=state))
 
     def _resolve(self, number: int, partition: _Partition, now_us: int) -> None:
+        """Take a partition's newest resolved timestamp from the resolver, and ask for a later one if it is too low."""
         row = self._resolver.rows.get(number)
         if row is not None and row.timestamp > partition.promised:
             partition.asking_since_us = 0

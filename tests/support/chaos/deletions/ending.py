@@ -1,7 +1,9 @@
 """The last steps and the checks of a run with deletions."""
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -64,11 +66,11 @@ class DeletionEnding:
         if any(not node.spare and (node.lost or cluster.unrepairable(node)) for node in self._world.damaged):
             return
         self._gone_before_us = self._operator.wait_until_gone()
-        for path in (path for node in cluster.members for path in node.disk.path.rglob("*")):
-            try:
-                self._secrets[path] = secrets_in(path.read_bytes())
-            except (IsADirectoryError, FileNotFoundError):  # A defragmentation renames and deletes files.
-                continue
+        for node in cluster.members:
+            for folder, _, names in os.walk(node.disk.path):  # Unlike `rglob`, it skips a folder that has vanished.
+                for path in (Path(folder, name) for name in names):
+                    with suppress(FileNotFoundError):  # A defragmentation renames and deletes files.
+                        self._secrets[path] = secrets_in(path.read_bytes())
 
     def check(
         self, stored: Mapping[str, StoredData], logs: Sequence[StoredLog], calls: DeletionCalls

@@ -95,7 +95,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
 
     `term_starts`: its latest terms, each with the index of its first entry. `raft_term`: the replica's current term.
     `voter`: the log is intact, and was a voter's or is restored. `damaged`: it is reported only up to its first damage.
-    `incomplete`: it ends before the snapshot that its compacted entries need, so it is reported as damaged and empty.
+    `incomplete`: it ends before the snapshot that its compacted entries need, so it is reported as damaged before them.
     `stored_index`: the index of a damaged log's last entry behind the damage, 0 for an intact log.
     """
 

@@ -168,6 +168,7 @@ class PeerStatus:
     `version`: of its program. `warnings`: the first lines about problems that do not stop it from serving.
     `backup`: the timestamp of the newest recovery point that it knows of, 0 for none.
     `deletions`: the deleted data that it waits for as a leader, or may still have in its files.
+    `retention_time_us`: the time against which it measures the age of events.
     """
 
     cluster_id: str
@@ -187,6 +188,7 @@ class PeerStatus:
     activity: ActivityReport | None = None
     backup: int = 0
     deletions: DeletionsReport | None = None
+    retention_time_us: int = 0
 
 
 @message(PEER_CODEC, 21)

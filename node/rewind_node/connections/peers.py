@@ -143,6 +143,7 @@ class PeerReport:
     activity: ActivityReport | None
     backup: int
     deletions: DeletionsReport
+    retention_time_us: int
 
     @property
     def supports_lookups(self) -> bool:
@@ -377,6 +378,7 @@ def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
         message.activity,
         message.backup,
         message.deletions or DeletionsReport(),
+        message.retention_time_us,
     )
 
 

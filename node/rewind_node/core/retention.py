@@ -5,9 +5,9 @@ clock, so all expire the same ones. An event is *due* once it exceeds the retent
 of ten seconds or more, a leader logs what was due a step ago. A reader that starts at the oldest event that is not due
 therefore has a step's head start, and an event expires at most two steps late.
 
-Expiry cannot be undone, so every doubt pauses it: a map that partition 0's leader has not confirmed lately, a clock
-that is ahead of the others, or a clock that has jumped forward. A deleted context does not wait for a step: its *final*
-watermark, which expires all its events, is logged at once.
+Expiry cannot be undone, so every doubt pauses it: a map that partition 0's leader has not confirmed lately, or a clock
+that is ahead of the others. For clocks that jump forward, see `retention_clock`. A deleted context does not wait for a
+step: its *final* watermark, which expires all its events, is logged at once.
 """
 
 from dataclasses import dataclass
@@ -22,13 +22,12 @@ from rewind_node.health.reports import set_warnings
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.expiry import due_position, watermark_up_to
 from rewind_node.state import State, is_map_current
+from rewind_node.trackers.retention_clock import RetentionClock
 
 STEP_US = 10_000_000
 STEPS_PER_AGE = 100  # A long `max_age` has longer steps, because each watermark leads to a snapshot and a compaction.
 POLL_US = 100_000  # The node calls `work` at this interval, so steps are shortened by it in order never to be late.
 CONFIRMATION_US = 2_000_000  # Partition 0's leader reports every second, so this allows for one late report.
-CLOCK_JUMP_US = 60_000_000
-CLOCK_JUMP_PAUSE_US = 3_600_000_000  # This gives an operator time to correct the clocks.
 LAG_SHARE = 0.8  # A group is reported when it lags by this share of its context's retention.
 
 
@@ -53,9 +52,7 @@ class RetentionEnforcer:
         self._next_us = 0
         # These are the times of the last call of `work`, and of the first call after the process was last suspended.
         self._worked_us = self._awake_us = state.now_us
-        self._offset_us = state.wall_us - state.now_us  # A change of this difference reveals a clock jump.
-        self._paused_until_us = 0  # `max_age` is paused until then, because the clock has jumped.
-        self._jump_us = 0
+        self._clock = RetentionClock(state.store, state.now_us, state.wall_us)
         self._check_us = 0  # Deleted contexts and warnings are next checked at this time.
 
     def work(self) -> None:
@@ -72,28 +69,31 @@ class RetentionEnforcer:
         leaders = [replica for replica in replicas if replica.leading]
         # The empty node ID stands for this node.
         if self._is_map_confirmed() and not state.clocks.ahead_us(""):
-            self._advance_steps(leaders, cluster_map, time_us)
+            self._advance_steps(leaders, cluster_map)
         else:
             self._steps, self._next_us = {}, 0
         if self._check_us <= state.now_us:
             self._check_us = state.now_us + STEP_US // 10
             self._end_deleted_contexts(leaders)
-            self._warn(leaders, cluster_map)
+            limits_age = any(each.max_age_us for each in cluster_map.retentions.values())
+            if (limits_age or self._is_map_confirmed()) and not state.storage_exhausted:
+                self._clock.store(state.now_us, is_needed=limits_age)
+            self._warn(leaders, cluster_map, limits_age=limits_age)
 
     # Reasons to pause.
 
     def _read_clock(self) -> int:
-        """Return the current time for computing the age of events, or 0 while the clock is in doubt."""
+        """Return the current time for computing the age of events."""
         state = self._state
         now_us = state.now_us
         if now_us - self._worked_us > CONFIRMATION_US:
             self._awake_us = now_us
         self._worked_us = now_us
-        time_us = min(state.wall_us, state.clocks.agreed_us(now_us))
-        jump_us, self._offset_us = time_us - now_us - self._offset_us, time_us - now_us
-        if jump_us > CLOCK_JUMP_US:
-            self._paused_until_us, self._jump_us = now_us + CLOCK_JUMP_PAUSE_US, jump_us
-        return 0 if now_us < self._paused_until_us else time_us
+        reports = state.peers.reports.values()
+        others_us = (each.retention_time_us for each in reports if now_us - each.heard_us <= CONFIRMATION_US)
+        wall_us = min(state.wall_us, state.clocks.agreed_us(now_us))
+        state.retention_time_us = self._clock.read(now_us, wall_us, others_us)
+        return state.retention_time_us
 
     def _is_map_confirmed(self) -> bool:
         state = self._state
@@ -106,10 +106,10 @@ class RetentionEnforcer:
 
     # Watermarks.
 
-    def _advance_steps(self, leaders: list[DataPartition], cluster_map: ClusterMap, time_us: int) -> None:
+    def _advance_steps(self, leaders: list[DataPartition], cluster_map: ClusterMap) -> None:
         """Go through all policies, but only if a step has ended or something has changed: there may be thousands."""
         state = self._state
-        situation = cluster_map.index, bool(time_us), [(replica.partition, replica.led_term) for replica in leaders]
+        situation = cluster_map.index, [(replica.partition, replica.led_term) for replica in leaders]
         if situation == self._situation and state.now_us < self._next_us:
             return
         previous, self._steps = self._steps, {}
@@ -127,7 +127,7 @@ class RetentionEnforcer:
         state = self._state
         for context, max_age_us, max_events in cluster_map.retentions.values():
             limits = [Retention(context, max_events=max_events)] if max_events else []
-            if max_age_us and replica.retention_time_us:
+            if max_age_us:
                 limits.append(Retention(context, max_age_us))
             for limit in limits:
                 step = previous.get((replica.partition, limit))
@@ -154,13 +154,15 @@ class RetentionEnforcer:
 
     # Warnings.
 
-    def _warn(self, leaders: list[DataPartition], cluster_map: ClusterMap) -> None:
+    def _warn(self, leaders: list[DataPartition], cluster_map: ClusterMap, *, limits_age: bool) -> None:
         state = self._state
         lines = []
-        if state.now_us < self._paused_until_us and any(each.max_age_us for each in cluster_map.retentions.values()):
+        # A node that has just started has not heard the others' retention clocks yet.
+        if limits_age and (jump_us := self._clock.suspicious_jump_us) and self._is_map_confirmed():
             lines.append(
-                f"its clock has jumped forward by {format_age(self._jump_us // 1_000_000)}, so retention by age is "
-                "paused for an hour: if the time is wrong, correct it before events expire early"
+                f"its clock has jumped forward by {format_age(jump_us // 1_000_000)}, or the cluster was down for so "
+                "long; retention by age ignores that for an hour: if the time is wrong, correct it before events "
+                "expire early"
             )
         lagging: set[tuple[str, str]] = set()
         for replica in leaders:

@@ -44,6 +44,7 @@ def report(state: State) -> PeerStatus:
         state.activity.report(state.now_us),
         state.last_backup.timestamp(state.wall_us),
         state.deletions,
+        state.retention_time_us,
     )
 
 

@@ -19,9 +19,13 @@ from rewind_node.partition.appender import Appender
 from rewind_node.partition.expiry import watermark_up_to
 from rewind_node.partition.uncommitted_state import UncommittedState
 from rewind_node.placement import controller
+from rewind_node.storage import layout
+from rewind_node.trackers import retention_clock
+from rewind_node.trackers.retention_clock import RetentionClock
 
 DEFAULT = 1
 STEP_MS = 3_000
+YEAR_US = 365 * 86_400_000_000
 DELETE = DeletionRequest(Tombstone.DELETED)
 
 
@@ -148,7 +152,7 @@ def a_leader_with_a_stale_map_expires_nothing(script: Script) -> None:
     assert (script.replica.leading, script.expired) == (True, 0)
 
 
-def a_jump_of_all_clocks_pauses_retention_by_age(script: Script) -> None:
+def a_jump_of_all_clocks_expires_nothing(script: Script) -> None:
     script.ask_controller(SetRetention, "default", 100_000_000, 0)
 
     for host in script.cluster.hosts:
@@ -156,7 +160,46 @@ def a_jump_of_all_clocks_pauses_retention_by_age(script: Script) -> None:
     script.cluster.turns(3 * STEP_MS)
 
     assert script.expired == 0
-    assert "retention by age is paused" in script.leader.state.warnings["retention"][0]
+    assert "retention by age ignores that for an hour" in script.leader.state.warnings["retention"][0]
+
+
+def restart(script: Script, hosts: list[Any], ahead_us: int) -> None:
+    script.cluster.turns(300)
+    for host in hosts:
+        host.crash()
+    for host in hosts:
+        host.wall_ahead_us = ahead_us
+        host.start()
+    script.cluster.turns(2_500 + STEP_MS + 500)
+    script.leader = script.cluster.await_leader(1)
+
+
+def clocks_that_are_ahead_at_a_start_expire_nothing_even_after_another_start(script: Script) -> None:
+    script.ask_controller(SetRetention, "default", 100_000_000, 0)
+
+    for _ in range(2):
+        restart(script, script.cluster.hosts, YEAR_US)
+
+        assert script.expired == 0
+        assert "by 365 d" in script.leader.state.warnings["retention"][0]
+
+
+def a_node_that_was_down_takes_the_time_from_one_that_was_not(script: Script) -> None:
+    script.ask_controller(SetRetention, "default", 100_000_000, 0)
+    for ahead_us in (40_000_000, 80_000_000):  # The simulated time begins near 0, and these steps are no jumps.
+        for host in script.cluster.hosts:
+            host.wall_ahead_us = ahead_us
+        script.cluster.turns(1_300)
+    host = script.followers[0]
+    host.crash()
+    host.engine.put(layout.NODE, [(b"retention-clock", b"corrupt, which counts as the earliest time")])
+    host.engine.commit()
+
+    host.start()
+    script.cluster.turns(2_500)
+
+    assert host.state.retention_time_us > host.state.wall_us - 1_000_000
+    assert "retention" not in host.state.warnings
 
 
 def a_clock_that_is_corrected_within_a_step_expires_nothing(script: Script) -> None:
@@ -210,10 +253,20 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
         "if step is None or self._log(replica, context, min(step.position, due)):",
         "if step is None or self._log(replica, context, step.position):",
     ),
-    a_jump_of_all_clocks_pauses_retention_by_age: (
-        RetentionEnforcer._read_clock,
-        "return 0 if now_us < self._paused_until_us else time_us",
-        "return time_us",
+    a_jump_of_all_clocks_expires_nothing: (
+        RetentionClock.read,
+        "return now_us + self._offset_us",
+        "return wall_us",
+    ),
+    clocks_that_are_ahead_at_a_start_expire_nothing_even_after_another_start: (
+        RetentionClock.__init__,
+        "stored_us = _load(store)",
+        "stored_us = None",
+    ),
+    a_node_that_was_down_takes_the_time_from_one_that_was_not: (
+        RetentionClock.read,
+        "self._offset_us = max([self._offset_us, *(other_us - now_us for other_us in others_us)])",
+        "pass",
     ),
 }
 
@@ -230,6 +283,21 @@ def test_the_script_finds_its_planted_bug(make_cluster: Any, script: Callable[[S
         prepared = Script(make_cluster)
         with pytest.raises(AssertionError):
             script(prepared)
+
+
+def test_retention_follows_a_jump_in_the_end(make_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention_clock, "HOLD_US", 1_000_000)
+    script = Script(make_cluster)
+    script.ask_controller(SetRetention, "default", 100_000_000, 0)
+
+    for host in script.cluster.hosts:
+        host.wall_ahead_us = YEAR_US
+    script.cluster.until(lambda: script.expired == 2, 4 * STEP_MS)
+    script.ask_controller(SetRetention, "default", 0, 0)
+    script.cluster.turns(1_500)
+
+    assert "retention" not in script.leader.state.warnings
+    assert script.leader.state.store.node_value(retention_clock.RETENTION_CLOCK_KEY) is None
 
 
 def test_a_deleted_context_loses_its_events_and_marks_for_good(make_cluster: Any) -> None:

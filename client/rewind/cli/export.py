@@ -19,10 +19,15 @@ from rewind.cli.times import parse_time
 from rewind.core.rows import Filter
 from rewind.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from rewind.events import Event
+from rewind.tokens import parse_token
 from rewind_cluster.util.formatting import partition_list
 from rewind_cluster.util.terminal import escape_error
 
 CHECKED_STREAMS_MAX = 100_000  # An export by prefix checks this many streams for missing events, in some 15 MB.
+EVENTS_MISSING = (
+    "events were deleted or have expired, so a copy may get other versions and positions;\n"
+    "marks and checkpoints that refer to this context would skip work: to move it, use a backup"
+)
 TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; an ISO date without dashes has eight.
 
 
@@ -82,7 +87,7 @@ def _export_now(store: Store, stream: str | None, prefix: str) -> None:
     is_whole = stream is None and not prefix
     # Marks are read first, because a mark that is ahead of the exported events would make its consumer skip work.
     marks = _marks(store) if is_whole else {}
-    _write_events(_events(store, stream, prefix), stream, prefix)
+    _check_complete(store, _write_events(_events(store, stream, prefix), stream, prefix), stream)
     _write_marks(marks)
     if is_whole and _marks(store) != marks:
         _warn(
@@ -105,7 +110,7 @@ def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:
 
 def _export_until(store: Store, stream: str | None, prefix: str, until: datetime | int) -> None:
     events = store.read_all(prefix=prefix, until=until) if stream is None else _stream_until(store, stream, until)
-    _write_events(events, stream, prefix)
+    _check_complete(store, _write_events(events, stream, prefix), stream)
     if stream is None and not prefix and _marks(store):
         _warn("the context's marks were left out: they have no history, and would be ahead of the exported events")
 
@@ -123,9 +128,10 @@ def _export_reachable(store: SurvivingReplicas, stream: str | None, prefix: str)
     replicas = store.best_replicas(partitions, with_marks=stream is None and not prefix)
     missing = set(partitions)
     marks: dict[str, int] = {}
+    is_complete = True
     for partition, replica in sorted(replicas.items()):
         try:
-            _write_events(
+            is_complete &= _write_events(
                 store.events_of(replica, event_filter) if stream is None else store.stream_of(replica, stream),
                 stream,
                 prefix,
@@ -136,6 +142,8 @@ def _export_reachable(store: SurvivingReplicas, stream: str | None, prefix: str)
             missing.remove(partition)
             marks |= replica.marks
     _write_marks(dict(sorted(marks.items())))
+    if not is_complete or store.has_expired(replicas.values()):
+        _warn(EVENTS_MISSING)
     _warn("the newest events may be missing: no leader has confirmed that the replicas are up to date")
     if missing:
         raise Unavailable(
@@ -151,8 +159,8 @@ def _marks(store: Store) -> dict[str, int]:
         return {}
 
 
-def _write_events(events: Iterable[Event], stream: str | None, prefix: str) -> None:
-    """Write events, and warn if their numbers show that some are missing."""
+def _write_events(events: Iterable[Event], stream: str | None, prefix: str) -> bool:
+    """Write events, and return False if their numbers show that some are missing."""
     write = json_writer()
     is_whole = stream is None and not prefix
     # A whole context has consecutive positions in each partition, and each stream has consecutive versions. So unless
@@ -166,11 +174,24 @@ def _write_events(events: Iterable[Event], stream: str | None, prefix: str) -> N
             counts[key] += 1
             is_complete = is_complete and counts[key] == number
     sys.stdout.flush()
-    if not is_complete:
-        _warn(
-            "events were deleted or have expired, so a copy gets other versions and positions;\n"
-            "marks and checkpoints that refer to this context would skip work: to move it, use a backup"
-        )
+    return is_complete
+
+
+def _check_complete(store: Store, has_no_holes: bool, stream: str | None) -> None:
+    """Warn if events are missing. A stream or a partition that has expired whole leaves no hole, so ask for that."""
+    if not has_no_holes or _has_expired(store, stream):
+        _warn(EVENTS_MISSING)
+
+
+def _has_expired(store: Store, stream: str | None) -> bool:
+    """Return whether a new reader starts beyond the first position, in a stream's partition or else in any."""
+    try:
+        reader = store.read_all(limit=0)
+        list(reader)
+    except (DeadlineExceeded, Unavailable):  # Only a context with retention needs an answer from the leaders.
+        return True
+    _, starts = parse_token("checkpoint", reader.checkpoint)
+    return any(starts.values()) if stream is None else starts.get(store.partition_of(stream), 0) > 0
 
 
 def _write_marks(marks: Mapping[str, int]) -> None:

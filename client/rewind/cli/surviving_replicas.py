@@ -4,7 +4,7 @@ The reachable replicas may differ by much, because one can have been down for da
 partition is read from the one that has the most events. *Marks* are the named numbers that appends can advance.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -16,6 +16,7 @@ from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
 from rewind.core.request_types import ContextRange, ReadConsistency
 from rewind.core.requests import Request
 from rewind.core.rows import Filter
+from rewind.core.seek import seek_oldest
 from rewind.errors import DeadlineExceeded, ProtocolError, Unavailable
 from rewind.events import Context, Event
 from rewind.tokens import make_token
@@ -76,6 +77,15 @@ class SurvivingReplicas(Store):
         found = [Replica(key[1], key[0], position, marks.get(key, {})) for key, position in positions.items()]
         # Marks only rise and can be set without events, so they decide between replicas with the same events.
         return {each.partition: each for each in sorted(found, key=lambda it: (it.position, sum(it.marks.values())))}
+
+    def has_expired(self, replicas: Iterable[Replica]) -> bool:
+        """Return whether events of the context have expired at one of these replicas."""
+        origin, timeout_us = self._calls.origin, self.node_timeout_us
+        if origin.context not in self._engine.core.routing.expiring:
+            return False
+        keys = [(each.node_id, each.partition) for each in replicas]
+        starts = self._ask({key: seek_oldest(origin, key[1], ANY_REPLICA, timeout_us) for key in keys})
+        return any(start.expired for start in starts.values())
 
     def events_of(self, replica: Replica, event_filter: Filter) -> Iterator[Event]:
         """Yield a replica's undeleted events. Raises `DeadlineExceeded` if it stops answering."""

@@ -2,13 +2,17 @@
 
 import json
 import sys
+import time
+from datetime import UTC, datetime, timedelta
 
 import click
 import pytest
+from both_shells import PAUSE_S
 
 import rewind
 from rewind import NewEvent
 from rewind.cli import program
+from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
 
 
@@ -97,6 +101,21 @@ def test_an_export_warns_only_if_events_are_missing(run, store, what):
     assert complete[2] == ""
     assert [line["type"] for line in lines(truncated)] == ["Said", "$truncated"]
     assert "would skip work" in truncated[2]
+
+
+def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 300_000)
+    store.set_retention("default", max_age=timedelta(days=1))
+    assert run("export")[2] == ""
+    store.set_retention("default", max_age=timedelta(milliseconds=1))
+    while store.version("person"):
+        time.sleep(PAUSE_S)
+
+    for how in ((), ("--consistency", "any"), ("--until", datetime.now(UTC).isoformat())):
+        for what in ((), ("person",), ("--prefix", "per")):
+            code, output, errors = run("export", *what, *how)
+
+            assert (code, output, errors.count("would skip work")) == (0, "", 1), (what, how)
 
 
 @pytest.mark.parametrize(

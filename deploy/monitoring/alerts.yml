@@ -74,6 +74,14 @@ groups:
         annotations:
           summary: "the last backup of {{ $labels.job }} is over an hour old: check the log of `rewind backup run`"
 
+      - alert: RewindDeletionOverdue
+        # This is a day more than the default of `defrag-every`. Change it with that setting.
+        expr: max by (job) (rewind_deletion_waiting_seconds) > 8 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "data deleted over eight days ago is still in files of {{ $labels.job }}: `rewind deletions` says why"
+
       - alert: RewindOverloaded
         expr: rate(rewind_refusals_total{reason="overloaded"}[2m]) > 0
         for: 10m

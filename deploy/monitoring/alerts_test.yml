@@ -195,6 +195,20 @@ tests:
             exp_annotations: {summary: "the last backup of rewind is over an hour old: check the log of `rewind backup run`"}
       - {alertname: RewindBackupOld, eval_time: 75m, exp_alerts: []}
 
+  - name: an overdue deletion fires one alert for the cluster, and one that waits for the weekly run fires none
+    interval: 1m
+    input_series:
+      - {series: 'rewind_deletion_waiting_seconds{job="rewind", instance="a"}', values: "690000+60x40 0x10"}
+      - {series: 'rewind_deletion_waiting_seconds{job="rewind", instance="b"}', values: "690000+60x40 0x10"}
+    alert_rule_test:
+      - {alertname: RewindDeletionOverdue, eval_time: 19m, exp_alerts: []}
+      - alertname: RewindDeletionOverdue
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind}
+            exp_annotations: {summary: "data deleted over eight days ago is still in files of rewind: `rewind deletions` says why"}
+      - {alertname: RewindDeletionOverdue, eval_time: 45m, exp_alerts: []}
+
   - name: leaders that never rest are told
     interval: 1m
     input_series:

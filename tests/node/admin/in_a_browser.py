@@ -28,6 +28,9 @@ def nodes(tmp_path_factory) -> Iterator[LocalCluster]:
             store.append("long", [NewEvent("Counted", b'{"n":%d}' % (2**63 + number)) for number in range(1, 61)])
             with store.group("mailer") as group:
                 next(iter(group)).park("no address")
+            store.append("person", [NewEvent("Said", word) for word in (b"one", b"two", b"three")])
+            store.erase("person", [3])
+            store.truncate_stream("person", 2, force=True)
             store.append(MARKUP, NewEvent(MARKUP, f"{MARKUP}\u202e".encode(), metadata={MARKUP: MARKUP}))
             store.append("W" * 255, NewEvent("W" * 255, BINARY))
             for append in [store.submit(f"order-{number}", NewEvent("Placed", b"")) for number in range(10_000)]:
@@ -91,6 +94,21 @@ def test_a_stream_is_read_and_an_event_has_an_address_and_keeps_its_numbers(page
     page.reload()
 
     expect(page.locator("pre")).to_have_text(f'{{ "n": {2**63 + 7} }}')
+
+
+def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
+    page.goto("#events?stream=person")
+    expect(page.locator("summary")).to_contain_text(["$truncated", "$erased", "erased", "two"])
+    expect(page.locator("#events .hint")).to_have_text("Earlier events were deleted or have expired.")
+
+    waiting = [{"partition": 1, "since": "2020-01-01T00:00:00.000000Z", "stage": "no-space", "nodes": ["n2"]}]
+    page.route(
+        "**/api/status",
+        lambda route: route.fulfill(json=page.request.get("/api/status").json() | {"deletions": {"waiting": waiting}}),
+    )
+    page.goto("#")
+    expect(page.locator("#partitions")).to_contain_text("deleted data waits for disk space (n2)")
+    expect(page.locator("#figures")).to_contain_text("deleted datawaits")
 
 
 def test_text_stays_text(page):

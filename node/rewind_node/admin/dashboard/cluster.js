@@ -9,6 +9,9 @@ const NOTICES = { // headings, by field of the status
   notes: ["Notes", ""],
   security: ["Security", "See deploy/SECURITY.md."],
 };
+const DELETION_STAGES = {
+  compaction: "compaction", defrag: "defragmentation", move: "a move", "no-space": "disk space", down: "a node that is down",
+};
 const nodeName = node => visible(node.former ? `former ${node.name}` : node.name);
 const isAway = node => node.state === "down" || node.state === "unresponsive";
 const seen = {status: null, throughput: null, pointer: null};
@@ -122,6 +125,10 @@ function entryRate(partition, status) {
 function partitionRow(partition, status) {
   const name = cell("partition", partition.leader == null ? "bad" : "", partition.partition || "0 · control");
   if (partition.work) name.append(element("div", "quiet wide", partition.work));
+  for (const {stage, nodes} of status.deletions.waiting.filter(row => row.partition === partition.partition)) {
+    const where = nodes.length ? ` (${visible(nodes.join(", "))})` : "";
+    name.append(element("div", "quiet wide", `deleted data waits for ${DELETION_STAGES[stage] ?? stage}${where}`));
+  }
   return element("tr", "", name,
     cell("size", "", bytes(partition.bytes)),
     cell("term", "", number(partition.term)),
@@ -141,7 +148,7 @@ function health({error, partitions, attention, work}) {
 
 function showFigures() {
   if (!seen.status || !seen.throughput) return;
-  const {partitions, groups, backup} = seen.status, nodes = seen.status.nodes.filter(node => !node.former);
+  const {partitions, groups, backup, deletions} = seen.status, nodes = seen.status.nodes.filter(node => !node.former);
   const up = nodes.filter(node => !isAway(node)).length;
   const commits = nodes.map(node => node.activity?.commit_ms).filter(value => value != null);
   fill("figures", [
@@ -150,7 +157,13 @@ function showFigures() {
     fact("commit, slowest node", commits.length ? milliseconds(Math.max(...commits)) : UNKNOWN),
     fact("data, one copy", bytes(sum(partitions.map(partition => partition.bytes)))),
     fact("lag of all groups", groups.length ? number(sum(groups.map(group => group.lag))) : UNKNOWN),
-    fact("last backup", backup ? `${duration(backup.age_s)} ago` : "none")]);
+    fact("last backup", backup ? `${duration(backup.age_s)} ago` : "none"),
+    fact("deleted data", deletionsText(deletions.waiting))]);
+}
+
+function deletionsText(waiting) {
+  const oldest = Math.min(...waiting.map(row => Date.parse(row.since)));
+  return waiting.length ? `waits ${duration(Math.max(0, Date.now() - oldest) / 1000)}` : "none left";
 }
 
 function notice(lines, [heading, hint]) {

@@ -5,6 +5,7 @@ const DEPTH_MAX = 20, HEX_BYTES_MAX = 4096, HEX_LINE_BYTES = 16;
 const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g;
 
 const isText = event => event.text != null && !event.text.includes("\0");
+const isErased = event => !event.bytes && /^[0-]+$/.test(event.id); // an erased event has no data and the nil ID
 const hexOf = data => Array.from(data, byte => hex(byte, 2)).join(" ");
 const dataOf = event => event.text != null ? new TextEncoder().encode(event.text)
   : Uint8Array.from(atob(event.base64), character => character.charCodeAt(0));

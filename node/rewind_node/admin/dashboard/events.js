@@ -67,10 +67,11 @@ async function eventRows(query) {
   const answer = await read("events", query), place = here();
   if (answer.error) return failure(answer, () => eventRows(query));
   if (place.context === query.context && place.stream === query.stream) {
-    find("length").textContent = `${counted(answer.version, "event")} · ${query.context} · partition ${answer.partition}`;
+    find("length").textContent = `version ${number(answer.version)} · ${query.context} · partition ${answer.partition}`;
   }
   const rows = answer.events.map(event => eventRow(event, {...query, version: event.version}));
   if (answer.more) rows.push(more("Older events", () => eventRows({...query, version: answer.events.at(-1).version - 1})));
+  else if (answer.events.at(-1)?.version !== 1) rows.push(hint("Earlier events were deleted or have expired."));
   return rows;
 }
 
@@ -78,7 +79,7 @@ function eventRow(event, query) {
   const row = element("details", "", element("summary", "",
     element("span", "quiet", number(event.version)),
     element("b", "", named(event.type)),
-    element("code", "", preview(event)),
+    isErased(event) ? element("i", "quiet", "erased") : element("code", "", preview(event)),
     element("time", "quiet", new Date(event.time).toLocaleString("sv")))); // ISO format, in the browser's time zone
   row.addEventListener("toggle", async () => row.append(...await eventView(query)), {once: true});
   row.open = event.version === Number(here().version);

@@ -4,6 +4,8 @@ from typing import Any
 
 from simulator.faults import changes
 
+from rewind_node.core.node import SYNC_DELAY_US
+
 PARTITION = 1
 
 
@@ -67,3 +69,18 @@ def test_a_damaged_replica_is_repaired_from_a_leader_that_joined_after_the_boots
 
     world.until(lambda: world.traced("has been repaired", f"host={victim.name}"))
     assert not victim.node.state.repairs
+
+
+def test_a_node_does_not_spin_when_its_delayed_writes_were_committed_by_other_work(bootstrapped: Any) -> None:
+    world, host = bootstrapped, bootstrapped.hosts[0]
+    node, store = host.node, host.node.state.store
+    world.wait(1_000_000)
+    world.until(lambda: not host.busy)
+    host.operate(lambda: store.put_node_value("unimportant", b"x"))
+    host.wake()
+    world.until(lambda: node._sync_us is not None and not host.busy, poll_us=100)
+
+    host.operate(store.commit)  # The end of a repair does this, for example.
+    world.wait(2 * SYNC_DELAY_US)
+
+    assert node.deadline_us > node.state.now_us

@@ -362,6 +362,8 @@ class Node:
             if self._sync_us is None:
                 self._sync_us = state.now_us + SYNC_DELAY_US
             must_commit = self._sync_us <= state.now_us
+        else:
+            self._sync_us = None  # Otherwise a deadline with nothing left to commit would keep the loop spinning.
         if must_commit:
             self._sync_us = None
             state.stored_clock.renew(state.clock.latest)

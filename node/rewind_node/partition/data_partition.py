@@ -397,7 +397,7 @@ class DataPartition(Replica):
         elif isinstance(message, GetPosition):
             self._serve_position(client, message)
         elif isinstance(message, FindTime):
-            after = self._ranges.position_at(self.index, message.context, self._timestamp_of(message))
+            after = self._find_time(message)
             position = self.index.position(message.context)
             self._outbox.send(client, TimeIs(message.request, after, position, self._clock.latest))
             self._outbox.charge(ENTRY_COST_BYTES * position.bit_length())
@@ -406,15 +406,19 @@ class DataPartition(Replica):
         else:
             self._serve_names(client, message)
 
-    def _timestamp_of(self, message: FindTime) -> int:
-        """Return the timestamp to search for: the requested one, or the checkpoint limit of the named ancestor.
+    def _find_time(self, message: FindTime) -> int:
+        """Return the position at the requested timestamp, or at the checkpoint limit of the named ancestor.
 
-        If this cluster does not descend from the named one, the limit is 0: none of its checkpoints is valid here.
+        The limit is 0 if this cluster does not descend from the named one, because none of its checkpoints is valid
+        here. It is also 0 once later events have expired, because its position is then unknown.
         """
-        if not message.ancestor:
-            return message.timestamp
-        ancestors = self._map.bootstrap_record.ancestors
-        return next((each.limits[self.partition] for each in ancestors if each.cluster_id == message.ancestor), 0)
+        timestamp = message.timestamp
+        if message.ancestor:
+            limits = {each.cluster_id: each.limits[self.partition] for each in self._map.bootstrap_record.ancestors}
+            timestamp = limits.get(message.ancestor, 0)
+            if timestamp < self.index.deletions.watermark(message.context).timestamp:
+                return 0
+        return self._ranges.position_at(self.index, message.context, timestamp)
 
     def _serve_position(self, client: Client, message: GetPosition) -> None:
         position = self.index.position(message.context)

@@ -7,6 +7,8 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Retention
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
+from rewind_cluster.ranges import FindTime
+from rewind_node.core import retention
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.recovery import command
 from rewind_node.recovery.log_report import read_log_report
@@ -16,9 +18,9 @@ from rewind_node.storage.store import Store
 POLICY, NO_LIMITS = Retention(1, 30 * 86_400_000_000, 500), Retention(1)
 
 
-def set_policy(cluster):
+def set_policy(cluster, policy=POLICY):
     answers = []
-    cluster.await_leader(CONTROL).state.control.change(lambda: [POLICY], lambda *answer: answers.append(answer))
+    cluster.await_leader(CONTROL).state.control.change(lambda: [policy], lambda *answer: answers.append(answer))
     cluster.until(lambda: answers)
 
 
@@ -71,3 +73,25 @@ def test_a_recovery_ends_retention_also_for_a_later_restore_and_it_can_be_set_ag
     assert state.map.retentions == {1: NO_LIMITS}
     set_policy(site.cluster)
     assert state.map.retentions == {1: POLICY}
+
+
+def test_expiry_does_not_move_the_checkpoint_limit_into_the_new_clusters_events(site, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 500_000)
+    stream = site.stream_in(1)
+    site.append(stream, "a", "b")
+    restore(site, no_retention=False)
+    site.await_service()
+    site.append(stream, "c", "d", "e", "f")
+    leader = site.cluster.await_leader(1)
+
+    def checkpoint_limit():
+        client = site.client()
+        client.hello(leader)
+        return client.ask(leader, FindTime, 1, 1, 0, True, 0, client.deadline_us, site.old_id)[0].after
+
+    assert checkpoint_limit() == 2
+
+    set_policy(site.cluster, Retention(1, max_events=1))
+    site.cluster.until(lambda: leader.state.replicas[1].index.deletions.watermark(1).position == 5)
+
+    assert checkpoint_limit() == 0

@@ -4,7 +4,9 @@ from collections.abc import Callable
 from uuid import UUID
 
 import pytest
-from simulator.machines import ClientMachine, Host, Machine
+from simulator.clients.client_machine import ClientMachine
+from simulator.host import Host
+from simulator.machine import Machine
 from simulator.network import CALM
 from simulator.plan import Shape
 from simulator.world import POLL_US, World

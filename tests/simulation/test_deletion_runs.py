@@ -1,70 +1,169 @@
-"""Deletions and retention under faults. `DELETION_SEEDS` sets the number of runs."""
+"""Deletion runs: a few seeds are clean and exercise what they are for, and their checks find planted bugs."""
 
-import os
 from collections import Counter
+from dataclasses import replace
+from functools import cache
+from typing import Any
 
 import pytest
-from histories.gone_before import NOT_GONE
+from histories.gone_before import NOT_GONE, find_remains
+from histories.uncompacted import LoggedEvent, UncompactedLogs
 from planted.gone import PLANTS
 from planted.plant import Change, Plant, planted
-from simulator.clients.deletion_runs import run_with_deletions
+from simulator import findings
+from simulator.deletions.plans import FIRST_SEED, KINDS
+from simulator.disasters.plans import BACKUP, LOST_MAJORITY, TOTAL_LOSS
+from simulator.network import CALM
+from simulator.plan import Operation, Plan, from_json
+from simulator.profiles import draw_plan
+from simulator.run import Outcome, run
 
+from rewind.core import expiry
+from rewind.engine.deleting import StreamDeletion
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.append_validation import AppendValidator
 from rewind_node.partition.range_reader import RangeReader
 
-SEEDS = int(os.environ.get("DELETION_SEEDS", "3"))
+
+def write(at_s: float, *streams: str) -> tuple[float, str, dict[str, Any]]:
+    return at_s, "write", {"streams": dict.fromkeys(streams, 2), "expected": "any"}
 
 
-def test_histories_with_deletions_are_linearizable() -> None:
+def remove(at_s: float, stream: str, tombstone: str, *, force: bool = True) -> tuple[float, str, dict[str, Any]]:
+    return at_s, "remove", {"stream": stream, "tombstone": tombstone, "back": 0, "force": force, "expected": "any"}
+
+
+def made_plan() -> Plan:
+    """Return a plan without faults, in which a group and a subscription rest while their events are deleted."""
+    resting = {"work_ms": 0, "open_ms": 150, "rest_ms": 10_000, "skip_expired": False}
+    read = {"stream": "cart-1", "what": "range", "fresh": True, "node": None}
+    scheduled = [
+        (0.9, "join", resting | {"group": "billing", "window": 4, "failures": 0}),
+        (
+            0.9,
+            "follow",
+            resting | {"ordered": False, "stream": "", "types": None, "after": "oldest", "window_bytes": 0},
+        ),
+        (0.9, "retain", {"max_age_ms": 0, "max_events": 3}),
+        write(1.2, "cart-1", "cart-2", "cart-3"),
+        (1.25, "query", read),
+        remove(1.3, "cart-1", "$erased"),
+        remove(1.3, "cart-2", "$truncated"),
+        remove(1.3, "cart-3", "$deleted", force=False),
+        (1.35, "query", read),
+        write(1.4, "cart-4", "cart-5"),
+        (2.6, BACKUP, {"full": True, "keep_ms": None, "full_every_ms": 1_000_000}),
+    ]
+    shape = replace(draw_plan(FIRST_SEED).shape, late_nodes=0, partitions=1, network=CALM, duration_us=2_800_000)
+    operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
+    return Plan(4, shape, (), tuple(operations))
+
+
+@cache
+def clean_run() -> Outcome:
+    return run(made_plan())
+
+
+def test_the_seeds_are_clean_and_exercise_deletions() -> None:
     counts: Counter[str] = Counter()
-    for number in range(SEEDS):
-        findings, logged = run_with_deletions(number)
-        counts += logged
+    for seed in range(FIRST_SEED + 1, FIRST_SEED + 4):
+        outcome = run(draw_plan(seed))
+        counts.update(outcome.counts["cluster"])
 
-        assert findings == [], f"run {number}"
-    assert min(counts["DELETION"], counts["WATERMARK"], counts["SNAPSHOT"], counts["GONE"]) > 0
+        assert not outcome.findings, f"see its report with: python tests/support/simulate.py --seed {seed}"
+    wanted = ("events removed", "events erased", "compactions", "replicas moved or recreated", "recovery points")
+    assert [name for name in wanted if not counts[name]] == []
+
+
+def test_the_seeds_have_every_operation_and_some_disasters() -> None:
+    plans = [draw_plan(seed) for seed in range(FIRST_SEED, FIRST_SEED + 100)]
+
+    assert {each.kind for plan in plans for each in plan.operations} >= {*KINDS, BACKUP}
+    assert {each.kind for plan in plans for each in plan.faults} >= {LOST_MAJORITY, TOTAL_LOSS}
+
+
+def test_the_made_plan_is_clean_and_takes_the_same_course_when_stored() -> None:
+    outcome = clean_run()
+
+    assert not outcome.findings
+    wanted = (
+        "subscriptions overtaken",
+        "groups overtaken",
+        "deletions refused for a group",
+        "restores of compacted logs",
+    )
+    assert [name for name in wanted if not outcome.counts["cluster"].get(name)] == []
+    assert run(from_json(made_plan().to_json())).trace_hash == outcome.trace_hash
 
 
 MUTATIONS = {
-    "ranges are served from the cache as they were logged": Change(
-        RangeReader._entries,
-        """
-        - runs, cost = self._runs(index.partition, context, row)
-        + if (index.partition, row.index, row.first_position) in self._recent:
-        +     yield self._runs(index.partition, context, row)
-        +     first, expected = False, row.first_position - 1 if reverse else row.last_position + 1
-        +     if expected <= expired:
-        +         return
-        +     continue
-        + runs, cost = self._runs(index.partition, context, row)
-        """,
+    "ranges are served as they were logged": (
+        findings.WRONG_ANSWER,
+        Change(
+            RangeReader._entries,
+            """
+            - _hide(index, context, runs, cost) if index.deletions.may_affect(context, row.index) else (runs, cost)
+            + (runs, cost)
+            """,
+        ),
     ),
-    "a deletion of the newest version is refused": Change(
-        AppendValidator._validate_deletion,
-        """
-        - if validated.mismatch is None and version < request.version_needed:
-        + if validated.mismatch is None and version <= request.version_needed:
-        """,
+    "a deletion of the newest version is refused": (
+        findings.WRONG_ANSWER,
+        Change(
+            AppendValidator._validate_deletion,
+            """
+            - if validated.mismatch is None and version < request.version_needed:
+            + if validated.mismatch is None and version <= request.version_needed:
+            """,
+        ),
     ),
-    "events expire before they are due": Change(
-        RetentionEnforcer._log,
-        """
-        - watermark = watermark_up_to(replica.index, self._state.store, context, position)
-        + watermark = watermark_up_to(replica.index, self._state.store, context, replica.index.position(context))
-        """,
+    "events expire before they are due": (
+        findings.EXPIRED_EARLY,
+        Change(
+            RetentionEnforcer._log,
+            """
+            - watermark = watermark_up_to(replica.index, self._state.store, context, position)
+            + watermark = watermark_up_to(replica.index, self._state.store, context, replica.index.position(context))
+            """,
+        ),
     ),
+    "an overtaken reader is not told": (
+        findings.SUBSCRIPTION_MISSES,
+        Change(
+            expiry.check_overtaken,
+            """
+            - if not passed:
+            + if True:
+            """,
+        ),
+    ),
+    "a deletion does not wait for groups": (
+        findings.GROUP_MISSES,
+        Change(
+            StreamDeletion._wait_for_groups,
+            """
+            - if not behind:
+            + if True:
+            """,
+        ),
+    ),
+    "gone by compaction": (NOT_GONE, next(each.changes[0] for each in PLANTS if each.name == "gone by compaction")),
 }
 
 
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_planted_bug_is_found(name: str) -> None:
-    with planted(Plant(name, "", "", 0, (), (MUTATIONS[name],))):
-        assert any(run_with_deletions(number)[0] for number in range(3))
+    kind, change = MUTATIONS[name]
+
+    with planted(Plant(name, "", "", 0, (), (change,))):
+        outcome = run(made_plan())
+
+    assert kind in {finding.kind for finding in outcome.findings}
 
 
-def test_data_that_counts_as_gone_without_a_defragmentation_is_found() -> None:
-    with planted(next(plant for plant in PLANTS if plant.name == "gone by compaction")):
-        findings, _ = run_with_deletions(1)
+@pytest.mark.parametrize("part", ["id", "data", "metadata"])
+def test_the_search_for_deleted_bytes_finds_each_part_of_an_event(part: str) -> None:
+    event = LoggedEvent("cart-1", 1, 1, "Added", b"i" * 16, b"some secret data", b"secret metadata")
 
-    assert any(NOT_GONE in finding for finding in findings)
+    assert part in find_remains(b"..." + getattr(event, part) + b"...", [event], UncompactedLogs()).lower()
+    assert not find_remains(b"cart-1 Added", [event], UncompactedLogs())

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from histories.deletion_model import View, Visible
+from histories.deletion_model import View, visible
 from planted.plant import Change, Plant, planted
 
 from rewind.core.rows import Filter, accept_chunk, accept_rows
@@ -108,10 +108,6 @@ class Partition:
             rows = accept_rows(1, frames, after, found.through, Filter(), reverse=reverse, deleted=found.deleted)
             assert visible(rows.events()) == list(view.events)[order]
         assert index.streams.without_deleted(context, index.streams.names(context, "", None, LARGE)) == view.names()
-
-
-def visible(events) -> list[Visible]:
-    return [Visible(event.position, event.stream, event.version, event.data) for event in events]
 
 
 def run_randomly(seed: int) -> None:

@@ -45,5 +45,5 @@ class CompactionChecker:
             yield WRONG_STATE, f"it leads at entry {replica.applied}, before its horizon"
         if (always or now != before) and (replica.compacted or row.horizon):
             yield from self._logs.check_log(replica.store, replica.partition, replica.compacted)
-            if replica.is_complete:
-                yield from self._logs.check_state(replica)
+            if replica.is_complete and replica.applied:
+                yield from self._logs.check_state(replica.index, replica.raft.log.entry(replica.applied).digest)

@@ -5,9 +5,10 @@ It shares no logic with the node's indexes: it keeps every event in a list, and 
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
-from histories.uncompacted import events_of
+from histories.uncompacted import LoggedEvent, events_of, records_of
+from rewind.events import Event
 from rewind_cluster.deletion.records import Deletion, unpack_deletion, unpack_watermark
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.records import RecordKind, iterate_body
@@ -20,6 +21,11 @@ class Visible(NamedTuple):
     stream: str
     version: int
     data: bytes
+
+
+def visible(events: Iterable[Event]) -> list[Visible]:
+    """Return the events that a client has read, in the model's form."""
+    return [Visible(event.position, event.stream, event.version, event.data) for event in events]
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +53,8 @@ class View:
 
     def after(self, entry: Entry, context: int) -> "View":
         """Return the view after an entry. Raises `AssertionError` if its versions do not continue their streams."""
+        if entry.context != context and not records_of(entry, RecordKind.WATERMARK):
+            return self
         view, versions = self, set()
         for (_, position), event in sorted(events_of(entry).items()) if entry.context == context else ():
             assert event.version == view.version(event.stream) + 1, f"entry {entry.index} has {event}"
@@ -79,3 +87,46 @@ def views_of(log: Iterable[Entry], context: int) -> list[View]:
     for entry in log:
         views.append(views[-1].after(entry, context))
     return views
+
+
+@dataclass(slots=True)
+class Lifetime:
+    """An event with the log indexes at which it was logged, and at which it was first removed, erased and expired.
+
+    `removed_by` is the position of the tombstone that has removed it.
+    """
+
+    NEVER: ClassVar[int] = 1 << 62
+
+    position: int
+    event: LoggedEvent
+    logged: int
+    removed: int = NEVER
+    removed_by: int = 0
+    erased: int = NEVER
+    expired: int = NEVER
+
+    def is_missing(self, index: int, *, or_expired: bool) -> bool:
+        """Return whether the event was removed, or perhaps has expired, by a log index."""
+        return self.removed <= index or (or_expired and self.expired <= index)
+
+
+def lifetimes_of(log: Iterable[Entry], context: int) -> dict[int, Lifetime]:
+    """Return the lifetimes of a context's events in an uncompacted log, by position."""
+    found: dict[int, Lifetime] = {}
+    kept: list[Lifetime] = []  # These have not expired. A stream's name may be used again after that.
+    for entry in log:
+        for (_, position), event in sorted(events_of(entry).items()) if entry.context == context else ():
+            kept.append(found.setdefault(position, Lifetime(position, event, entry.index)))
+        for record in records_of(entry, RecordKind.DELETION) if entry.context == context else ():
+            deletion = unpack_deletion(record.payload)
+            own = {each.event.version: each for each in kept if each.event.stream == deletion.stream}
+            for version, each in own.items():
+                if version < deletion.first_version and not each.removed_by:
+                    each.removed, each.removed_by = entry.index, own[deletion.version].position
+                if any(first <= version <= last for first, last in deletion.erased):
+                    each.erased = min(each.erased, entry.index)
+        for watermark in (unpack_watermark(record.payload) for record in records_of(entry, RecordKind.WATERMARK)):
+            while watermark.context == context and kept and kept[0].position <= watermark.position:
+                kept.pop(0).expired = entry.index
+    return found

@@ -1,10 +1,11 @@
-"""The invariant of `gone_before`: no disk of the cluster has an event that was deleted before it."""
+"""The invariant of `gone_before`: no disk has the ID, data or metadata of an event that was deleted before it."""
 
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from histories.uncompacted import deleted_by, events_of
-from rewind_cluster.deletion.erasure import ERASED_ID
+from histories.uncompacted import LoggedEvent, UncompactedLogs, deleted_by, events_of
+from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.placement.deletion_progress import pending_since
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from simulator.world import World
 
 NOT_GONE = "deleted data after gone_before"
+UNIQUE_BYTES = 8  # Shorter values may occur anywhere by chance.
 
 
 class GoneChecker:
@@ -37,30 +39,54 @@ class GoneChecker:
                 )
                 if replica.is_complete and self._answers.get(key) != answer:
                     self._answers[key] = answer
-                    self._search(state, replica, self._deleted_ids(state, replica, since))
+                    self._search(state, replica, since)
 
-    def _deleted_ids(self, state: State, replica: DataPartition, since: int) -> set[bytes]:
-        """Return the IDs of the events that were deleted before `since`, or at any time if that is 0."""
+    def _search(self, state: State, replica: DataPartition, since: int) -> None:
         try:
-            history = self._world.uncompacted._history(replica.raft.log.entry(replica.applied).digest)
+            history = self._world.uncompacted.history(replica.raft.log.entry(replica.applied).digest)
         except DamagedError:
-            return set()
-        deleted = deleted_by([entry for entry in history if not since or entry.timestamp < since])
-        contexts = {context for context, at in state.map.deleted_at.items() if not since or at < since}
-        gone, live = set(), {ERASED_ID}
-        for entry in history:
-            for key, event in events_of(entry).items():
-                is_gone = key in deleted.removed or key in deleted.erased or entry.context in contexts
-                (gone if is_gone else live).add(event.id)
-        return gone - live  # A retry after the retention may write an event again.
-
-    def _search(self, state: State, replica: DataPartition, ids: set[bytes]) -> None:
-        if not ids:
+            return
+        events = gone_events(history, state.map.deleted_at, since)
+        if not events:
             return
         self._world.tally["searches for deleted data"] += 1
         hosts = [host for host in self._world.hosts if host.node_id in state.map.nodes]
         disks = Counter(host.node_id for host in hosts)
         for host in hosts:
             content = host.engine.all_bytes() if disks[host.node_id] == 1 else b""  # The promise covers no clones.
-            if not self.problem and any(each in content for each in ids):
-                self.problem = f"{host.name} has an event of partition {replica.partition} that counts as gone"
+            if not self.problem and (found := find_remains(content, events, self._world.uncompacted)):
+                self.problem = f"{host.name} has {found} of partition {replica.partition}, which counts as gone"
+
+
+def gone_events(history: Sequence[Entry], deleted_at: Mapping[int, int], before: int) -> list[LoggedEvent]:
+    """Return the events of an uncompacted log that were deleted before a timestamp, or at any time if that is 0.
+
+    `deleted_at` has the timestamps at which contexts were deleted.
+    """
+    deleted = deleted_by([entry for entry in history if not before or entry.timestamp < before])
+    contexts = {context for context, at in deleted_at.items() if not before or at < before}
+    gone, live = [], set()
+    for entry in history:
+        for key, event in events_of(entry).items():
+            if key in deleted.removed or key in deleted.erased or entry.context in contexts:
+                gone.append(event)
+            else:
+                live.add(event.id)
+    return [event for event in gone if event.id not in live]  # A retry after the retention may write an event again.
+
+
+def find_remains(content: bytes, events: Sequence[LoggedEvent], logs: UncompactedLogs) -> str:
+    """Describe an ID, data or metadata of these events that occurs in `content` and in no other event, or return ""."""
+    ids = {event.id for event in events}
+    for event in events:
+        for name, value in (("ID", event.id), ("data", event.data), ("metadata", event.metadata)):
+            # A tombstone's data holds no secret, and is the same in many.
+            if len(value or b"") < UNIQUE_BYTES or (event.type.startswith("$") and name == "data"):
+                continue
+            if value in content and not any(
+                value in other.data or value in (other.metadata or b"")
+                for other in logs.events()
+                if other.id not in ids
+            ):
+                return f"the {name} of version {event.version} of stream {event.stream!r}"
+    return ""

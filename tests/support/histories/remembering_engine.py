@@ -34,8 +34,8 @@ class RememberingEngine(MemoryEngine):
         )
 
     def all_bytes(self) -> bytes:
-        """Return all that a search of the files could find of log entries."""
-        return b"\n".join([*self.written, *self.live_entries()])
+        """Return all that a search of the files could find: the values of all tables, and earlier log entries."""
+        return b"\n".join([*self.written, *(row for table in self._tables.values() for row in table.values.values())])
 
     def defragment(self) -> MemoryDefragmentation:
         """Begin a defragmentation."""

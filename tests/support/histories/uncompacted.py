@@ -6,8 +6,10 @@ may and what must be missing follows from that history alone, without the produc
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import NamedTuple
 
 from rewind_cluster.columns import ID_BYTES, unpack_events
@@ -16,7 +18,7 @@ from rewind_cluster.deletion.records import unpack_deletion, unpack_watermark
 from rewind_cluster.entry import MEMBERSHIP, NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import Record, RecordKind, iterate_body, unpack_run
 from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.snapshots import Snapshot
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables
@@ -26,8 +28,10 @@ LIVE_DATA_LOST = "compaction lost live data"
 DELETED_DATA_KEPT = "deleted data in a compacted log"
 WRONG_STATE = "state differs from the uncompacted log's"
 KINDS = (BROKEN_LOG, LIVE_DATA_LOST, DELETED_DATA_KEPT, WRONG_STATE)
+CACHED_ENTRIES = 1_000  # The checks decode the same few hundred entries again and again.
 
 Problem = tuple[str, str]  # Its kind and its description.
+Versions = dict[tuple[int, str], int]  # by context and stream
 EventKey = tuple[int, int]  # An event's context and position.
 
 
@@ -76,6 +80,9 @@ class UncompactedLogs:
         self._entries: dict[bytes, Entry] = {}
         self._by_index: defaultdict[int, list[Entry]] = defaultdict(list)
         self._deleted: dict[bytes, tuple[list[Entry], Deleted]] = {}
+        self._valid: set[bytes] = set()  # These compacted entries have passed the check.
+        self._references: dict[int, tuple[EventIndex, Store, bytes]] = {}  # by partition, with the last digest
+        self._states: dict[bytes, tuple[Snapshot, Versions]] = {}  # by the digest of the last entry
 
     def record(self, entries: Sequence[Entry]) -> None:
         """Keep the original ones of some entries."""
@@ -86,9 +93,9 @@ class UncompactedLogs:
 
     def originals(self, entry: Entry) -> list[Entry]:
         """Return the entries that an entry stands for: itself, unless it is compacted."""
-        return self._history(entry.digest, entry.first_index) if entry.horizon else [entry]
+        return self.history(entry.digest, entry.first_index) if entry.horizon else [entry]
 
-    def _history(self, digest: bytes, first: int = 1) -> list[Entry]:
+    def history(self, digest: bytes, first: int = 1) -> list[Entry]:
         """Return the original entries from index `first` to the one with a digest."""
         history = [self._entries[digest]]
         while history[-1].index > first:
@@ -99,9 +106,9 @@ class UncompactedLogs:
         """Return what is deleted before each snapshot that ends at an index, in a history that has `entry`."""
         found = []
         for last in self._by_index[snapshot]:
-            if [record.payload[1] for record in _records(last, RecordKind.SNAPSHOT)] == [True]:
+            if [record.payload[1] for record in records_of(last, RecordKind.SNAPSHOT)] == [True]:
                 if last.digest not in self._deleted:
-                    history = self._history(last.digest)
+                    history = self.history(last.digest)
                     self._deleted[last.digest] = history, deleted_by(history)
                 history, deleted = self._deleted[last.digest]
                 if entry.index <= snapshot and history[entry.index - 1].digest == entry.digest:
@@ -116,8 +123,10 @@ class UncompactedLogs:
                 yield BROKEN_LOG, f"entry {entry.index} does not continue the log at {index}"
                 return
             index, digest = entry.index + 1, entry.digest
-            if entry.horizon:
-                yield from self._check_compacted(entry)
+            if entry.horizon and bytes(entry.data) not in self._valid:
+                problems = list(self._check_compacted(entry))
+                self._valid.update(() if problems else [bytes(entry.data)])
+                yield from problems
             for deleted in (
                 self._deleted_before(compacted, entry) if entry.event_count and entry.index < compacted else ()
             ):
@@ -142,22 +151,35 @@ class UncompactedLogs:
         for text in min(verdicts, key=len, default=()):
             yield LIVE_DATA_LOST, f"entry {entry.index} with the horizon {entry.horizon} {text}"
 
-    def check_state(self, replica: DataPartition) -> Iterator[Problem]:
-        """Yield the differences between a complete replica's state and the one that the uncompacted log gives."""
-        if not replica.applied:
-            return
-        history = self._history(replica.raft.log.entry(replica.applied).digest)
-        store = Store(MemoryEngine())
-        store.create_partition(replica.partition)
-        store.append_entries(replica.partition, history)
-        reference = EventIndex(replica.partition, store, 0)
-        for entry in history:
+    def check_state(self, index: EventIndex, digest: bytes) -> Iterator[Problem]:
+        """Yield the differences between a complete state and the one that the uncompacted log gives at a digest."""
+        if digest not in self._states:
+            self._states[digest] = self._state_after(index.partition, self.history(digest))
+        snapshot, versions = self._states[digest]
+        if names := snapshot.differences(index.snapshot()):
+            yield WRONG_STATE, f"its {' and '.join(names)} at entry {index.applied} differ"
+        for (context, stream), expected in versions.items():
+            if (version := index.head(context, stream)) != expected:
+                yield WRONG_STATE, f"stream {stream!r} has version {version} at entry {index.applied}"
+
+    def _state_after(self, partition: int, history: Sequence[Entry]) -> tuple[Snapshot, Versions]:
+        """Apply an uncompacted log. If it continues the partition's previous one, only the rest is applied."""
+        reference, store, digest = self._references.get(partition, (None, None, None))
+        if reference is None or reference.applied > len(history) or history[reference.applied - 1].digest != digest:
+            store = Store(MemoryEngine())
+            store.create_partition(partition)
+            reference = EventIndex(partition, store, 0)
+        rest = history[reference.applied :]
+        store.append_entries(partition, rest)
+        for entry in rest:
             reference.apply(entry)
-        if names := reference.snapshot().differences(replica.index.snapshot()):
-            yield WRONG_STATE, f"its {' and '.join(names)} at entry {replica.applied} differ"
-        for context, stream in sorted({(entry.context, run) for entry in history for run in _streams(entry)}):
-            if (version := replica.index.head(context, stream)) != reference.head(context, stream):
-                yield WRONG_STATE, f"stream {stream!r} has version {version} at entry {replica.applied}"
+        self._references[partition] = reference, store, history[-1].digest
+        streams = sorted({(entry.context, event.stream) for entry in history for event in events_of(entry).values()})
+        return deepcopy(reference.snapshot()), {key: reference.head(*key) for key in streams}
+
+    def events(self) -> Iterator[LoggedEvent]:
+        """Yield the events of all entries."""
+        return (event for entry in self._entries.values() for event in events_of(entry).values())
 
 
 def deleted_by(history: Sequence[Entry]) -> Deleted:
@@ -169,13 +191,13 @@ def deleted_by(history: Sequence[Entry]) -> Deleted:
         events = events_of(entry)
         live[entry.context].update(events)
         indexes.update(dict.fromkeys(events, entry.index))
-        for deletion in (unpack_deletion(record.payload) for record in _records(entry, RecordKind.DELETION)):
+        for deletion in (unpack_deletion(record.payload) for record in records_of(entry, RecordKind.DELETION)):
             for key, event in live[entry.context].items():
                 if event.stream == deletion.stream and event.version < deletion.first_version:
                     deleted.removed.add(key)
                 if event.stream == deletion.stream and any(a <= event.version <= b for a, b in deletion.erased):
                     deleted.erased.add(key)
-        for watermark in (unpack_watermark(record.payload) for record in _records(entry, RecordKind.WATERMARK)):
+        for watermark in (unpack_watermark(record.payload) for record in records_of(entry, RecordKind.WATERMARK)):
             for key in [key for key in live[watermark.context] if indexes[key] <= watermark.index]:
                 deleted.removed.add(key)
                 del live[watermark.context][key]
@@ -192,8 +214,8 @@ def _lost(entry: Entry, originals: Sequence[Entry], deleted: Deleted) -> Iterato
         if not (left == event or is_erased or (left is None and key in deleted.removed)):
             yield f"has {left} in place of {event}"
     tombstones = {(event.stream, event.version) for event in kept.values()}
-    deletions = [unpack_deletion(each.payload) for each in _records(originals[-1], RecordKind.DELETION)]
-    kept_deletions = [unpack_deletion(each.payload) for each in _records(entry, RecordKind.DELETION)]
+    deletions = [unpack_deletion(each.payload) for each in records_of(originals[-1], RecordKind.DELETION)]
+    kept_deletions = [unpack_deletion(each.payload) for each in records_of(entry, RecordKind.DELETION)]
     if kept_deletions != [each for each in deletions if (each.stream, each.version) in tombstones]:
         yield "does not have the deletions of its tombstones"
     kept_watermarks = _watermarks([entry])
@@ -203,22 +225,32 @@ def _lost(entry: Entry, originals: Sequence[Entry], deleted: Deleted) -> Iterato
 
 
 def _watermarks(entries: Sequence[Entry]) -> dict[int, int]:
-    records = (record for entry in entries for record in _records(entry, RecordKind.WATERMARK))
+    records = (record for entry in entries for record in records_of(entry, RecordKind.WATERMARK))
     return {each.context: each.index for each in (unpack_watermark(record.payload) for record in records)}
 
 
-def _records(entry: Entry, kind: RecordKind) -> list[Record]:
-    return [record for record in iterate_body(entry.body) if record.kind == kind] if entry.kind is RECORDS else []
+def records_of(entry: Entry, kind: RecordKind) -> Sequence[Record]:
+    """Return an entry's records of one kind."""
+    return _records_by_kind(bytes(entry.body)).get(kind, ()) if entry.kind is RECORDS else ()
 
 
-def _streams(entry: Entry) -> list[str]:
-    return [stream for record in _records(entry, RecordKind.RUN) for stream in unpack_run(record.payload).streams]
+@lru_cache(CACHED_ENTRIES)
+def _records_by_kind(body: bytes) -> Mapping[int, Sequence[Record]]:
+    found: defaultdict[int, list[Record]] = defaultdict(list)
+    for record in iterate_body(body):
+        found[record.kind].append(record)
+    return found
 
 
-def events_of(entry: Entry) -> dict[EventKey, LoggedEvent]:
+def events_of(entry: Entry) -> Mapping[EventKey, LoggedEvent]:
     """Return the events that an entry holds."""
-    found = {}
-    for record in _records(entry, RecordKind.RUN):
+    return _events_of(bytes(entry.data)) if entry.event_count else {}
+
+
+@lru_cache(CACHED_ENTRIES)
+def _events_of(data: bytes) -> Mapping[EventKey, LoggedEvent]:
+    entry, found = Entry.decode(data), {}
+    for record in records_of(entry, RecordKind.RUN):
         run, events = unpack_run(record.payload), unpack_events(record.events)
         offset = 0
         for stream, first, last in zip(run.streams, run.first_versions, run.last_versions, strict=True):

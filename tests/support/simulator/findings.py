@@ -79,6 +79,15 @@ OF_DISASTERS = (
     CONTEXT_REUSED,
     WRONG_CHECKPOINT_LIMIT,
 )
+# Of a context whose events are deleted.
+WRONG_ANSWER = "answer fits no state"
+WRONG_WRITE = "write stored wrongly"
+EXPIRED_EARLY = "events expire early"
+WRONG_DELIVERY = "wrong delivery"
+SUBSCRIPTION_MISSES = "subscription misses an event"
+GROUP_MISSES = "group misses an event"
+FALSELY_OVERTAKEN = "overtaken without expiry"
+NEVER_GONE = "deleted data is never gone"
 
 _OWNERS = {  # whose code it was that broke down
     CORE_CRASH: (Path(rewind_node.__file__).parent, Path(rewind_cluster.__file__).parent),

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from rewind_cluster.raft.elections import Role
-from simulator.machines import Host
+from simulator.host import Host
 from simulator.world import World
 
 POLL_US = 20_000  # a leadership that lasts is not missed; shorter ones serve nobody

@@ -14,6 +14,7 @@ from simulator.clients.group_operations import draw_group_operations
 from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations, draw_stream_subscriptions
 from simulator.clients.order_operations import ORDER_CHANCE, draw_order_operations
 from simulator.clients.tenants import draw_tenant_operations
+from simulator.deletions import plans as deletions
 from simulator.disasters import plans as disasters
 from simulator.faults import during_joint_consensus, elastic, outages
 from simulator.faults.clock_faults import draw_clock_faults
@@ -80,11 +81,15 @@ PROFILES = (
 
 def profile_of(seed: int) -> Profile:
     """Return a seed's profile."""
+    if seed >= deletions.FIRST_SEED:
+        return Profile(deletions.PROFILE)
     return Profile(disasters.PROFILE) if seed >= disasters.FIRST_SEED else PROFILES[seed % len(PROFILES)]
 
 
 def draw_plan(seed: int) -> Plan:
     """Return a seed's plan."""
+    if seed >= deletions.FIRST_SEED:
+        return deletions.draw_plan(seed)
     return disasters.draw_plan(seed, _draw_plan) if seed >= disasters.FIRST_SEED else _draw_plan(seed)
 
 

@@ -12,6 +12,8 @@ from histories.ordering import check_order
 
 from simulator.clients.recording import Records
 from simulator.clients.workload import Workload
+from simulator.deletions import plans as deletions
+from simulator.deletions.workload import DeletionWorkload
 from simulator.disasters import plans as disasters
 from simulator.disasters.generations import run_generations
 from simulator.faults.kinds import apply
@@ -20,7 +22,7 @@ from simulator.health import Health
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
 from simulator.plan import Plan
-from simulator.short_timeouts import shortened_timeouts
+from simulator.short_timeouts import frequent_deletions, shortened_timeouts
 from simulator.verdict import Verdict
 from simulator.world import World
 
@@ -42,6 +44,9 @@ class Outcome:
 
 def run(plan: Plan, *, keep_trace: bool = False) -> Outcome:
     """Run a plan to its end and judge it."""
+    if plan.shape.profile == deletions.PROFILE:
+        with frequent_deletions():
+            return run_generations(plan, _run_world, keep_trace=keep_trace)
     if plan.shape.profile == disasters.PROFILE:
         return run_generations(plan, _run_world, keep_trace=keep_trace)
     return _run_world(World(plan.seed, plan.shape, keep_trace=keep_trace), plan, History())
@@ -53,7 +58,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     level = logger.level
     logger.setLevel(logging.CRITICAL)  # clients log a lot under faults
     leaderships = Leaderships(world)
-    workload = Workload(world, plan, leaderships)
+    workload = (DeletionWorkload if plan.shape.profile == deletions.PROFILE else Workload)(world, plan, leaderships)
     invariants, health = Invariants(world), Health(world)
     if plan.shape.elastic:
         world.turn_listeners += [invariants.after_turn, health.after_turn]
@@ -94,14 +99,14 @@ def _course(
     verdict.reach()
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
     timely = steady and all(fault.kind not in ("clock-jump", "clock-set-back") for fault in plan.faults)
-    logs = verdict.logs()
+    own_findings, logs = workload.check_own_contexts(verdict.logs())
     history = workload.history
     history = replace(history, appends=inherited.appends + history.appends, marks=inherited.marks + history.marks)
     violations = check(history, logs, steady=steady, timely=timely)
     violations += check_order(
         workload.history_of_cores, world.cuts, workload.records.ordered_scans, logs, _causal_until_us(plan)
     )
-    return [*verdict.findings, *map(of_violation, violations)]
+    return [*verdict.findings, *own_findings, *map(of_violation, violations)]
 
 
 def _causal_until_us(plan: Plan) -> float:

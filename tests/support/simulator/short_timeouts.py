@@ -9,10 +9,13 @@ from functools import partialmethod
 from types import ModuleType
 from unittest.mock import patch
 
+from rewind.core.groups import claim, member, report
 from rewind_cluster.raft import deferred_followers
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.partition import compaction, data_partition, snapshots
+from rewind_cluster.settings import Settings
+from rewind_node.core import node, retention
+from rewind_node.partition import compaction, data_partition, group_coordinator, group_requests, snapshots
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
 from rewind_node.trackers import failure_detector
 
@@ -43,6 +46,29 @@ SMALL_RUN_SIZES: tuple[tuple[object, str, object], ...] = (
     (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),
     (deferred_followers, "HELD_BYTES_MAX", 512),
 )
+# In deletion runs, events expire and leave the files within a few seconds, and groups change their owners as quickly.
+FREQUENT_DELETIONS: tuple[tuple[object, str, object], ...] = (
+    (retention, "STEP_US", 500_000),
+    (retention, "CONFIRMATION_US", 1_000_000),
+    (node, "REPORT_INTERVAL_US", 400_000),
+    (data_partition, "CHECKPOINT_INTERVAL_US", 400_000),
+    (Settings, "__init__", partialmethod(Settings.__init__, defrag_every_us=1_000_000)),
+    (group_coordinator, "COORDINATOR_GRACE_US", 200_000),
+    (group_coordinator, "MEMBER_EXPIRY_US", 1_500_000),
+    (group_requests, "GROUP_LEASE_US", 1_500_000),
+    (claim, "LEASE_TRUST_US", 1_200_000),
+    (claim, "SLOW_US", 200_000),
+    *((module, "GROUP_HEARTBEAT_US", 300_000) for module in (member, report)),
+)
+
+
+@contextmanager
+def frequent_deletions() -> Iterator[None]:
+    """Apply the intervals of deletion runs within the block."""
+    with ExitStack() as stack:
+        for owner, name, value in FREQUENT_DELETIONS:
+            stack.enter_context(patch.object(owner, name, value))
+        yield
 
 
 @contextmanager

@@ -16,9 +16,11 @@ from rewind.errors import ContextNotFound
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.placement.deletion_progress import waiting_report
 from rewind_node.storage.layout import LOG_PREFIX, RAFT
 from simulator.clients.workload import Workload
 from simulator.convergence import unsettled
+from simulator.deletions import plans as deletions
 from simulator.faults.elastic import newest_map, settle_down
 from simulator.faults.kinds import heal_all
 from simulator.faults.tolerance import may_lose, partition_of
@@ -26,6 +28,7 @@ from simulator.findings import (
     CALL_NEVER_ENDS,
     CONSUMER_BEHIND,
     GROUP_BEHIND,
+    NEVER_GONE,
     NEVER_WELL,
     NO_CATCH_UP,
     NO_SERVICE,
@@ -35,7 +38,7 @@ from simulator.findings import (
     Finding,
 )
 from simulator.health import attention, is_ready
-from simulator.machines import Host
+from simulator.host import Host
 from simulator.plan import Plan
 from simulator.world import World
 
@@ -64,6 +67,8 @@ SETTLES_POLL_US = 1_000_000
 WELL_US = 10_000_000  # a few reports, and the time for which a problem that is over may still be shown
 WELL_POLL_US = 250_000
 COMPACTS_US = 25_000_000  # This covers the interval between snapshots, and a repair that the compaction may set off.
+GONE_US = 25_000_000
+GONE_EVERY = 4  # Only one deletion run in so many waits for the last defragmentations, which takes a few seconds.
 
 
 class Verdict:
@@ -98,7 +103,10 @@ class Verdict:
         self._workload.audit()
         world.run_while(lambda: self._workload.busy, world.now_us + CALLS_END_US)
         self._see_catching_up()  # again: replicas that the audit found damaged are being repaired
-        self._see_terms()
+        if plan.shape.profile != deletions.PROFILE:
+            self._see_terms()
+        elif plan.seed % GONE_EVERY == 0:
+            self._see_deletions_gone()
         if plan.shape.elastic:
             self._see_health()
             self._see_deleted_contexts()
@@ -120,6 +128,22 @@ class Verdict:
             world.tally["compactions"] = checker.compactions
         for kind, text in checker.problems.items():
             self._found(kind, text)
+
+    def _see_deletions_gone(self) -> None:
+        """Check that `gone_before` passes all deletions so far. `GoneChecker` searches the disks as it does."""
+        world = self._world
+        now = max(host.node.state.clock.latest for host in world.hosts if host.node is not None)
+
+        def waiting() -> Iterator[str]:
+            for partition in range(1, self._plan.shape.partitions + 1):
+                leader = world.leader(partition)
+                report = leader and waiting_report(leader.node.state, world.replica(leader, partition))
+                if leader is None or (report and report.since <= now):
+                    yield f"partition {partition} reports {report}"
+
+        if not world.run_while(lambda: next(waiting(), None), world.now_us + GONE_US, WELL_POLL_US):
+            for text in waiting():
+                self._found(NEVER_GONE, f"{text}, {GONE_US // 1_000_000} s after all replicas had caught up")
 
     def _uncompacted(self) -> Iterator[str]:
         """Yield the voters that have not compacted the deletions that were applied when this was first called."""

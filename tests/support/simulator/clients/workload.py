@@ -6,6 +6,7 @@ from itertools import count
 from uuid import UUID
 
 from histories.history import ContextEvent, History
+from histories.logs import StoredLog
 
 from rewind.core.append import Append
 from rewind.events import ANY, NewEvent
@@ -21,6 +22,7 @@ from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
 from simulator.clients.recording import Recorder, Records
 from simulator.clients.subscribers import Subscriber
+from simulator.findings import Finding
 from simulator.leaderships import Leaderships
 from simulator.plan import Operation, Plan
 from simulator.world import World
@@ -191,6 +193,10 @@ class Workload:
             appends.append(calls.append("probe", NewEvent("Probed", b"", UUID(int=number)), ANY, None))
             application.machine.start(appends[-1])
         return appends
+
+    def check_own_contexts(self, logs: list[StoredLog]) -> tuple[list[Finding], list[StoredLog]]:
+        """Check any contexts that `histories.checker` cannot. Return the findings, and the logs without them."""
+        return [], logs
 
     @property
     def history_of_cores(self) -> History:

@@ -3,28 +3,48 @@
 * A reported recovery point restores to exactly the committed entries of records that are stamped up to it. That holds
   with the repository as it was at the report, and as it is in the end, so restores to one time are equal.
   Once its chain is pruned, a compaction may leave only later times.
+* A restored log with compacted entries is complete, and serves what the uncompacted log gives at that time.
 * It holds all that was acknowledged before its run began.
 * After each deletion the newest reported recovery point is still covered, by a complete chain that is `--keep` old.
 * Only a cluster that was rolled back is refused as such, and it never makes the backup lose an entry.
 * Once all faults are healed, a run succeeds.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
+from histories.deletion_model import views_of, visible
 from histories.history import History, Outcome
+from histories.uncompacted import Problem
 
 from rewind.backup.history import RolledBackError
+from rewind.core.rows import Filter, accept_rows
 from rewind_cluster.backups.chains import Chain, chains_in
 from rewind_cluster.backups.errors import BackupError
 from rewind_cluster.backups.names import split_path
 from rewind_cluster.clock import microseconds
+from rewind_cluster.entry import Entry
+from rewind_cluster.names import CONTROL
+from rewind_cluster.ranges import pack_rows
 from rewind_node.exits import UsageError
+from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.range_reader import Limits, RangeReader
+from rewind_node.partition.selection import Selection
+from rewind_node.storage.store import Store
 from simulator.disasters.backups import Backups, Deletion, Report
-from simulator.disasters.logs import Logs, common_length, is_compacted_away, log_until, repository_of, restored_logs
+from simulator.disasters.logs import (
+    Logs,
+    common_length,
+    is_compacted_away,
+    log_until,
+    read_log,
+    repository_of,
+    restored_store,
+)
 from simulator.findings import BACKUP_FAILS, NOT_RESTORABLE, PRUNED_TOO_SOON, WRONG_RESTORE, Finding
 from simulator.world import World
 
 RUN_US = 20_000_000  # A run without faults takes a fraction of a second.
+NO_LIMITS = Limits(1 << 30, 1 << 30, 1 << 30)
 
 
 def chains_of(files: Mapping[str, bytes], cluster_id: str) -> list[Chain]:
@@ -57,7 +77,7 @@ def check_backups(backups: Backups, history: History, committed: Logs) -> Iterat
     """Check all reports and deletions of a generation."""
     for report in backups.reports:
         yield from _check_acknowledged(report, history)
-        for files in (report.files, backups.repository.files):
+        for files in (report.files, *([backups.repository.files] if report.files != backups.repository.files else [])):
             yield from check_restore(backups.world, files, report.cluster_id, report.until_us, committed)
     for deletion in backups.deletions:
         yield from _check_deletion(deletion)
@@ -68,7 +88,7 @@ def check_restore(
 ) -> Iterator[Finding]:
     """Restore a backup to a time, and compare it with the committed logs."""
     try:
-        restored = restored_logs(world, files, cluster_id, until_us)
+        store = restored_store(files, cluster_id, until_us)
     except (BackupError, UsageError) as error:
         if is_compacted_away(error) and until_us < (newest_us := newest_point_us(files, cluster_id)):
             yield from check_restore(world, files, cluster_id, newest_us, committed)
@@ -76,10 +96,38 @@ def check_restore(
             yield Finding(NOT_RESTORABLE, f"the recovery point {until_us} cannot be restored: {error}")
         return
     for partition, log in committed.items():
-        wanted, found = log_until(log, until_us), restored[partition]
+        wanted, found = log_until(log, until_us), read_log(world, store, partition)
         if (common := common_length(wanted, found)) < max(len(wanted), len(found)):
             text = f"has {len(found)} entries instead of {len(wanted)}, of which {common} are the committed ones"
             yield Finding(WRONG_RESTORE, f"restored to {until_us}, partition {partition} {text}")
+        elif partition != CONTROL and wanted:
+            for kind, text in _check_compacted(world, store, partition, wanted):
+                yield Finding(kind, f"restored to {until_us}, partition {partition}: {text}")
+
+
+def _check_compacted(world: World, store: Store, partition: int, wanted: Sequence[Entry]) -> Iterator[Problem]:
+    """Apply a restored log that has compacted entries, and compare what it serves with the uncompacted log."""
+    entries = [Entry.decode(data) for data in store.scan_entries(partition, 1, len(wanted))]
+    if not any(entry.horizon for entry in entries):
+        return
+    world.tally["restores of compacted logs"] += 1
+    yield from world.uncompacted.check_log(store, partition, 0)
+    index, reader = EventIndex(partition, store, store.known_state(partition).applied), RangeReader(store)
+    for entry in entries:
+        if entry.index > index.applied:
+            index.apply(entry)
+    if not index.snapshots.is_complete:
+        yield WRONG_RESTORE, "the log ends before the snapshot that its compacted entries depend on"
+        return
+    yield from world.uncompacted.check_state(index, wanted[-1].digest)
+    for context in sorted({entry.context for entry in wanted if entry.event_count}):
+        view = views_of(wanted, context)[-1]
+        found = reader.read(index, context, view.expired, Selection(), NO_LIMITS, reverse=False)
+        rows = accept_rows(
+            partition, [pack_rows(found.rows)], found.after, found.through, Filter(), deleted=found.deleted
+        )
+        if (found.expired, served := tuple(visible(rows.events()))) != (view.expired, view.events):
+            yield WRONG_RESTORE, f"context {context} has {found.expired, served} instead of {view}"
 
 
 def _check_acknowledged(report: Report, history: History) -> Iterator[Finding]:

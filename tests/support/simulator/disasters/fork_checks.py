@@ -6,11 +6,13 @@
 * New records are stamped above all inherited entries, and above the time of the restore.
 * No new context has the number of inherited events.
 * An old checkpoint is accepted only if its positions still mean the same events. It must be accepted if a seed had
-  applied those events, unless they are stamped after the snapshot time.
+  applied those events, unless they are stamped after the snapshot time, or the last of them was deleted.
 * A lost node that returns after a recovery exits, and keeps its data.
 """
 
 from collections.abc import Iterator, Sequence
+
+from histories.uncompacted import deleted_by
 
 from rewind.core.requests import Request
 from rewind.engine.old_tokens import OldTokens
@@ -23,7 +25,16 @@ from rewind_cluster.names import CONTROL
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.recovery.preparation import prepare_recovery
 from rewind_node.storage.prepared import Recovery, stored_bootstrap_record
-from simulator.disasters.logs import Logs, common_length, last_position, log_until, open_store, read_log, read_logs
+from simulator.disasters.logs import (
+    Logs,
+    committed_logs,
+    common_length,
+    last_position,
+    log_until,
+    open_store,
+    read_log,
+    read_logs,
+)
 from simulator.disasters.procedures import OldCluster, Preparation
 from simulator.disasters.remains import Disk
 from simulator.faults.elastic import newest_map
@@ -126,19 +137,21 @@ class ForkChecks:
         for partition, position in valid.items():
             truth = old.committed[partition]
             common = truth[: common_length(truth, self._inherited[partition])]
-            most, least = (
-                last_position(common, context),
-                last_position(self._guaranteed(old, partition, common), context),
-            )
+            most, least = last_position(common, context), self._last_guaranteed(old, partition, context, common)
             if not least <= position <= most:
                 text = f"old checkpoints of context {context} are valid up to position {position}"
                 yield Finding(WRONG_CHECKPOINT_LIMIT, f"{text} of partition {partition}, and not {least} to {most}")
 
-    def _guaranteed(self, old: OldCluster, partition: int, common: list[Entry]) -> list[Entry]:
-        """Return the entries within which an old cluster's checkpoints must stay valid."""
+    def _last_guaranteed(self, old: OldCluster, partition: int, context: int, common: list[Entry]) -> int:
+        """Return the position up to which an old cluster's checkpoints must stay valid."""
         done = self._preparation
         applied = common[: done.applied.get(partition, 0)] if old is self._old else []
-        return [entry for entry in applied if not done.snapshot_time or entry.last_timestamp <= done.snapshot_time]
+        safe = [entry for entry in applied if not done.snapshot_time or entry.last_timestamp <= done.snapshot_time]
+        position = last_position(safe, context)
+        removed = deleted_by(committed_logs(self._world)[partition]).removed
+        while (context, position) in removed:
+            position -= 1
+        return position
 
     def _valid_positions(self, old: OldCluster, context: int, positions: dict[int, int]) -> dict[int, int]:
         """Verify an old checkpoint as the stores do. Return its positions, or those of the last valid checkpoint."""

@@ -66,12 +66,12 @@ def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:
     return repository
 
 
-def restored_logs(world: World, files: Mapping[str, bytes], cluster_id: str, until_us: int) -> Logs:
-    """Restore a backup into an empty store, and return its logs. Raises as `Restorer.restore` does."""
+def restored_store(files: Mapping[str, bytes], cluster_id: str, until_us: int) -> Store:
+    """Restore a backup into an empty store. Raises as `Restorer.restore` does."""
     store = open_store(MemoryEngine())
     options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True)
     Restorer(store, repository_of(files), options).restore(until_us)
-    return read_logs(world, store)
+    return store
 
 
 def is_compacted_away(error: Exception) -> bool:

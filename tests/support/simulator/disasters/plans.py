@@ -88,9 +88,9 @@ def draw_plan(seed: int, draw_short_run: Callable[[int, Shape | None], Plan]) ->
     faults: list[Fault] = []
     operations: list[Operation] = []
     for number, disaster in enumerate([*disasters, None]):
-        short = draw_short_run(_short_seed(random), _shape_of(shape, number))
+        short = draw_short_run(_short_seed(random), shape_of(shape, number))
         own = [fault for fault in short.faults if fault.kind not in left_out]
-        own += _draw_disaster(random, shape, disaster) if disaster else []
+        own += draw_disaster(random, shape, disaster) if disaster else []
         backups = _draw_backups(random, max(operation.number for operation in short.operations))
         faults += [replace(fault, at_us=fault.at_us + number * SPAN_US) for fault in own]
         operations += [
@@ -108,7 +108,7 @@ def _short_seed(random: Random) -> int:
     return next(seed for seed in seeds if short_runs.theme_of(seed) != "outage")
 
 
-def _draw_disaster(random: Random, shape: Shape, kind: str) -> list[Fault]:
+def draw_disaster(random: Random, shape: Shape, kind: str) -> list[Fault]:
     """Return a disaster and its circumstances."""
     hosts = shape.nodes + shape.late_nodes
     # Sometimes a majority does survive, because then nothing may be lost.
@@ -125,15 +125,21 @@ def _draw_backups(random: Random, after: int) -> list[Operation]:
     policy = {"keep_ms": random.choice((None, 0, 0, 1_500)), "full_every_ms": random.choice((1_000, 1_000_000))}
     operations = []
     for number in range(after + 1, after + 1 + random.randint(*BACKUPS)):
-        arguments = policy | {"full": random.random() < 0.3}
-        if trouble := random.choice(("", "", "", "kill_ms", "pause_ms")):
-            arguments[trouble] = random.randint(0, 200)
+        arguments = policy | draw_backup(random)
         at_us = random.randint(FIRST_BACKUP_US, DURATION_US)
         operations.append(Operation(number, at_us, random.randrange(BACKUP_MACHINES), BACKUP, arguments))
     return operations
 
 
-def _shape_of(shape: Shape, number: int) -> Shape:
+def draw_backup(random: Random) -> dict[str, int]:
+    """Return the arguments of one backup run, without its policy."""
+    arguments: dict[str, int] = {"full": random.random() < 0.3}
+    if trouble := random.choice(("", "", "", "kill_ms", "pause_ms")):
+        arguments[trouble] = random.randint(0, 200)
+    return arguments
+
+
+def shape_of(shape: Shape, number: int) -> Shape:
     """Return the shape of a generation. After a disaster all hosts are seeds, as the procedures require."""
     return replace(shape, nodes=shape.nodes + shape.late_nodes, late_nodes=0) if number else shape
 
@@ -145,5 +151,5 @@ def generation_plan(plan: Plan, number: int, start_us: int = 0) -> Plan:
         tuple(replace(each, at_us=each.at_us + shift_us) for each in items if each.at_us // SPAN_US == number)
         for items in (plan.faults, plan.operations)
     )
-    shape = replace(_shape_of(plan.shape, number), duration_us=start_us + plan.shape.duration_us)
+    shape = replace(shape_of(plan.shape, number), duration_us=start_us + plan.shape.duration_us)
     return Plan(plan.seed + number * SPAN_SEEDS, shape, faults, operations)

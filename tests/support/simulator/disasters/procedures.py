@@ -17,7 +17,7 @@ from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.prepared import Recovery
 from simulator.disasters.backup_checks import newest_point_us
-from simulator.disasters.logs import KEYS, Logs, is_compacted_away, open_store, read_logs, repository_of, restored_logs
+from simulator.disasters.logs import KEYS, Logs, is_compacted_away, open_store, read_logs, repository_of, restored_store
 from simulator.disasters.plans import (
     BACKUP_ADDED,
     CLOCKS_BEHIND,
@@ -162,7 +162,7 @@ class Operator:
         found = []
         for files in (self._remains.files, self._old.files):
             try:
-                restored_logs(self._world, files, self._old.cluster_id, until_us)
+                restored_store(files, self._old.cluster_id, until_us)
             except UsageError as error:
                 if not is_compacted_away(error):
                     raise

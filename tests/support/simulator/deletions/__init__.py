@@ -1,0 +1,14 @@
+"""Deletion runs: streams are deleted, truncated, erased and expired, beside moving replicas, repairs and backups.
+
+They are runs of `simulator.disasters`, mostly of one generation, with a workload of their own. That uses a context
+which `histories.checker` leaves out, because its rules assume that events stay and that versions only rise.
+
+| module | job |
+|---|---|
+| `plans` | drawing a plan |
+| `workload` | running its operations, and waiting for their effects in the end |
+| `callers` | the appends, deletions and reads of one client |
+| `consumers` | subscriptions and members of consumer groups |
+| `commits` | the commit indexes between which a call took place |
+| `call_checks`, `consumer_checks` | the comparison of their records with the uncompacted log |
+"""

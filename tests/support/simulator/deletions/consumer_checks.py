@@ -1,0 +1,176 @@
+"""The checks of subscriptions and consumer groups in a context with deletions, against the uncompacted log.
+
+A *ceiling* is the partition's commit index when a consumer saw something. No later deletion can explain what it saw.
+
+* A consumer gets events as they were logged, or erased if an erasure was committed.
+* A subscription gets each event once and in order, across its restarts. It misses one only if that was deleted, or if
+  it has expired and the subscription was told so or skips expired events. It is told so only if that is true.
+* An ordered subscription gets the events of all partitions in the order of their timestamps.
+* A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.
+  The same exceptions apply.
+* A deletion that is not forced removes no event that a group has yet to settle.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from histories.deletion_model import Lifetime
+
+from rewind.events import Event
+from simulator.deletions.call_checks import Write
+from simulator.findings import FALSELY_OVERTAKEN, GROUP_MISSES, SUBSCRIPTION_MISSES, WRONG_DELIVERY, Finding
+
+Lifetimes = Mapping[int, Mapping[int, Lifetime]]  # by partition and position
+
+
+class Step(NamedTuple):
+    """A subscription's progress to a position: by an event, by its checkpoint, or by that of an `EventsDeleted`."""
+
+    partition: int
+    position: int
+    ceiling: int
+    event: Event | None = None
+    is_told: bool = False
+
+
+@dataclass(slots=True)
+class SubscriptionHistory:
+    """The record of a subscription. `errors` has the number of steps before each `EventsDeleted`, and its text."""
+
+    name: str
+    context: int
+    arguments: Mapping[str, Any]
+    starts: dict[int, int] = field(default_factory=dict)
+    steps: list[Step] = field(default_factory=list)
+    errors: list[tuple[int, str]] = field(default_factory=list)
+
+    def wants(self, lifetime: Lifetime) -> bool:
+        """Return whether an event matches the filter."""
+        types, stream = self.arguments["types"], self.arguments["stream"]
+        return (types is None or lifetime.event.type in types) and stream in ("", lifetime.event.stream)
+
+
+class Delivery(NamedTuple):
+    """An event that a member has received, or that it has settled: acknowledged or parked."""
+
+    event: Event
+    ceiling: int
+    is_settlement: bool
+
+
+@dataclass(slots=True)
+class GroupHistory:
+    """The record of all members of a group. Its dictionaries are by partition.
+
+    `starts`: the group began at this position or before. `claimed_us`: it has existed since then. `checkpoints`: the
+    last that were seen. `errors`: the ceilings at each `EventsDeleted`, and its text.
+    """
+
+    context: int
+    group: str
+    may_skip: bool = False
+    starts: dict[int, int] = field(default_factory=dict)
+    claimed_us: dict[int, int] = field(default_factory=dict)
+    checkpoints: dict[int, int] = field(default_factory=dict)
+    deliveries: list[Delivery] = field(default_factory=list)
+    errors: list[tuple[dict[int, int], str]] = field(default_factory=list)
+
+    def joined(self, starts: Mapping[int, int]) -> None:
+        """Record a member's start positions, which count only where the group does not exist yet."""
+        for partition in starts.keys() - self.claimed_us.keys():
+            self.starts[partition] = max(starts[partition], self.starts.get(partition, 0))
+
+
+def _check_event(name: str, event: Event, ceiling: int, lifetimes: Lifetimes) -> Iterator[Finding]:
+    lifetime = lifetimes[event.partition].get(event.position)
+    got = event.stream, event.version, event.timestamp, event.type, event.packed_id, event.data, event.packed_metadata
+    if lifetime is None or lifetime.logged > ceiling:
+        yield Finding(WRONG_DELIVERY, f"{name} got {event}, which was not committed")
+    elif got != lifetime.event and not (got == lifetime.event.erased and lifetime.erased <= ceiling):
+        yield Finding(WRONG_DELIVERY, f"{name} got {event} in place of {lifetime}")
+
+
+def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, has_policy: bool) -> Iterator[Finding]:
+    """Check a subscription. `has_policy`: whether its context ever had a retention policy."""
+    name, arguments, positions = history.name, history.arguments, dict(history.starts)
+    if arguments["after"] == "oldest" and any(positions.values()) and not has_policy:
+        yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, although no event is due")
+    # A subscription to one stream starts at that stream's oldest event, so it skips what has expired before that.
+    may_skip = arguments["skip_expired"] or bool(arguments["stream"])
+    for step in history.steps:
+        own, last = lifetimes[step.partition], step.position - bool(step.event)
+        if last < positions[step.partition] or (last and last not in own):
+            yield Finding(WRONG_DELIVERY, f"{name} goes from position {positions[step.partition]} to {step}")
+            return
+        for each in (own[position] for position in range(positions[step.partition] + 1, last + 1)):
+            if history.wants(each) and not each.is_missing(step.ceiling, or_expired=may_skip or step.is_told):
+                yield Finding(SUBSCRIPTION_MISSES, f"{name} skips {each} with {step}")
+        positions[step.partition] = step.position
+        if step.event:
+            may_skip = arguments["skip_expired"]
+            yield from _check_event(name, step.event, step.ceiling, lifetimes)
+            if step.position in own and not history.wants(own[step.position]):
+                yield Finding(WRONG_DELIVERY, f"{name} got {step.event}, which its filter excludes")
+    keys = [(step.event.timestamp, step.partition) for step in history.steps if step.event and arguments["ordered"]]
+    for before, after in pairwise(keys):
+        if after <= before:
+            yield Finding(WRONG_DELIVERY, f"{name} is ordered, and got timestamp and partition {after} after {before}")
+    yield from _check_errors(history, lifetimes)
+
+
+def _check_errors(history: SubscriptionHistory, lifetimes: Lifetimes) -> Iterator[Finding]:
+    for count, text in history.errors:
+        positions = history.starts | {step.partition: step.position for step in history.steps[:count]}
+        following = (lifetimes[partition].get(position + 1) for partition, position in positions.items())
+        if history.arguments["skip_expired"] or not any(each and each.expired < each.NEVER for each in following):
+            yield Finding(FALSELY_OVERTAKEN, f"{history.name} at {positions} was told that {text}")
+
+
+class GroupChecks:
+    """The checks of one group."""
+
+    def __init__(self, history: GroupHistory, lifetimes: Lifetimes) -> None:
+        self._history = history
+        self._lifetimes = lifetimes
+        self._name = f"group {history.group}"
+        self._settled: dict[tuple[int, int], int] = {}  # This is the ceiling at each event's first settlement.
+
+    def check(self, writes: Mapping[int, Sequence[Write]]) -> Iterator[Finding]:
+        """Check all rules. `writes` are by partition."""
+        history, lifetimes = self._history, self._lifetimes
+        yield from self._check_deliveries()
+        for partition, checkpoint in history.checkpoints.items():
+            for each in self._unsettled(partition, checkpoint, Lifetime.NEVER - 1):
+                yield Finding(GROUP_MISSES, f"{self._name} has passed {each} of partition {partition}")
+        for partition in history.claimed_us:
+            yield from self._check_unforced_deletions(partition, writes[partition])
+        for ceilings, text in history.errors:
+            if not any(each.expired <= ceilings[number] for number, own in lifetimes.items() for each in own.values()):
+                yield Finding(FALSELY_OVERTAKEN, f"nothing had expired, and a member was told that {text}")
+
+    def _unsettled(self, partition: int, last: int, ceiling: int) -> Iterator[Lifetime]:
+        """Yield the events up to a position that the group had to settle, and had not settled by a log index."""
+        for position in range(self._history.starts[partition] + 1, last + 1):
+            each = self._lifetimes[partition][position]
+            is_settled = self._settled.get((partition, position), Lifetime.NEVER) <= ceiling
+            if not is_settled and not each.is_missing(ceiling, or_expired=self._history.may_skip):
+                yield each
+
+    def _check_deliveries(self) -> Iterator[Finding]:
+        for event, ceiling, is_settlement in self._history.deliveries:
+            if is_settlement:
+                self._settled.setdefault((event.partition, event.position), ceiling)
+                continue
+            yield from _check_event(self._name, event, ceiling, self._lifetimes)
+            for each in self._unsettled(event.partition, event.position - 1, ceiling):
+                if each.event.stream == event.stream:
+                    yield Finding(WRONG_DELIVERY, f"{self._name} got {event} before it had settled {each}")
+
+    def _check_unforced_deletions(self, partition: int, writes: Sequence[Write]) -> Iterator[Finding]:
+        unforced = {write.ids[0] for write in writes if (write.unforced_us or 0) > self._history.claimed_us[partition]}
+        for tombstone in (each for each in self._lifetimes[partition].values() if each.event.id in unforced):
+            for each in self._unsettled(partition, tombstone.position - 1, tombstone.logged - 1):
+                if each.removed_by == tombstone.position:
+                    yield Finding(GROUP_MISSES, f"{tombstone} was not forced, and {self._name} had not settled {each}")

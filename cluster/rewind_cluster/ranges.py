@@ -10,6 +10,10 @@ requested order; the events within a row always ascend.
 
 A range also covers deleted and expired positions, and counts them. It lies either wholly above the context's low
 watermark, the position of its last expired event, or wholly at or below it.
+
+These fields recur. `request` is a number that the reply repeats. `deadline_us` is on the node's monotonic clock.
+`clock` in a reply is the node's hybrid logical clock. `fresh` asks for a linearizable read at the leader, and
+`at_least` for a replica that has reached this position.
 """
 
 from collections.abc import Sequence
@@ -30,7 +34,7 @@ WINDOW_BYTES_MAX = 1024 * 1024  # Flow control: a node sends one subscription at
 # All windows of one connection together: as much as a node buffers for a slow client.
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024
 SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # The heartbeat interval of an idle subscription.
-# These two are special values of `Cut.context`.
+# These two are special values of `Cut.context`; see there.
 WHOLE_LOG = 0
 DELETIONS = CONTEXT_NUMBER_MAX + 1
 
@@ -254,9 +258,11 @@ class CutIs:
 class EventRow(NamedTuple):
     """Events of one run. `position` and `timestamp` are those of the run's first event and rise by one with each.
 
-    With `offsets` None these are all events of the run, and `streams`, `first_versions` and `counts` describe its
-    parts. Otherwise `offsets` gives each event's offset in the run, ascending; `streams` and `first_versions` then have
-    an item for each event, and `counts` is None.
+    With `offsets` None these are all events of the run, and `streams`, `first_versions` and `counts` have an item for
+    each *part*: the events of one append to one stream. `counts` is None if every part has one event.
+
+    Otherwise `offsets` gives each event's offset in the run, ascending; `streams` and `first_versions` then have an
+    item for each event, and `counts` is None.
     """
 
     position: int

@@ -6,7 +6,8 @@ their events as the client packed them, see `rewind_cluster.columns`. `checksum`
 longer arrays than they know. A record without a position (a session, a refusal) commits atomically with the appends in
 the same entry.
 
-A *session* is like Kafka's producer ID: with an append's sequence number, it lets a leader deduplicate retries.
+A *session* is like Kafka's producer ID: with an append's sequence number, it lets a leader deduplicate retries. A *run*
+(`RecordBatch`) is a batch of consecutive appends of one session. An append has one *part* for each of its streams.
 """
 
 from collections.abc import Iterator, Sequence
@@ -78,8 +79,10 @@ class RecordBatch(NamedTuple):
     """Appends of one session, numbered from `first_sequence` on, as columns: see `rewind_cluster.columns`.
 
     `offset` is the offset of its first event within the entry; `streams` and `first_versions` give each part's stream
-    and its first event's version. A named tuple because one is made per batch on every replica: a frozen dataclass
-    costs five times as much.
+    and its first event's version. `counts` has the number of events of each part, and `parts` the number of parts of
+    each append; either is None if all its numbers are 1.
+
+    It is a named tuple because one is made per batch on every replica: a frozen dataclass costs five times as much.
     """
 
     session: int
@@ -236,6 +239,7 @@ def unpack_refusal(payload: Sequence[Any]) -> Refusal:
     """Return a refusal from its record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < REFUSAL_FIELDS:
         raise DamagedError(f"a refusal's record is not an array of {REFUSAL_FIELDS} or more")
+    # The last two fields are optional, so the payload is padded.
     of_mark, is_deleted, *_ = [*payload, None, None][REFUSAL_FIELDS:]
     refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, is_deleted is True))
     if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:6]))) != _INTEGERS_ONLY:
@@ -269,7 +273,11 @@ def unpack_session(payload: Sequence[Any]) -> str:
 
 
 def count_events(entry: Entry) -> int:
-    """Return how many events an entry holds. A compacted or split one may have more positions than that."""
+    """Return how many events an entry holds. It may have more positions than that.
+
+    A compacted entry (one with a `horizon`) keeps the positions of its deleted events. An entry that a restore has
+    split keeps those of the events that went to other partitions.
+    """
     if not entry.horizon:
         return len(entry.event_offsets) if entry.is_split else entry.event_count
     return sum(unpack_run(record.payload).event_count for record in iterate_body(entry.body) if record.kind == RUN)

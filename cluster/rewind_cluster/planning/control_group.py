@@ -37,6 +37,7 @@ def next_control_step(
     missing = next((node for node in cluster_map.nodes if node not in replica_by_node and node not in removable), None)
     if missing is not None:
         return membership.add_learner(_replica_id(cluster_map, missing), missing)
+    # Older nodes know no joint consensus, so below this level the voters stay as they are.
     if cluster_map.level < feature_levels.PLACES:
         return None
     wanted = _wanted_voters(membership, cluster_map, ready, unresponsive)
@@ -49,9 +50,11 @@ def next_control_step(
 
 
 def _replica_id(cluster_map: ClusterMap, node: str) -> ReplicaId:
-    """Return the only ID that a node's replica ever has: from the bootstrap record, or above all of those.
+    """Return the ID of a node's replica of partition 0, which is the same every time that the node is added.
 
-    The node may have that replica already, after a leader's proposal was lost or its removal was cancelled.
+    It must be, because the node may have that replica already, after a leader's proposal was lost or its removal was
+    cancelled. A seed's ID is in the bootstrap record. Any other is derived from the log index at which the node joined,
+    plus `NODES_MAX` so that it differs from the seeds' IDs.
     """
     seed_replicas = {
         member.node: replica for replica, member in cluster_map.bootstrap_record.placement(CONTROL).members.items()
@@ -81,6 +84,7 @@ def _wanted_voters(
         if member.node in cluster_map.nodes and not _is_removable(cluster_map, member.node)
     }
     names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in candidates.values()}
+    # The size is one voter per node name, but no fewer than now and no fewer than three, as far as there are nodes.
     count = odd(min(CONTROL_VOTERS_MAX, len(candidates), max(len(names), len(membership.voters), SAFE_VOTERS)))
     domains = FailureDomains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
     if count > SAFE_VOTERS and _fewer_are_safer(cluster_map, domains):

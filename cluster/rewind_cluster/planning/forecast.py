@@ -31,6 +31,7 @@ class Forecast:
     def __init__(self, situation: Situation, changes: Sequence[Change]) -> None:
         self._before = Layout(situation)
         self._is_about_placement = not changes or any(map(_is_about_placement, changes))
+        # A rebalance that is already running is switched off here, so that its moves are not attributed to the changes.
         balance = SettingChange("balance", "yes" if any(map(begins_balancing, changes)) else "no")
         self._after = Layout(situation, [*changes, balance])
         self._affected = _affected(self._before, self._after, changes)
@@ -83,12 +84,13 @@ class Forecast:
         """Return the forecast as text. It promises no duration or replica count while a partition is blocked."""
         waits = self.waits
         lines = [_describe_moves(self.moves, 0 if waits else self._after.situation.copy_rate)] if self.moves else []
-        before, after = (
+        sizes_before, sizes_after = (
             {len(each.placements[partition]) for partition in self._affected} for each in (self._before, self._after)
         )
-        if len(after) == 1 and not waits and (lines or after != before):
-            (size,) = after
-            lines.append(f"each {'keeps' if after == before else 'will have'} {size} replica{'s' if size > 1 else ''}")
+        if len(sizes_after) == 1 and not waits and (lines or sizes_after != sizes_before):
+            (size,) = sizes_after
+            verb = "keeps" if sizes_after == sizes_before else "will have"
+            lines.append(f"each {verb} {size} replica{'s' if size > 1 else ''}")
         lines += [f"{node} is to lead partition {partition}" for partition, node in self.leaders.items()]
         lines += self._fault_tolerance_warnings()
         by_reason: dict[str, list[int]] = defaultdict(list)

@@ -47,6 +47,11 @@ class Layout:
     `placements` has each partition's intended nodes, the preferred leader first, and `hosted` is its inverse. `pinned`
     are the partitions that an operator has placed. A *successor* is the node designated to take over all replicas of a
     leaving node.
+
+    `converged` has each partition's replica IDs, by node, as of its last completed move. `moving` are the partitions
+    whose placement has changed since. A *copy* is the transfer of a partition's log to a new replica; `copies_in` and
+    `copies_out` count those that each node is receiving and sending. `lost` has `(partition, node)` for each replica
+    that can never vote again.
     """
 
     def __init__(self, situation: Situation, changes: Iterable[Change] = ()) -> None:
@@ -85,7 +90,8 @@ class Layout:
     def _without_majority(self) -> set[int]:
         """Return the partitions that can elect no leader, and so can change nothing until a node is back.
 
-        The voters of a moving partition may be ahead of the map. If its leader has reported, it has a majority.
+        A moving partition may already have other voters than the map shows. Only a leader reports replicas as caught
+        up, so such a report proves that the partition has a majority.
         """
         situation = self.situation
         if not (situation.unresponsive_us or situation.unconfirmed or situation.lost):

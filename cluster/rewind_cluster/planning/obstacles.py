@@ -32,6 +32,7 @@ def obstacles(situation: Situation) -> dict[int, str]:
 def obstacles_of(layout: Layout) -> dict[int, str]:
     """Like `obstacles`, but for a layout to which changes may have been applied."""
     found: dict[int, str] = {}
+    # First find the replicas that must leave their node, and that no other node can take.
     to_replace = layout.nodes_to_replace()
     for node, state in layout.states.items():
         is_leaving = state is NodeState.LEAVING
@@ -39,16 +40,17 @@ def obstacles_of(layout: Layout) -> dict[int, str]:
             for partition in sorted(layout.hosted[node]):
                 if not layout.targets(partition, node, same_domains=not is_leaving):
                     found.setdefault(partition, _replacement_obstacle(layout, partition, node))
+    # Then check each partition. A lost majority replaces any other obstacle, because it must be resolved first.
     leaving = {node for node, state in layout.states.items() if state is NodeState.LEAVING}
     wanted = _possible_replicas(layout)
     for partition, nodes in layout.placements.items():
-        changes = partition in layout.moving or set(nodes) != layout.converged[partition].keys()
-        is_due = changes or partition in found or len(nodes) < wanted or not leaving.isdisjoint(nodes)
+        is_changing = partition in layout.moving or set(nodes) != layout.converged[partition].keys()
+        is_due = is_changing or partition in found or len(nodes) < wanted or not leaving.isdisjoint(nodes)
         if is_due and partition in layout.without_majority:
             found[partition] = lost_majority(layout, partition)
         elif partition in found:
             continue
-        elif changes and (
+        elif is_changing and (
             absent := [node for node in nodes if node not in to_replace and not layout.is_responsive(node)]
         ):
             found[partition] = _absent_replicas(layout, absent)
@@ -116,6 +118,7 @@ def _replacement_obstacle(layout: Layout, partition: int, node: str) -> str:
     up = [other for other in eligible if layout.is_responsive(other)]
     if not eligible:
         return f"no other node can take over from {names[node]}; start another node"
+    # The only candidate has the node's own name, so it is the same machine with a new disk.
     if not up and [names[other] for other in eligible] == [names[node]]:
         or_keep = f", or keep the former: rewind node undrain {names[node]}" if layout.is_responsive(node) else ""
         return f"the new {names[node]} does not answer; start it{or_keep}"

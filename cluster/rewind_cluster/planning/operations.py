@@ -12,6 +12,9 @@
 
 All arguments are strings, as typed; nodes are given by name or ID. An impossible operation raises
 `InvalidArgumentError` with the reason. A client retries a request whose reply was lost, so each must be idempotent.
+
+Two nodes in the map can have one name. A node that restarts with an empty disk joins under a new ID, and its *former*
+self stays in the map until its replicas have been replaced.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -105,6 +108,7 @@ def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
 
 
 def _is_removed(layout: Layout, name: str) -> bool:
+    """Return whether this is the ID or name of a removed node, and no present node has taken the name."""
     removed = layout.situation.map.removed
     return name in {*removed, *removed.values()} - {each.name for each in layout.nodes.values()}
 
@@ -134,7 +138,10 @@ def _check_enough_nodes_remain(
 
 
 def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
-    """Count the remaining nodes by name, because after a disk loss the map can list an old and a new node under one."""
+    """Count the remaining nodes by name, because after a disk loss the map can list an old and a new node under one.
+
+    A disconnected node with the name of a leaving one does not remain; see `_lost_disks`.
+    """
     departing = {node.name for node in leaving}
     others = [node for node in layout.nodes.values() if layout.states[node.id] in _STAYING and node not in leaving]
     return len({node.name for node in others if node.name not in departing or layout.is_connected(node.id)})
@@ -178,6 +185,7 @@ def _drain(layout: Layout, node: str) -> list[Change]:
 
 
 def _undrain(layout: Layout, node: str) -> list[Change]:
+    """Make a drained or leaving node active again, and cancel the moves of replicas away from it."""
     kept = _node(layout, node)
     if layout.states[kept.id] is not NodeState.DRAINED:
         kept = _node(layout, node, leaving=True)
@@ -186,7 +194,9 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
     changes: list[Change] = [StateChange(kept.id, NodeState.ACTIVE)]
     successor = layout.nodes.get(layout.successors[kept.id])
     if successor is not None and successor.name == kept.name:
-        if node != kept.id and list(layout.nodes).index(successor.id) < list(layout.nodes).index(kept.id):
+        join_order = list(layout.nodes)
+        is_given_by_name = node != kept.id
+        if is_given_by_name and join_order.index(successor.id) < join_order.index(kept.id):
             return []  # The former node has been restored already, and a retry must not reverse that.
         if not layout.is_responsive(kept.id):
             raise InvalidArgumentError(
@@ -313,6 +323,7 @@ def _holders(layout: Layout, partition: int) -> str:
     return f"{listed(names)} {'has one' if len(names) == 1 else 'have'}"
 
 
+# Each verb has its function, its required arguments and its optional ones.
 _VERBS: dict[str, tuple[Callable[..., list[Change]], tuple[str, ...], tuple[str, ...]]] = {
     "node remove": (_remove, ("node",), ("replicas",)),
     "node replace": (_replace, ("node", "successor"), ()),

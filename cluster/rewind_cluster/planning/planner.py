@@ -4,7 +4,9 @@ In order of priority: partitions that have lost a replica, nodes being decommiss
 rebalancing. Everything is computed from the map and from which nodes are unresponsive. No plan is kept in memory, so a
 new controller continues where the last one stopped.
 
-A rebalance is finite. When no move is left (see `balancing`), leaders are evened out and it ends.
+A rebalance runs while the setting `balance` is on. When no move is left (see `balancing`), the planner evens out the
+leaders and turns the setting off. A *copy* is the transfer of a partition's log to a new replica. A node is *busy*
+while it sends or receives as many copies as `layout` allows.
 """
 
 from collections.abc import Iterator
@@ -98,6 +100,7 @@ class _Planner:
         """Replace replicas that can never vote again, or whose node is lost."""
         layout = self._layout
         to_replace, full = layout.nodes_to_replace(), layout.situation.full
+        # A replica that can never vote again, on a node that works, is recreated there under a new ID.
         for partition, node in sorted(layout.lost):
             if node in layout.placements[partition] and layout.is_responsive(node):
                 if not layout.is_busy(node, partition):
@@ -105,6 +108,8 @@ class _Planner:
                         PlacementChange(partition, layout.placements[partition], (node,), partition in layout.pinned)
                     ]
                 self._must_wait = True
+        # Replicas on lost nodes go elsewhere, and so do unfinished copies to a full disk. The partitions with the
+        # fewest responsive replicas come first.
         due = {(partition, node) for node in to_replace for partition in layout.hosted[node]}
         due |= {
             (partition, node) for partition, incoming in layout.incoming.items() for node in incoming if node in full
@@ -113,7 +118,7 @@ class _Planner:
             is_automatic = layout.states[node] is not NodeState.LEAVING
             if changes := self._replace(partition, node, same_domains=is_automatic):
                 if node in to_replace and is_automatic and not layout.settings.balance:
-                    # The cluster has lost a node, though no operator removed it.
+                    # The cluster has lost a node without an operator's command, so the rest need a rebalance.
                     changes.append(SettingChange("balance", "yes"))
                 return changes
         return []
@@ -149,7 +154,8 @@ class _Planner:
     def _best_target(self, partition: int, others: list[str], targets: list[str], copies: int = 1) -> str | None:
         """Return the best target for a new replica beside `others`, or None if there is none or it is busy."""
         layout = self._layout
-        # A node that has its share ranks below a busy one, because the replica would have to move again.
+        # Waiting for a busy node is better than using one that has its even share of replicas already, because a
+        # rebalance would move the replica again.
         share = layout.even_share()
 
         def rank(target: str) -> tuple[object, ...]:
@@ -219,6 +225,7 @@ class _Planner:
     # Balance.
 
     def _balance(self) -> list[Change]:
+        """Return a rebalance's next step: a move, else leadership transfers, else the end of the rebalance."""
         layout, situation = self._layout, self._layout.situation
         if not layout.settings.balance:
             return []

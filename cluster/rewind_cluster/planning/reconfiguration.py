@@ -85,9 +85,11 @@ def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Mem
 def _most_tolerant_voters(voters: Replicas, wanted: Replicas, ready: Replicas) -> Replicas:
     """Return the most fault-tolerant voter set that is available while some desired voters are not ready.
 
-    A ready voter keeps its vote. The size stays between the current and the desired one.
+    A ready voter keeps its vote. The size stays between the current and the desired one. Among equally tolerant sets,
+    the one with the smaller majority wins, and then the one that differs least from the current voters.
     """
     joining = sorted((wanted - voters) & ready)
+    # Of the voters that do not respond, the unwanted ones are dropped first.
     dead = sorted(voters - ready, key=lambda replica: (replica in wanted, replica))
     sizes = sorted((len(voters), len(wanted)))
     goals = [

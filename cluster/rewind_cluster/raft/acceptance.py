@@ -5,7 +5,7 @@ messages are harmless; an entry whose term conflicts with ours truncates the log
 reply must be sent only when all of it is durable.
 
 A *gap* is one entry that replaces several compacted ones of one term. If we have the first of its indexes already, it
-is *trimmed*: only the rest is appended.
+is *trimmed*: only the rest is appended. Only compacted entries have a `horizon` (see `rewind_cluster.entry`).
 """
 
 from collections.abc import Sequence
@@ -42,7 +42,10 @@ def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bo
 
 
 def _missing_part(log: RaftLog, gap: Entry) -> Entry:
-    """Return the part of a gap that the log lacks or contradicts. The log matches up to the index before the gap."""
+    """Return the part of a gap that the log lacks or contradicts. The log matches up to the index before the gap.
+
+    A gap that the leader has trimmed lacks the previous entry's digest, so it is filled in from our log.
+    """
     first = gap.first_index
     if log.term_at(first) == gap.term:
         first = log.last_index_of_terms_to(gap.term, gap.index) + 1

@@ -11,6 +11,9 @@ Ongaro's thesis of the same year:
 - A message with a lower term is answered with our term, so that no replica stays stuck at a term above the leader's.
 - A replica may vote for, and follow, a replica that it does not know, because a membership takes effect when it is
   appended and this log may lack the newest (4.1). Replies from non-members are ignored.
+
+`send_late` queues a message that leaves only after this iteration's fsync; see `outbox`. A *quarantined* replica has
+found corruption in its log, and takes no part in elections until it is repaired.
 """
 
 from enum import Enum
@@ -118,6 +121,7 @@ class Elector:
         return self.memberships.previous_index
 
     def _on_vote(self, sender: ReplicaId, vote: Vote) -> None:
+        """Answer a vote request. A pre-vote changes no state. A leadership transfer overrides a live leader."""
         if self.quarantined:
             return
         if vote.term < self.term or (not vote.transfer and self._leader_is_live()):
@@ -158,7 +162,10 @@ class Elector:
             self._campaign(transfer=True)
 
     def _follow(self, sender: ReplicaId, term: int) -> bool:
-        """Record the leader of `term`, and return whether to process and answer its message."""
+        """Record the leader of `term`, and return whether to process and answer its message.
+
+        A leader that we cannot reach does not reset the election timer, because it would not get our replies.
+        """
         if term < self.term:
             if not self.quarantined:
                 self._outbox.send_late(sender, AppendReply(self.term, 0, True, 0, 0, self.storage_full))
@@ -215,6 +222,10 @@ class Elector:
                 self._outbox.send_late(replica, vote)
 
     def _count_votes(self) -> None:
+        """Act on the votes so far. During joint consensus, a candidate needs a majority of both voter sets.
+
+        It becomes leader only once its own vote is in `_votes`, which means that its term and vote are durable.
+        """
         results = {count_votes(voters, self._votes) for voters in self.membership.voter_sets}
         won = results == {VoteResult.WON}
         if VoteResult.LOST in results:

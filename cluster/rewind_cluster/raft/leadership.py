@@ -5,9 +5,12 @@ is created for each term and discarded with it, so that nothing learnt in one te
 roles are left to `Raft`.
 
 `messages` sends everything once per loop iteration: however many proposals and replies arrived, each follower gets at
-most one window of appends and one heartbeat. A learner that lacks committed entries *catches up* in small slices, which
-the driver can throttle. A follower is *listening* while a reader on it waits for commits. For *deferred* followers, see
-`deferred_followers`. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4 and 10.
+most one window of appends and one heartbeat. A learner that lacks committed entries *catches up* in *slices*: small
+appends, one per iteration, which the driver (the code that does the I/O) can throttle. Heartbeats carry the number of a
+ReadIndex *round*; see `read_index`. A follower is *listening* while a reader on it waits for commits, and is then sent
+each new commit index at once. For *deferred* followers, see `deferred_followers`.
+
+Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4 and 10.
 """
 
 from operator import attrgetter
@@ -56,7 +59,7 @@ class Leadership:
         self._options = options
         self._outbox = outbox
         self._timeout_us = options.election_timeout_ms * US_PER_MS
-        self._since_us: int | None = None
+        self._since_us: int | None = None  # The time of the first tick in this term.
         self._heartbeat_due = False
         self._next_heartbeat_us = 0
         self._transfer_deadline_us = 0
@@ -277,7 +280,12 @@ class Leadership:
         )
 
     def _send_catch_up(self, progress: Progress, commit: int) -> bool:
-        """Send a learner one slice unless throttled, and enough to outrun the log; return whether any was sent."""
+        """Send committed entries to a learner, and return whether any were sent.
+
+        Unless it is throttled, the learner gets one slice. Throttled or not, it is also owed `CATCH_UP_GAIN` bytes for
+        each byte that the log grows, and gets a further slice whenever that debt would fill one. Every slice that is
+        sent reduces the debt, by advancing `covered_growth_bytes`.
+        """
         options, grown, first = self._options, self._log.appended_bytes, progress.next
         # The learner may have been down for long, so limit how much growth it has to make up for.
         progress.covered_growth_bytes = max(progress.covered_growth_bytes, grown - options.inflight_bytes_max)
@@ -298,6 +306,10 @@ class Leadership:
         return progress.next > first
 
     def _send_probe(self, progress: Progress, commit: int) -> bool:
+        """Send one append to find where the follower's log matches, and return False if the last is still unanswered.
+
+        A learner is owed nothing for the log's growth while it is being probed; see `_send_catch_up`.
+        """
         progress.covered_growth_bytes = self._log.appended_bytes
         if progress.paused:
             return False

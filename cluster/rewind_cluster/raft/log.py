@@ -1,8 +1,9 @@
 """A partition's Raft log: all entries on disk, the newest cached in memory, and the terms of all in memory.
 
 The log starts at index 1 and covers every index up to its last. The driver may replace committed entries in the store
-with compacted ones, which changes neither terms nor digests. One such *gap* can cover many indexes; see
-`rewind_cluster.entry`, also for the *horizon*. The invariants:
+with compacted ones, which changes neither terms nor digests. One such *gap* can cover many indexes, from its
+`first_index` to its `index`. A compacted entry's *horizon* is the index of the snapshot that replaces its removed
+records; see `rewind_cluster.entry`. The *driver* is the code that does the replica's I/O. The invariants:
 
 - Entries appended by this process stay in memory until they are both durable and committed.
 - An entry is appended only if its index, digest chain and timestamp continue the previous entry.
@@ -50,11 +51,12 @@ class RaftLog:
         self.appended_bytes = 0  # The total since this process started, including entries truncated later.
         self._cache_bytes_max = cache_bytes_max
         self._commit = 0
-        self._truncated_from: int | None = None
+        self._truncated_from: int | None = None  # The driver must delete the stored entries from this index on.
         # The entries after `_last_taken`, which the driver has not taken for writing yet.
         self._unwritten: list[Entry] = []
         self.last_index = self.persisted = self._last_taken = store.last_index()
         self.first_cached = self.last_index + 1
+        # These lists are parallel: each term that occurs in the log, and its first index.
         self._terms, self._term_starts = self._find_term_starts()
         self.last_term = self._terms[-1] if self._terms else 0
         self.last_digest, self.last_timestamp = self._chain_state(self.last_index)

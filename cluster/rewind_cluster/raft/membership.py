@@ -144,6 +144,7 @@ class Membership:
         members = dict(_unpack_member(row) for row in rows)
         if len(members) != len(rows):
             raise DamagedError("a membership names a replica twice")
+        # The body is only a list of members, so each row repeats the placement index. All rows must agree on it.
         indexes = {row[MEMBER_FIELDS] if len(row) > MEMBER_FIELDS else 0 for row in rows} or {0}
         placement_index = indexes.pop()
         if indexes or type(placement_index) is not int or placement_index < 0:

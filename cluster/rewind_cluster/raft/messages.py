@@ -73,7 +73,10 @@ class AppendReply(Struct, frozen=True, array_like=True):
 
 
 class Heartbeat(Struct, frozen=True, array_like=True):
-    """A leader's heartbeat. `commit` is at most the follower's match index; `round` 0 asks for no reply."""
+    """A leader's heartbeat. `commit` is at most the follower's match index; `round` 0 asks for no reply.
+
+    Any other `round` is the number of the leader's latest ReadIndex round; see `read_index`.
+    """
 
     term: Term
     commit: Number
@@ -180,6 +183,7 @@ def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, 
             )
         if digest is not None and entry.previous_digest != digest:
             raise ProtocolError(f"entry {index} does not continue the chain of digests")
+        # A trimmed gap is the rest of a run of compacted entries of one term, so the entry before it has that term too.
         if entry.horizon and entry.is_trimmed and entry.term != term:
             raise ProtocolError(f"entry {index} continues a gap of term {entry.term} after term {term}")
         if entry.timestamp + entry.event_count > TIMESTAMP_MAX:

@@ -68,7 +68,10 @@ class Progress:
         self.inflight_bytes += size
 
     def accepted(self, index: int, *, full: bool) -> None:
-        """Record that the log matches and is durable up to `index`, and whether the replica's storage is full."""
+        """Record that the log matches and is durable up to `index`, and whether the replica's storage is full.
+
+        A full replica would refuse a pipeline, so it is only probed, at long intervals, until it has space again.
+        """
         self.answered = True
         if index < self.match:
             return  # A later reply has overtaken this one.
@@ -89,7 +92,11 @@ class Progress:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def refused(self, prev_index: int, guess: int) -> None:
-        """Record that the entry at `prev_index` did not match; the logs may agree at `guess`."""
+        """Record that the entry at `prev_index` did not match; the logs may agree at `guess`.
+
+        After one lost append, the replica rejects all later ones in the pipeline. Only the first rejection starts a
+        probe; `abandoned_through` identifies the others.
+        """
         self.answered = True
         if prev_index <= self.match:
             return  # A stale rejection: the replica has matched that index since.

@@ -89,9 +89,9 @@ class Raft(Elector):
             now_us=now_us,
         )
         self.quarantined = quarantined
-        self._listen_until_us = FOREVER_US
+        self._listen_until_us = FOREVER_US  # A replica listens until the driver sets a time; see `listen`.
         self._awaits_commit_index = False
-        self._written_state = hard_state
+        self._written_state = hard_state  # The term and vote that the driver was last given to write.
         self._damage: DamagedError | None = None
         self._handlers: dict[type[Any], Handler] = {
             Vote: self._on_vote,
@@ -209,7 +209,11 @@ class Raft(Elector):
         return self._leadership is not None and self._leadership.transfer(to, now_us)
 
     def listen(self, until_us: int, now_us: int) -> None:
-        """Ask the leader to send each new commit index at once until `until_us`, because a reader is waiting here."""
+        """Ask the leader to send each new commit index at once until `until_us`, because a reader is waiting here.
+
+        Otherwise a follower learns the commit index only with the next append or heartbeat. The request is an
+        unsolicited heartbeat reply with round 0.
+        """
         begins = not self.listens(now_us) and now_us < until_us
         self._listen_until_us = until_us
         if begins and self.role is Role.FOLLOWER and self.leader != NOBODY and not self.quarantined:
@@ -287,7 +291,7 @@ class Raft(Elector):
 
     @property
     def has_catch_up_due(self) -> bool:
-        """Whether we lead, and a learner that catches up could be sent its next slice."""
+        """Whether we lead, and a learner that catches up could be sent its next slice (a small append)."""
         return self._leadership is not None and self._leadership.has_catch_up_due(self.commit)
 
     def throttle_catch_up(self, *, wait: bool) -> None:

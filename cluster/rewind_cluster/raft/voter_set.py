@@ -43,4 +43,5 @@ class VoterSet:
 
     def is_full(self, *, leader_full: bool) -> bool:
         """Return whether so many voters have full storage that no majority accepts events."""
+        # A leader that is a voter and is full does not count, so one more follower must have space.
         return sum([not progress.full for progress in self._others]) < self.needed + (self._has_leader and leader_full)

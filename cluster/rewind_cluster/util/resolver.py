@@ -58,6 +58,7 @@ class Resolver:
             name.forgotten.set()
 
     def _run(self, address: str, name: _Name) -> None:
+        """Look a name up once, then wait out the interval: while `has_thread` is set, no other lookup starts."""
         name.resolution = _look_up(address, name.resolution)
         self._wake()
         if not name.forgotten.wait(self._interval_s):

@@ -59,6 +59,7 @@ class Administration:
             elif message.dry_run or message.verb in LISTS:
                 self._answer(client, message, [])
             else:
+                # At most half of the remaining time is spent waiting, so that the reply arrives before the deadline.
                 until_us = now_us + min(APPLY_TIMEOUT_US, (message.deadline_us - now_us) // 2)
                 self._waiting.append(_Waiting(client, message, self._access.index, until_us))
 
@@ -105,12 +106,17 @@ class Administration:
 
     @property
     def _is_open(self) -> bool:
-        """Whether a new client's file must allow plain connections."""
+        """Whether a new client's credentials file must allow unencrypted connections.
+
+        It must if some node's client port is not encrypted (not `locked`), or if nodes may still dial each other
+        without encryption.
+        """
         if not all(report.locked for report in current_reports(self._state).values()):
             return True
         return None in self._state.keyring.mechanisms()  # None stands for dialling without encryption.
 
     def _unsecure(self, request: RequestContext) -> list[Change]:
+        """Return the change that lets nodes dial without encryption again. All must run with `insecure` already."""
         state = self._state
         assert state.map is not None
         reports = current_reports(state)
@@ -125,7 +131,10 @@ class Administration:
         )
 
     def answer_self_revocation(self) -> None:
-        """Reply to an administrator whose own change will close its connection, while that connection still exists."""
+        """Reply to an administrator whose own change will close its connection, while that connection still exists.
+
+        The node calls this when users have changed, just before it drops the connections that have lost access.
+        """
         if self._self_change is None:
             return
         client, message, user = self._self_change
@@ -154,6 +163,7 @@ class Administration:
                 self._answer(each.client, each.message, sorted(map(state.name_of, lacking)))
 
     def _answer(self, client: Client, message: Operate, away: list[str]) -> None:
+        """Send the reply. `away` names the nodes that have not applied the change."""
         name = message.arguments.get("name", "clients")
         effect = f"serves {name}" if message.verb.endswith("remove") else "uses its previous users and tokens"
         lines = [f"{node} is away and {effect} until it is back" for node in away]

@@ -1,4 +1,9 @@
-"""Keys and users as operators see them: status lines, and the rows of `rewind user list`."""
+"""Keys and users as operators see them: status lines, and the rows of `rewind user list`.
+
+Most of it comes from the `AccessReport` that each node sends. There, `in_file` has the public keys of the node's key
+file, `listening` is the one that its ports use, and `locked` means that its client port is encrypted. `keyless` counts
+its clients without credentials.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -89,14 +94,16 @@ def security_lines(state: State) -> list[str]:
     files = UserFiles(state)
     if step := next_step(state, reports):
         rotation = step.lines
-    else:  # A user's file that lacks the cluster's only key also trusts a dropped one, so one line is enough.
+    else:
+        # A credentials file that lacks the cluster's only key also trusts a dropped one. Renewing it fixes both, so
+        # only the first problem is reported.
         rotation = files.missing_key_lines(state.keyring.public) or files.dropped_key_lines()
     return [*_migration_lines(state, reports), *rotation, *files.stale_server_lines(), *files.plain_lines()]
 
 
 def _migration_lines(state: State, reports: dict[str, AccessReport]) -> Iterator[str]:
+    """Yield what still prevents a cluster that has begun to use a key from being secure."""
     assert state.map is not None
-    # In a report, `in_file` has the keys of the node's key file, and `locked` means that its client port is encrypted.
     prefix = "not secure" if state.map.access.secure else "not secure yet"
     most = max(reports.values(), key=lambda report: report.keyless)  # each client connects to all nodes
     if most.keyless:

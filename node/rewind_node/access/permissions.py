@@ -49,6 +49,7 @@ def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
 
 
 def _session_opener(user: User, cluster_map: ClusterMap, message: plain.OpenSession) -> Denial | None:
+    """Check the context that the session is first used for or, if that is unknown, that the user may append at all."""
     check = _APPEND if message.context in cluster_map.contexts else _writer
     return check(user, cluster_map, message)
 
@@ -67,6 +68,10 @@ def _administer_named(user: User, _map: ClusterMap, message: Any) -> Denial | No
 def _in_context(
     permissions: tuple[Permission, ...], user: User, cluster_map: ClusterMap, message: Any
 ) -> Denial | None:
+    """Return the denial if a user has none of these permissions in the context whose number a message gives.
+
+    If the context is missing, only a user who has such a permission in some context is told so.
+    """
     context = cluster_map.contexts.get(message.context)
     if context is not None and gives_any_permission(user.grants, context.name):
         return _deny_unless_granted(
@@ -84,6 +89,7 @@ def _deny_unless_granted(user: User, permissions: tuple[Permission, ...], contex
             if grant.allows(permission, context, group):
                 return None
     verb, name = _VERBS[permissions[0]], f"{context}/{group}" if permissions[0] is Permission.CONSUME else context
+    # The denial mentions what the user may do in the context, as in "may read orders, not append to it".
     held = [
         each
         for each in (Permission.READ, Permission.APPEND)

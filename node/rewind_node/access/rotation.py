@@ -2,7 +2,10 @@
 
 A step is shown only when it is safe. A restarted node listens with the first secret of its file, so every node and
 every user's file must know the new secret before that. The old one is dropped only after no node listens with it.
-`key_file` implements the steps.
+
+The operator's steps, which `rewind_node.keys.key_file` implements where they change the file, are: add a second secret;
+*renew* the users' files; *swap* the secrets, so that the new one is first; *restart* each node; *drop* the old secret.
+After each change, the key file is copied to all nodes. Its `revision` increases with each change.
 
 A node's report names its secrets by their public keys: `listening` is the one that it was started with, and `in_file`
 are those now in its key file. `locked` means that its client port is encrypted.

@@ -44,13 +44,16 @@ EVENTS_ARE_LOCAL = (
 )
 
 IPV4 = re.compile(r"[\d.]+\Z", re.ASCII)  # No host name ends in a number.
-# Nobody can register these.
+# Nobody can register a name with one of these endings, so no foreign web page has one.
 PRIVATE_ENDINGS = (".localhost", ".local", ".internal", ".lan", ".home", ".corp", ".home.arpa")
 ADDRESSES = ("address", "peer_address", "http_address")
 
 
 class HttpAuthorizer:
-    """The checks; each raises `HTTPException`. `snapshot` returns the node's latest snapshot; `log` logs a line."""
+    """The checks; each raises `HTTPException`. `log` logs a line.
+
+    `snapshot` returns the node's latest message to this process, which has the tokens and the cluster's status.
+    """
 
     def __init__(
         self, options: HttpOptions, snapshot: Callable[[], dict[str, Any] | None], log: Callable[..., None]
@@ -112,6 +115,7 @@ class HttpAuthorizer:
         if snapshot is None:  # A 401 would make a browser forget a valid token.
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "the node has not reported yet")
         token = self._token(request)
+        # The node's metadata may be outdated, so the token may be a new one. `tokens_behind` is the error text then.
         if token is None and _token_text(request) and snapshot["tokens_behind"]:
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, snapshot["tokens_behind"])
         if token is None:

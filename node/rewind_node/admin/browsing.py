@@ -56,6 +56,7 @@ async def streams(node: LookupClient, query: Query) -> dict[str, Any]:
             missing.add(partition)
             return []
 
+    # Any partition may hold the whole page, so each is asked for a page, and one more name to show if more follow.
     names = await asyncio.gather(*(rows(FindStreams, each, prefix, after, PAGE + 1) for each in range(first, last + 1)))
     found = sorted((name, partition) for partition, stream_names in enumerate(names, first) for name in stream_names)
     page_by_partition: dict[int, list[str]] = defaultdict(list)
@@ -66,6 +67,7 @@ async def streams(node: LookupClient, query: Query) -> dict[str, Any]:
     )
     versions: dict[str, int] = {}
     for stream_names, stream_versions in zip(page_by_partition.values(), heads, strict=True):
+        # A partition that has failed meanwhile returns no versions, and its streams are listed without one.
         versions.update(zip(stream_names, stream_versions, strict=False))
     return {
         "streams": [{"stream": name, "version": versions.get(name)} for name, _ in found[:PAGE]],
@@ -78,6 +80,7 @@ async def events(node: LookupClient, query: Query) -> dict[str, Any]:
     """Return a page of a stream's events from `version` down, each with the beginning of its data."""
     context, stream, version = context_of(query), _checked("stream", query.get("stream", "")), _version(query)
     found: list[EventRow] = []
+    # One lookup reads a limited number of bytes, so a page may take several. `head` is the stream's version.
     while True:
         partition, head, rows = await node.ask(FindEvents, context, stream, version, PAGE - len(found), False)
         found += [EventRow(*row) for row in rows]

@@ -16,7 +16,8 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from rewind_cluster.access.tls import Certificate
 
-# The limit for active connections, and separately for those that have sent nothing. The stalest is closed beyond it.
+# This limits the active connections, and separately those that have sent nothing yet. Beyond it, the one that has been
+# idle longest is closed.
 CONNECTIONS_MAX = 64
 KEEP_ALIVE_S = 5  # The time allowed from a response to the next request.
 REQUEST_TIMEOUT_S = 5  # The time allowed for the first byte and the handshake, and again for the first request.
@@ -41,7 +42,7 @@ class Connection(H11Protocol):
             stalest.transport.abort()
 
     def handle_events(self) -> None:
-        """Start the response timeout when a new request has arrived."""
+        """Start the response timeout when a new request has arrived, for which uvicorn creates a new `cycle`."""
         before = self.cycle
         super().handle_events()
         if self.cycle is not before:
@@ -99,6 +100,7 @@ class Server(uvicorn.Server):
         """Serve until the task is cancelled."""
         listening.setblocking(False)
         async with asyncio.TaskGroup() as tasks:
+            # Uvicorn gets no socket, so it only initializes itself and runs `main_loop`.
             tasks.create_task(self.serve(sockets=[]))
             while True:
                 try:

@@ -126,6 +126,10 @@ def _streams(replica: DataPartition, context: int, lookup: FindStreams, count: i
 
 
 def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int) -> list[Any]:
+    """Return the partition, the stream's version, and up to `count` events, the newest first.
+
+    The reader returns whole appends, so the events outside the requested versions are skipped here.
+    """
     head = replica.index.head(context, lookup.stream)
     newest = head if lookup.version is None else min(lookup.version, head)
     rows = []

@@ -54,9 +54,8 @@ class LookupScheduler:
         if peers.to_links or peers.to_routes:
             return 0  # A forwarded lookup or an answer is waiting to be sent to a peer.
         # With nothing queued and no recent lookup, the loop is woken only rarely.
-        return (
-            self._due_us if peers.lookups or self._due_us < self._polling_until_us else self._due_us + ACTIVE_POLLING_US
-        )
+        is_active = peers.lookups or self._due_us < self._polling_until_us
+        return self._due_us if is_active else self._due_us + ACTIVE_POLLING_US
 
     def work(self) -> None:
         """Answer or forward one lookup, unless the pause after the previous one is still running."""
@@ -90,6 +89,7 @@ class LookupScheduler:
             (state.log.warning if lookup.is_warning else state.log.info)(lookup.text, **lookup.details)
         elif isinstance(lookup, FindContexts):
             self._channel.send(LOOKUP_CODEC.encode(find_contexts(state, lookup)))
+        # There is no link if this node itself is the best.
         elif link := state.peers.link_to(best_node(state, lookup)):
             state.peers.send(link, PeerLookup(state.cluster_id, packed))
         else:

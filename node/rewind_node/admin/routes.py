@@ -101,7 +101,7 @@ class State:
         self.throughput = Throughput()
 
     def take(self, snapshot: dict[str, Any]) -> None:
-        """Store a new snapshot."""
+        """Store a new snapshot. Most lack the status document, which is costly to build, so the last one is kept."""
         self._received_at = self._now()
         if "status" in snapshot:
             self.snapshot, self._status_at = snapshot, self._received_at

@@ -82,6 +82,11 @@ class LogWriter(io.RawIOBase):
     # The background thread.
 
     def _run(self) -> None:
+        """Write the queued texts, for ever.
+
+        `missing` counts the dropped lines that no notice has reported yet. `torn` means that a failed write has left
+        half a line, which the next write ends with a line feed.
+        """
         missing, torn = 0, False
         while True:
             with self._changed:

@@ -37,6 +37,7 @@ HANDSHAKES_REFUSED = (
 # The buckets double, so 17 of them span five orders of magnitude: from an idle turn to a hanging disk.
 SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(17))
 
+# `Activity` covers a sliding window of this many steps of this length: one minute.
 ACTIVITY_STEP_US = 10_000_000
 ACTIVITY_STEPS = 6
 
@@ -239,6 +240,7 @@ class Activity:
     def report(self, now_us: int) -> ActivityReport:
         """Return the load since the start of the window."""
         first, now = self._samples[0], self._sample(now_us)
+        # These are the window's commits by histogram bucket, cumulative, so the last count is their total.
         counts = list(accumulate(new - old for old, new in zip(first.commit_counts, now.commit_counts, strict=True)))
         bounds, commits = self._metrics.commit_seconds.bounds, counts[-1]
         p99_s = bounds[min(bisect_left(counts, commits * 0.99), len(bounds) - 1)]

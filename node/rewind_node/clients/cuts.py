@@ -27,7 +27,9 @@ from rewind_node.placement.deletion_progress import waiting_report
 from rewind_node.state import State, is_map_current
 
 REQUESTS_MAX = 8192  # Each of the clients that a node admits may have two requests waiting.
-CLIENT_INTERVAL_US = 500  # Each client of a round delays the next round by this: five times its request's cost.
+# Rounds are spaced out by this much for each client that the last round served. That is five times the cost of a
+# request, so clients that ask continuously take at most a fifth of the node's time.
+CLIENT_INTERVAL_US = 500
 CLIENTS_COUNTED_MAX = 1000  # This keeps rounds at most half a second apart.
 
 
@@ -43,7 +45,10 @@ class _Request:
 
 @dataclass(slots=True, eq=False)
 class _Proposal:
-    """A timestamp that a partition's leader is resolving in one term, and the requests that wait for it."""
+    """A timestamp that a partition's leader is resolving in one term, and the requests that wait for it.
+
+    `last_index` is where the log ended when the timestamp was chosen. Entries after it are stamped higher.
+    """
 
     replica: Replica
     term: int
@@ -153,6 +158,7 @@ class Cuts:
         return True
 
     def _start_round(self) -> None:
+        """Choose one timestamp, above all entries of the queued partitions, and propose it in each of them."""
         state = self._state
         queued, self._queued = self._queued, {}
         led = self._led(queued)

@@ -61,7 +61,7 @@ class GroupProtocol:
         self._fail = fail
 
     def handle(self, client: Client, message: GroupRequest, replica: "DataPartition") -> None:
-        """Pass a request to the leader's group handler, or refuse it."""
+        """Pass a request to the replica's group handler, which only a leader has, or refuse it."""
         state = self._state
         handler = replica.group_handler
         context = None if state.map is None else state.map.contexts.get(message.context)

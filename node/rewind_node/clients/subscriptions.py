@@ -40,9 +40,10 @@ MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds th
 
 SUBSCRIPTIONS_MAX = 16_384  # per node; each subscription costs a heartbeat a second
 CLIENT_SUBSCRIPTIONS_MAX = 4096  # per connection: four for each partition of the largest cluster
-# The rows of one message, unless its first row is larger; then the next subscriber is served.
+# A message has at most this many bytes of rows, unless its first row is larger. Then the next subscriber is served.
 PUSH_BYTES_MAX = 128 * 1024
-PUSH_COST_MAX = 256 * 1024  # the cost of reading and sending one message, in the bytes of `Range.cost`
+# The *cost* of a read (`Range.cost`) estimates its work in bytes. It includes the data that a filter leaves out.
+PUSH_COST_MAX = 256 * 1024  # per message
 LIVE_COST_MAX = 1024 * 1024  # per turn for caught-up subscriptions: about 2 ms, because they share entries
 PAST_COST_MAX = 512 * 1024  # per turn for those that are catching up: about 2 ms, at 3 to 6 ms per MiB
 PROGRESS_INTERVAL_US = 100_000  # the minimum time between messages that only report a filter's progress
@@ -127,8 +128,8 @@ class Subscriptions:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._by_client: dict[bytes, dict[int, Subscription]] = {}
-        self._by_partition: dict[int, dict[Subscription, None]] = {}
+        self._by_client: dict[bytes, dict[int, Subscription]] = {}  # by routing ID and subscription number
+        self._by_partition: dict[int, dict[Subscription, None]] = {}  # the inner dictionaries are ordered sets
         self._count = 0
         self._new: list[Subscription] = []  # these wait for their replica to learn the leader's commit index
         self._live: deque[Subscription] = deque()  # these are caught up and have new events
@@ -311,7 +312,12 @@ class Subscriptions:
         return found.cost
 
     def _serve_missing(self, subscription: Subscription, replica: DataPartition, found: Range) -> None:
-        """Report an expired range in its own message, or end the subscription of a deleted context or older client."""
+        """Handle a read that has met expired events, or missing ones that this client cannot skip (`is_blocked`).
+
+        If the whole context is deleted, the subscription ends. Otherwise an expired range is reported in its own
+        message. A client from before deletions existed would not notice the gap, so its subscription ends with an
+        error, once it has consumed all earlier events. Until then `stuck` keeps it out of the queue.
+        """
         if subscription.reported < subscription.through:
             self._send_heartbeat(subscription)  # These positions were read before they expired.
         if replica.index.deletions.watermark(subscription.context).deleted_at:
@@ -382,6 +388,7 @@ class Subscriptions:
                 self._send_heartbeat(subscription)
 
     def _listen(self, partition: int) -> None:
+        """Ask the partition's leader to send each new commit index at once. The request expires unless renewed."""
         replica = self._state.replicas.get(partition)
         if isinstance(replica, DataPartition):
             replica.listen()

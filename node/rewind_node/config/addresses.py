@@ -30,7 +30,8 @@ def split(address: str) -> tuple[str, int]:
 def listening(address: str) -> str:
     """Return the canonical form of a listen address, or raise `ValueError`."""
     host, port = split(address)
-    host = {"localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)  # noqa: S104 - asked for; options.py wants --insecure
+    # A wildcard is allowed here, because `options` requires a key or `--insecure` beyond loopback.
+    host = {"localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)  # noqa: S104 - the operator asked for it
     if _ip(host) is None:
         raise ValueError(
             f"{address!r} is not an IP address to listen on; a host name belongs in the advertised address"

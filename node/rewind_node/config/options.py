@@ -154,6 +154,7 @@ def _labels(value: object) -> dict[str, str]:
 
 def _integer(low: int, high: int) -> Callable[[object], int]:
     def parse(value: object) -> int:
+        # The length is checked first, because `int` raises an error of its own for thousands of digits.
         if isinstance(value, str) and value.isascii() and value.isdecimal() and len(value) < len(str(high)) + 3:
             value = int(value)
         if type(value) is not int or not low <= value <= high:
@@ -193,7 +194,10 @@ def _switch(value: object) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """The definition of one option. It sets `field` of `NodeOptions`; `parse` raises `ValueError`."""
+    """The definition of one option. It sets `field` of `NodeOptions`; `parse` raises `ValueError`.
+
+    `metavar` stands for the value in the help, and is "" for a switch.
+    """
 
     name: str
     parse: Callable[[object], Any]

@@ -26,7 +26,8 @@ class Client:
     `refused` holds, by partition, the newest epoch in which an append was refused for routing or load. The rest of that
     epoch is refused as well, so that pipelined appends are accepted in order or not at all.
 
-    `id` identifies the owner of the client's sessions, and is "" if the client sent no ID.
+    `id` identifies the owner of the client's sessions, and is "" if the client sent no ID. `route` is the connection's
+    ZeroMQ routing ID. `file` is the client's own description of its credentials file.
     """
 
     __slots__ = (
@@ -105,7 +106,9 @@ class Outbox:
         self._refusals = refusals
         self._messages: list[tuple[bytes, Frames]] = []
         self._answered: list[SendEpoch] = []
-        self.bytes = 0  # the size of the queued payload frames, plus the bytes read to build them
+        # This counts the queued payload frames, and the bytes read to build them. Partitions stop serving reads in a
+        # turn when it reaches a limit.
+        self.bytes = 0
 
     def send(self, client: Client, message: object, *frames: Frame) -> None:
         """Queue one message."""
@@ -126,6 +129,7 @@ class Outbox:
 
     def answer(self, send_epoch: SendEpoch, answer: Answer) -> None:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
+        # The second item is the code, which is 0 for success.
         if answer[1]:
             self._refusals[Code(answer[1]).name.lower()] += 1
             if answer[1] == Code.EVENTS_DELETED and not send_epoch.client.knows_deletions:

@@ -1,6 +1,9 @@
 """Repair of corrupt replicas, and the background scrub that finds corruption before a reader does.
 
-Both work in small slices, so a corrupt replica costs the healthy ones a few milliseconds a second.
+A `Repair` checks a replica's log, and names the first index that it needs from other nodes (`wanted`). This module
+fetches those entries, and loads the replica again when the repair is done. The *scrub* reads all logs and verifies
+them. The node calls `work` ten times a second, and each call does only a little of both, so that a corrupt replica
+costs the healthy ones a few milliseconds a second.
 
 An unrepairable replica of partition 0 no longer updates the map, but the node's other replicas keep serving and need to
 know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only.
@@ -47,12 +50,12 @@ class DamagedReplicas:
     def __init__(self, state: State, load_replica: Callable[[int], None]) -> None:
         self._state = state
         self._load_replica = load_replica
-        self._fetched_us: dict[int, int] = {}
+        self._fetched_us: dict[int, int] = {}  # when entries were last requested, by partition
         self._given_up: set[int] = set()  # unrepairable replicas that have been logged
         self._histories: dict[int, RepairHistory] = {}
         self._scrub: Scrub | None = None
         self._scrubbed: set[int] = set()
-        self._scrub_us = state.now_us + SCRUB_PAUSE_US
+        self._scrub_us = state.now_us + SCRUB_PAUSE_US  # when the next pass over all logs begins
 
     def start_repair(self, partition: int, reason: str) -> None:
         """Start to repair a replica that is already out of service."""

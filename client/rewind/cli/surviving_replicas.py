@@ -52,7 +52,7 @@ class SurvivingReplicas(Store):
     def known_contexts(self) -> list[Context]:
         """Return the contexts according to the reachable node that has applied the most of partition 0."""
         self._engine.execute(request_types.get_map(self._calls.timeout_us))
-        self._reachable_nodes()
+        self._reachable_nodes()  # This raises `routing.index` to that of the newest map that any node has.
         request = request_types.list_contexts(self._calls.timeout_us, at_least=self._engine.core.routing.index)
         try:
             contexts: list[Context] = self._engine.execute(request)
@@ -76,6 +76,7 @@ class SurvivingReplicas(Store):
         )
         found = [Replica(key[1], key[0], position, marks.get(key, {})) for key, position in positions.items()]
         # Marks only rise and can be set without events, so they decide between replicas with the same events.
+        # The best replica of a partition is sorted last, so it overwrites the others in the dictionary.
         return {each.partition: each for each in sorted(found, key=lambda it: (it.position, sum(it.marks.values())))}
 
     def has_expired(self, replicas: Iterable[Replica]) -> bool:
@@ -118,6 +119,7 @@ class SurvivingReplicas(Store):
         """Return the IDs of the nodes that answer. Asking each for its map gives this client the newest."""
         asked: set[str] = set()
         reachable: set[str] = set()
+        # An answer can bring a newer map with further nodes, which are asked in the next round.
         while new := self._engine.core.routing.addresses.keys() - asked:
             asked |= new
             requests = {(node_id, CONTROL): request_types.get_map(self.node_timeout_us) for node_id in new}

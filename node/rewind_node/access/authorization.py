@@ -62,7 +62,10 @@ class Authorizer:
         return client
 
     def consent(self, client: Client, hello: Hello) -> bytes:
-        """Return proof that this port is unencrypted on purpose, which a holder of the cluster key can verify."""
+        """Return proof that this port is unencrypted on purpose, which a holder of the cluster key can verify.
+
+        Only a client that presents itself as that holder, on an unencrypted port, gets the proof. Others get b"".
+        """
         if client.user is not None or client.file is None or client.file.user != ADMINISTRATOR:
             return b""
         return b"".join(key.consent(hello.client) for key in self._state.keyring.known)
@@ -92,6 +95,7 @@ class Authorizer:
 
     def _deny(self, client: Client, message: Any, frames: Frames, denial: Denial) -> None:
         state = self._state
+        # This node's map may lack a recent grant, so the client should retry instead of giving up.
         if denial[0] is Code.ACCESS_DENIED and not is_map_current(state):
             denial = Code.NOT_READY, NOT_CURRENT
         code, text = denial

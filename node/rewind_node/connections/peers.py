@@ -1,15 +1,18 @@
 """Peer connections: outgoing links, incoming routes, and the handshake of both.
 
-A link carries this node's messages to one address; a route brings another node's. Neither is used before its handshake,
-in which both sides check cluster ID and protocol version and refuse a mismatch with a reason. Raft messages are
-addressed by node ID, never to whichever node answers at an address.
+A link carries this node's messages to one address; a route brings another node's, and is named by its ZeroMQ routing
+ID. Neither is used before its handshake: the dialling node sends a *hello*, and the other replies with a *welcome*.
+Both sides check cluster ID and protocol version and refuse a mismatch with a reason. Raft messages are addressed by
+node ID, never to whichever node answers at an address. Nothing is sent from here: the loop collects the queues with
+`drain`.
 
 Several links can lead to one node, because it is dialled as a seed and as a member, possibly under different spellings.
 The first to complete its handshake is the *primary link* and carries the messages; when it drops, another takes over. A
 node counts as disconnected when its last link has dropped.
 
-Several processes can claim to be the same node. Only one, the node's current *incarnation*, is accepted, and all of the
-node's routes belong to it; `rewind_node.peers.clone_detection` decides which process that is.
+Several processes can claim to be the same node; each has a random *nonce* that distinguishes it. Only one, the node's
+current *incarnation*, is accepted, and all of the node's routes belong to it. `rewind_node.peers.clone_detection`
+decides which process that is.
 
 On a slow network a leader's appends can take longer than a follower's election timeout or a connection's heartbeat
 timeout. So once many bytes are in flight to a follower, its appends use a *bulk link*: a second connection to the same
@@ -147,7 +150,10 @@ class PeerReport:
 
     @property
     def supports_lookups(self) -> bool:
-        """Whether the node supports `PeerLookup`. An older node would refuse it and drop the connection's state."""
+        """Whether the node supports `PeerLookup`. An older node would refuse it and drop the connection's state.
+
+        The version that added lookups also added `appended` to the report.
+        """
         return self.appended is not None
 
 
@@ -231,6 +237,7 @@ class Peers:
         return self._bulk_down(link) if isinstance(link, BulkLink) else self._forget(link)
 
     def _forget(self, link: Link) -> str | None:
+        """Reset a link to its state before the handshake. Return its node's ID if it was that node's primary link."""
         self._close_bulk(link)
         node, link.node, link.nonce, link.seed = link.node, None, b"", None
         if node is None or self._primary_links[node.id] is not link:

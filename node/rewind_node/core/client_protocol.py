@@ -5,8 +5,10 @@ state with an error, and never stops the node. States are keyed by the routing I
 connection. An ID set by the client is refused, because it could take over the state of a connection that has just
 closed. On an encrypted port a state is also bound to a key, and each message is authorized before it is handled.
 
-The state lives as long as the connection. Silence proves nothing, because on a slow link a large message takes minutes
-and blocks everything behind it.
+The state lives as long as the connection. A silent client is probed instead of dropped, because on a slow link a large
+message takes minutes and blocks everything behind it.
+
+A handler that gives a replica work calls `State.touch`, because a turn only processes the replicas that were touched.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -289,6 +291,7 @@ class ClientProtocol:
     # Deadlines.
 
     def _is_expired(self, deadline_us: int) -> bool:
+        """Return whether a deadline has passed, or is so far ahead that it cannot be meant for this node's clock."""
         now_us = self._state.now_us
         return not now_us <= deadline_us <= now_us + DEADLINE_AHEAD_MAX_US
 
@@ -340,7 +343,8 @@ class ClientProtocol:
     def _may_answer_locally(self, client: Client, message: FindContext) -> bool:
         """Return whether to answer from the local map, though only the leader knows that the context still exists.
 
-        A client that cannot reach a leader must still be able to read this node's data.
+        A client that cannot reach a leader must still be able to read this node's data. The local map is always right
+        about the default context, and below the feature level `MARKS`, because those contexts cannot be deleted.
         """
         state = self._state
         assert state.map is not None
@@ -387,7 +391,8 @@ class ClientProtocol:
         def change() -> None:
             self._change_map(lambda cluster_map: retention_changes(cluster_map, message), reply)
 
-        # A deposed leader must not confirm a policy as unchanged that its successor has shortened meanwhile.
+        # A request for the current policy logs nothing, so a deposed leader could confirm a policy that its successor
+        # has changed. A ReadIndex round therefore proves first that this node still leads.
         control = state.control
         read = PendingRead(0, message.deadline_us, lambda: True, change, partial(reply, Code.NOT_READY))
         if control is None or not control.leading:

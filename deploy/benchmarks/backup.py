@@ -1,10 +1,11 @@
 """Measures backup, verification, restore, recovery, a switch to standbys, and what a full backup costs the appends.
 
-    python deploy/benchmarks/backup.py [--megabytes 1000] [--json]
+    python deploy/benchmarks/backup.py [--megabytes 1000] [--split 4] [--json]
 
 Three nodes are started in a temporary directory (`TMPDIR`), and filled with events of 256 bytes in batches of 100.
 Their data compresses to about half. The backup is encrypted and goes to the same disk. Each command runs as a process
-of its own, and its time includes its start. The switch is measured on a second, new cluster.
+of its own, and its time includes its start. The switch is measured on a second, new cluster, whose standbys
+split each of its four partitions.
 """
 
 import asyncio
@@ -43,6 +44,7 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 CLIENT = (sys.executable, "-P", "-m", "rewind")
 PARTITIONS = 16
+SWITCH_PARTITIONS = 4
 EVENT_BYTES = 256
 BATCH = 100
 BATCHES_IN_FLIGHT = 64
@@ -134,14 +136,15 @@ def append_to_each_partition(servers: str) -> None:
             future.result()
 
 
-def switch(old: LocalCluster, seconds: float) -> Figures:
+def switch(old: LocalCluster, seconds: float, split: int) -> Figures:
     """Keep three standbys up to date under load, and return the time from the last old append to the first new ones."""
     home = old.nodes[0].directory.parent
     (repository := home / "repository").mkdir()
     backup = (*CLIENT, "--servers", old.servers, "--credentials", "", "--json", "backup", "run", repository)
     run_command(*backup)
     with LocalCluster(home / "new", port_base=free_port_base(NODES)) as new, ThreadPoolExecutor(NODES) as pool:
-        restores = [(*NODE, "restore", repository, "--json", "--data-dir", node.directory) for node in new.nodes]
+        restoring = (*NODE, "restore", repository, "--split", split, "--json")
+        restores = [(*restoring, "--data-dir", node.directory) for node in new.nodes]
         with ExitStack() as stack:
             for words in ((*backup, "--every", "1s"), *((*restore, "--follow") for restore in restores)):
                 command = dying_with_this_process([str(word) for word in words])
@@ -155,7 +158,7 @@ def switch(old: LocalCluster, seconds: float) -> Figures:
         list(pool.map(lambda restore: run_command(*restore, *chosen), restores))
         new.start()
         append_to_each_partition(new.servers)
-        return {"seconds": time.monotonic() - began_s}
+        return {"seconds": time.monotonic() - began_s, "partitions afterwards": SWITCH_PARTITIONS * split}
 
 
 def recover(cluster: LocalCluster, cluster_id: str) -> Figures:
@@ -207,8 +210,9 @@ def measure(cluster: LocalCluster, data_bytes: int, seconds: float, report: Call
 @click.command()
 @click.option("--megabytes", default=1000, type=click.IntRange(1), show_default=True, help="Of event data.")
 @click.option("--seconds", default=10.0, type=click.FloatRange(0.1), show_default=True, help="Of each steady load.")
+@click.option("--split", default=4, type=click.IntRange(1, 16), show_default=True, help="Of the standbys' partitions.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object at the end.")
-def main(megabytes: int, seconds: float, as_json: bool) -> None:
+def main(megabytes: int, seconds: float, split: int, as_json: bool) -> None:
     """Measure backup, verification, restore and recovery."""
     results: dict[str, Figures] = {}
 
@@ -222,8 +226,8 @@ def main(megabytes: int, seconds: float, as_json: bool) -> None:
         say(str(sample_machine_load(())))
         with running("backup", PARTITIONS) as cluster:
             measure(cluster, megabytes * MEGABYTE, seconds, report)
-        with running("backup", PARTITIONS) as cluster:
-            report("switch to standbys", switch(cluster, seconds))
+        with running("backup", SWITCH_PARTITIONS) as cluster:
+            report("switch to standbys", switch(cluster, seconds, split))
     if as_json:
         click.echo(json.dumps(results))
 

@@ -242,3 +242,44 @@ def test_a_standby_outlasts_an_outage_a_pruned_chain_and_a_new_secret(site, monk
     assert [json.loads(line)["until"] for line in out.splitlines()] == [shown_time(name.time_us) for name in points]
     assert "not an existing directory" in err
     site.assert_restored(points[-1].time_us)
+
+
+def test_a_split_counts_each_event_once_and_numbers_partitions_as_the_new_cluster_does(site):
+    events = sum(entry.event_count for log in site.history.logs for entry in log)
+
+    some = site.result("--split", 4, "--only", "2,12", "--until", shown_time(site.names[0].time_us))
+    everything = site.result("--split", 4)
+
+    assert (some["partitions"], some["restored"]) == (12, [0, 2, 12])
+    assert (everything["restored"], everything["events"]) == (list(range(13)), events)
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        (["--split", 0], "--split: each partition can become 1 to 1024, not 0"),
+        (["--split", 10**30], "--split: each partition can become 1 to 1024, not 1000"),
+        (["--split", "two"], "'two' is not a valid integer"),
+        (["--split", 342], "would make 1026 partitions of the backup's 3, and the limit is 1024: give at most 341"),
+        (["--split", 2, "--only", 7], "there is no partition 7; the split cluster has 0 to 6"),
+    ],
+)
+def test_an_impossible_split_is_refused_in_one_line_and_leaves_the_directory_usable(site, flags, text):
+    code, line = site.error(*flags)
+
+    assert (code, text in line) == (2, True), line
+    assert site.result()["partitions"] == 3
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "text"), [(2, 3, "with --split 2"), (2, 1, "with"), (1, 2, "without --split")]
+)
+def test_the_split_cannot_change_between_runs(site, first, then, text):
+    done = site.result("--split", first)
+    exactly = ("--cluster", done["source_cluster"], "--until", done["until"])
+
+    for flags in ((), exactly):
+        code, line = site.error("--split", then, *flags)
+        assert (code, f"holds a restore {text}" in line) == (2, True), line
+
+    assert site.result("--split", first, *exactly)["events"] == done["events"]

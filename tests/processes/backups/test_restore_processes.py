@@ -322,37 +322,40 @@ def consume(source, events: list[rewind.Event], goal: int) -> None:
     eventually(has_enough, f"{goal} events have arrived")
 
 
-def test_a_switch_to_standbys_gives_subscribers_and_groups_each_event_once(make_cluster, tmp_path: Path):
+def test_a_switch_to_split_standbys_gives_subscribers_and_groups_each_event_once(make_cluster, tmp_path: Path):
     old, new, repository = make_cluster(name="old").serve(), make_cluster(name="new"), tmp_path / "repository"
     repository.mkdir()
     backup = ("--servers", old.servers, "--timeout", WAIT_MAX_S, "--json", "backup", "run", repository)
-    subscribed, delivered = [], []
+    subscribed, in_order, delivered = [], [], []
     assert command(*backup).code == 0
 
     with ExitStack() as stack:
         repeated = stack.enter_context(background(sys.executable, "-m", "rewind", *backup, "--every", "1s"))
-        follow = (*PROGRAM, "restore", repository, "--follow", "--json")
+        follow = (*PROGRAM, "restore", repository, "--follow", "--split", 4, "--json")
         standbys = [stack.enter_context(background(*follow, *new._flags(n), stdout=subprocess.PIPE)) for n in new.nodes]
         with (
             connect(old) as store,
             load_on(store) as load,
             store.subscribe() as subscription,
+            store.subscribe(ordered=True) as ordered,
             store.group("g") as group,
         ):
+            partitions = len({store.partition_of(f"s{number}") for number in range(2000)})
             for standby in standbys:  # each applies at least three recovery points with new events
                 counts = set()
                 while len(counts) < 4:
                     counts.add(json.loads(standby.stdout.readline())["events"])
             consume(subscription, subscribed, len(load.acknowledged) // 2)
             consume(group, delivered, len(load.acknowledged) // 3)
-            checkpoint = subscription.checkpoint
+            consume(ordered, in_order, len(load.acknowledged) // 4)
+            checkpoint, ordered_checkpoint = subscription.checkpoint, ordered.checkpoint
         repeated.terminate()
         point = json.loads(command(*backup).out)
         old.stop()
         for standby in standbys:
             standby.terminate()
         assert [process.wait(WAIT_MAX_S) for process in (repeated, *standbys)] == [0] * 4
-    restore(repository, new, "--cluster", point["cluster_id"], "--until", point["until"])
+    results = restore(repository, new, "--split", 4, "--cluster", point["cluster_id"], "--until", point["until"])
 
     with connect(new.serve()) as store:
         store.append("after-the-switch", NewEvent("Happened", b""))
@@ -360,6 +363,11 @@ def test_a_switch_to_standbys_gives_subscribers_and_groups_each_event_once(make_
         with store.subscribe(after=checkpoint) as subscription, store.group("g") as group:
             consume(subscription, subscribed, len(streams))
             consume(group, delivered, len(streams))
+        with store.subscribe(after=ordered_checkpoint, ordered=True) as ordered:
+            consume(ordered, in_order, len(streams))
+        assert len({store.partition_of(f"s{number}") for number in range(2000)}) == results[0]["partitions"]
 
+    assert {(result["partitions"], result["events"]) for result in results} == {(4 * partitions, len(streams) - 1)}
+    assert [event.stream for event in in_order] == [*load.acknowledged, "after-the-switch"]
     assert sorted(event.stream for event in subscribed) == streams
     assert sorted(event.stream for event in delivered) == streams

@@ -196,7 +196,7 @@ def test_seeds_take_shares_from_different_chains_and_the_cluster_is_repaired_and
     leader.state.replicas[partition].quarantine("a reader has found the damage")
     cluster.until(lambda: leader.state.repairs)
     cluster.until(lambda: not leader.state.repairs)
-    assert damaged.data in stored_logs(leader.engine)[partition]
+    assert damaged.digest in [Entry.decode(data).digest for data in stored_logs(leader.engine)[partition]]
 
     for host in cluster.hosts:
         host.core.finish()

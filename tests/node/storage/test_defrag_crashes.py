@@ -20,6 +20,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 import defragmenting_writer as writer
 
 KILLS = int(os.environ.get("DEFRAG_KILLS", "3"))
+KILLS_PER_STORE = 5  # A store that kept growing would soon be killed before each switch.
 POWER_CUT_STEPS = 10  # These reach from the deletion of the old journal to the first commit into the new one.
 
 
@@ -41,15 +42,16 @@ def assert_nothing_is_lost(disk: Path, committed: int) -> int:
 @pytest.mark.timeout(300 + 20 * KILLS)
 def test_nothing_is_lost_when_a_process_is_killed_during_defragmentations(tmp_path: Path):
     random, switches = Random(1), set()
-    for _ in range(KILLS):
-        with subprocess.Popen([sys.executable, writer.__file__, tmp_path], stdout=subprocess.PIPE) as process:
+    for kill in range(KILLS):
+        path = tmp_path / str(kill // KILLS_PER_STORE)
+        with subprocess.Popen([sys.executable, writer.__file__, path], stdout=subprocess.PIPE) as process:
             lines = [process.stdout.readline() for _ in range(random.randrange(30, 120))]
             time.sleep(random.random() * 0.05)  # The kill must also hit moments without a commit.
             process.kill()
             lines += process.stdout.readlines()
 
         assert process.returncode == -signal.SIGKILL
-        switches.add(assert_nothing_is_lost(tmp_path, int(lines[-1])))
+        switches.add((path, assert_nothing_is_lost(path, int(lines[-1]))))
     assert len(switches) > KILLS // 2
 
 

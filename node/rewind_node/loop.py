@@ -94,7 +94,11 @@ def run(
     lookups: LookupScheduler,
     publish: Callable[[bool], None],
 ) -> None:
-    """Run a node until a shutdown is requested; `publish` publishes a snapshot, with or without the status."""
+    """Run a node until a shutdown is requested.
+
+    HTTP is served by another process. `publish` sends it a *snapshot* of the node's metrics and readiness, with the
+    status document if its argument is true. `lookups` answers that process's queries between turns.
+    """
     space_us = snapshot_us = status_us = 0
     while True:
         transport.dial(node.state.peers.dialled)

@@ -20,7 +20,11 @@ REPORT_INTERVAL_US = 1_000_000
 
 
 class KeyReloader:
-    """Keeps a node's connections and key usage reports consistent with its keys and the map."""
+    """Keeps a node's connections and key usage reports consistent with its keys and the map.
+
+    `Node` calls `work` periodically, and `apply_changes` whenever the map (the cluster's metadata) has changed.
+    A port is *locked* if it is encrypted; see `rewind_node.keys.keyring`.
+    """
 
     def __init__(self, state: State, clients: ClientProtocol) -> None:
         self._state = state
@@ -57,6 +61,7 @@ class KeyReloader:
             keyring.set_stage(state.store, Stage.SECURE if access.secure else Stage.OPEN)
         self._clients.administration.answer_self_revocation()
         self._clients.reauthorize(keys_changed=keyring.keys != self._keys)
+        # Resetting the report time sends the next report at once, because an administrator's command may wait for it.
         self._access_index, self._keys, self._report_us = access.index, keyring.keys, 0
 
     def work(self) -> None:
@@ -68,6 +73,7 @@ class KeyReloader:
             for line in self._handshake_failures:
                 if line not in before:
                     state.log.warning("the handshake with another node failed", reason=line)
+        # A node without keys, users or a certificate has nothing to apply or to report.
         if state.map is None or not (self._keys or self._access_index or state.keyring.certificate_expires_s):
             return
         self.apply_changes()

@@ -89,6 +89,7 @@ class Node:
         self._started_us = now_us
         self._maintenance_us = now_us
         self._report_us = now_us
+        # Writes that no message waits for, such as index rows, are committed by this time. It is None without any.
         self._sync_us: int | None = None
         self._map_index = 0
         self._moving: dict[int, tuple[int, int]] = {}  # the partitions whose replicas move; see `end_joint_memberships`
@@ -129,7 +130,10 @@ class Node:
             raise DamagedError("there are replicas but no bootstrap record: it is lost; replace this node")
 
     def _replace_stored_clock(self) -> None:
-        """Advance the clock as far as a client can have pushed it, in case this node had resolved such a timestamp."""
+        """Replace a corrupt stored clock with the furthest timestamp to which a client can have pushed it.
+
+        Before the restart this node may have *resolved* such a timestamp: promised to stamp no event at or below it.
+        """
         state = self.state
         state.clock.observe(state.clock.read(state.wall_us) + (CLOCK_AHEAD_MAX_US << COUNTER_BITS))
         state.stored_clock.require(state.clock.latest)
@@ -258,6 +262,7 @@ class Node:
         elif self._moving:
             end_joint_memberships(state, self._moving)
         if self.throttle.active and self.throttle.work():
+            # The throttled background work has written to the store, and wants that committed in this turn.
             self._sync_us = now_us
 
     def _maintain(self) -> None:
@@ -281,6 +286,7 @@ class Node:
         self.replica_deletion.poll()
         self.throttle.poll()
         for replica in state.replicas.values():
+            # An idle replica still needs turns to time out its reads, merge index segments and write its checkpoint.
             if replica.reads_waiting or replica.needs_compaction or replica.checkpointed < replica.raft.commit:
                 state.touch(replica)
         if state.storage_full or state.draining or (state.map and state.map.state(state.me.id) is not NodeState.ACTIVE):

@@ -5,6 +5,11 @@ Each node dials every other. An outgoing connection is a *link*, and an incoming
 
 A message either takes effect or drops the state of its connection; it never stops the node. The exception is a starting
 node that finds that it does not belong to the cluster: it exits with a clear error before it has done anything.
+
+A handshake is a `PeerHello` from the dialling node, answered by a `PeerWelcome` or a `PeerRefused`. Both sides name
+their *nonce*, a random number that identifies one process of a node. A node is *empty* until it has a bootstrap record,
+and *prepared* if its logs are to begin a new cluster after a recovery or a restore. Only a prepared node has a
+`log_report`.
 """
 
 from collections import deque
@@ -115,8 +120,8 @@ class PeerProtocol:
         is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
         for link in state.peers.links.values():
             is_prepared = state.log_report or (link.seed and link.seed.log_report)  # Its log report may change.
-            is_open = link.node is None or is_unknown or is_prepared
-            is_due = members_at(state, link.address) if link.foreign_cluster else is_open
+            needs_answer = link.node is None or is_unknown or is_prepared
+            is_due = members_at(state, link.address) if link.foreign_cluster else needs_answer
             if link.up and is_due and not link.self_link:
                 self.hello(link)
 
@@ -354,6 +359,7 @@ class PeerProtocol:
         return self.joining.is_named_in(bootstrap_record) or self.joining.seed_answered(link.address, cluster_id)
 
     def _check_own_name(self, other: NodeInfo) -> None:
+        """Warn once if this joining node has the name of a member with another ID, as after the loss of a disk."""
         state = self._state
         if state.map is None or not state.joining:
             return
@@ -416,9 +422,12 @@ class PeerProtocol:
         state = self._state
         self._check_cluster(message.cluster_id)
         state.clock.observe(message.clock)
+        # The sender may have promised to stamp no event at or below `resolved`. A next leader must keep that promise,
+        # so this node makes its clock durable up to there.
         if message.resolved:
             state.stored_clock.require(min(message.resolved, state.clock.latest))
         sender = state.peers.routes[route]
+        # Each batch says whether its sender is short of disk space.
         if message.full != (sender in state.peers.full) and self._is_in_map(sender):
             (state.peers.full.add if message.full else state.peers.full.discard)(sender)
         for packed in message.envelopes:
@@ -435,6 +444,7 @@ class PeerProtocol:
             if member is None or member.node == sender:  # a node must not send as another node's replica
                 if replica.senders or member is None:  # otherwise there is no sender to record or to forget
                     replica.record_sender(envelope.sender, sender)
+                # A learner's messages go through its backlog, a queue that throttles its catch-up.
                 state.backlogs.get(partition, replica.raft).step(envelope, state.now_us)
                 state.touched[partition] = replica
 

@@ -46,7 +46,7 @@ class RetentionEnforcer:
         self._state = state
         # A key is a partition and a policy with only one of its limits. So a changed policy begins a new step.
         self._steps: dict[tuple[int, Retention], _Step] = {}
-        # The situation is the map's index, whether the clock is trusted, and the partitions led with their terms.
+        # The situation is the map's index, and the partitions that this node leads with their terms.
         # The steps are advanced again when it changes, or at `_next_us`, when the first of them ends.
         self._situation: object = None
         self._next_us = 0
@@ -92,10 +92,13 @@ class RetentionEnforcer:
         reports = state.peers.reports.values()
         others_us = (each.retention_time_us for each in reports if now_us - each.heard_us <= CONFIRMATION_US)
         wall_us = min(state.wall_us, state.clocks.agreed_us(now_us))
+        # The retention clock guards against forward jumps of the wall clock, with the help of the other nodes'
+        # readings.
         state.retention_time_us = self._clock.read(now_us, wall_us, others_us)
         return state.retention_time_us
 
     def _is_map_confirmed(self) -> bool:
+        """Return whether the map is known to be current, so that none of its policies can be an outdated one."""
         state = self._state
         # A process that was suspended finds old reports in its sockets, which look as if they had just been sent.
         if state.now_us - self._awake_us < CONFIRMATION_US or not is_map_current(state):

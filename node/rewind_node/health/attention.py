@@ -8,6 +8,10 @@ All is well when each of these is known to hold. What is unknown or stale does n
 3. No node has a warning about itself, such as a file that would stop its next start.
 
 So any one node may be stopped, or lose its disk.
+
+The lines about failure domains are in `domain_risks`. In a node's row, `duty` is its administrative state (active,
+drained or leaving), `former` means that a new node has taken its name, and `unheard` lists the nodes that it cannot
+reach.
 """
 
 from collections import Counter, defaultdict
@@ -102,6 +106,7 @@ def _too_few_voters(
     if 0 < copies < wanted:
         events = "each event has" if max(voters.values()) == copies else "some events have"
         yield f"{events} {copies} {'copy' if copies == 1 else 'copies'}, not {wanted}: {advice}"
+    # Two nodes keep one copy, because two voters tolerate no failure either. The setting asks for more.
     elif copies == 1 < staying < SAFE_REPLICAS <= replicas:
         yield (
             "each event has 1 copy, because two nodes cannot outvote a failure: start a third node, or run: "
@@ -198,6 +203,7 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
     for row in partitions:
         voters = [replica["node_id"] for replica in row["replicas"] if replica["voter"]]
         for domain, count in Counter(domains[node] for node in voters if node in domains).items():
+            # A partition with one voter is exempt, because it cannot be spread.
             if count >= majority(len(voters)) > 1:
                 tolerated_losses = len(voters) - majority(len(voters))
                 # This many voters fit on the active nodes if no domain gets more than the partition can lose.

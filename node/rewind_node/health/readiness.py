@@ -61,6 +61,7 @@ def renew_without_quorum(state: State) -> None:
             continue
         voters = {member.node for member in state.membership(partition).members.values() if member.voter}
         down = {node for node in voters - {state.me.id} if all(node in each.unheard for each in reports.values())}
+        # A voter that still reports to this node counts as up, even if no other node can reach it.
         if len(voters - (down - reports.keys())) < majority(len(voters)):
             state.sync.own[partition] = confirmation._replace(at_us=state.now_us)
 

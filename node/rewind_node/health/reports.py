@@ -70,6 +70,7 @@ def receive(state: State, sender: str, received: PeerReport) -> None:
     """Store another node's report, and record the in-sync replicas that it confirms as a leader."""
     previous = state.peers.reports.get(sender)
     for number, row in enumerate(received.replicas):
+        # A leader older than 0.3.0 reports neither its voters nor which of them are in sync, so both are inferred.
         if row.role == "leader" and (row.in_sync is None or row.voters is None) and _exists(state, row.partition):
             voters = [member.node for member in state.membership(row.partition).members.values() if member.voter]
             received.replicas[number] = infer_in_sync(row, previous.replicas if previous else (), voters)
@@ -127,6 +128,7 @@ class Reporter:
             for partition, replica in state.replicas.items()
             if replica.led_term
         ]
+        # A nonce identifies a process, so this list changes when another node restarts.
         processes = [link.nonce for link in state.peers.primary_links]
         return led, list(state.converged.items()), processes, unheard_nodes(state), state.draining
 

@@ -182,6 +182,7 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionRepo
                 "reasons": fresh.reasons if fresh else None,
                 "warnings": fresh.warnings if fresh else None,
                 "unheard": sorted(fresh.unheard) if fresh else None,
+                # `clocks` knows this node by the empty ID.
                 "clock_ahead_ms": state.clocks.ahead_us("" if info.id == state.me.id else info.id) // 1000,
                 "duty": state.map.state(info.id).value if state.map else None,
                 "duty_s": _duty_s(state, info.id),
@@ -207,6 +208,7 @@ def _node_state(state: State, node: str, reports: Reports) -> str:
 def _is_former(state: State, info: NodeInfo) -> bool:
     """Return whether a node is the earlier one of two with its name."""
     assert state.map is not None
+    # This node is not in the map yet, so any namesake there is its predecessor.
     if state.me.id not in state.map.nodes and info.name == state.me.name:
         return info.id != state.me.id
     return is_former(state.map, info)
@@ -238,6 +240,7 @@ def _members(state: State, partition: int, reported: _PartitionReports) -> dict[
         return known
     learners = [node for node, voter in known.items() if not voter]
     current = dict.fromkeys([*voters, *reported.matches, *learners])
+    # The members keep the order of the local membership, without those that the leader has dropped.
     return {node: node in voters for node in (*known, *current) if node in current}
 
 

@@ -115,6 +115,7 @@ class _WorkDescriber:
         self._copied = copied
         self._map = layout.situation.map
         self._names = display_names(layout.situation.map)
+        # A partition with more replicas than the setting asks for lacks none, so its obstacles are not reported.
         over_replicated = {
             partition for partition, nodes in layout.placements.items() if len(nodes) > layout.settings.replicas
         }

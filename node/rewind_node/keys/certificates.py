@@ -68,6 +68,7 @@ def _validity(der: bytes) -> Validity:
     fields = [contents for tag, contents in _elements(_elements(certificate)[0][1]) if tag != DER_VERSION]
     _serial, _algorithm, issuer, dates, subject = fields[:5]
     start_s, end_s = (_time_s(tag, contents.decode()) for tag, contents in _elements(dates))
+    # Nothing renews a self-signed certificate automatically, so it always gets the full notice.
     notice_s = EXPIRY_NOTICE_S if issuer == subject else min(EXPIRY_NOTICE_S, (end_s - start_s) // EXPIRY_NOTICE_SHARE)
     return Validity(start_s, end_s, end_s - notice_s)
 
@@ -77,6 +78,7 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     elements, offset = [], 0
     while offset < len(der):
         tag, length, start = der[offset], der[offset + 1], offset + 2
+        # In the long form, the low seven bits count the following bytes that hold the length.
         if length & DER_LONG_LENGTH:
             start += length - DER_LONG_LENGTH
             length = int.from_bytes(der[offset + 2 : start])
@@ -86,5 +88,6 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
 
 
 def _time_s(tag: int, text: str) -> int:
+    # A UTCTime has a two-digit year, which stands for 1950 to 2049. A GeneralizedTime has all four digits.
     century = "" if tag != DER_UTC_TIME else "19" if text >= "50" else "20"
     return int(datetime.fromisoformat(f"{(century + text)[:8]}T{(century + text)[8:]}").timestamp())

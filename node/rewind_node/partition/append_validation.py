@@ -1,7 +1,10 @@
 """Append validation against the tail of a leader's log: limits, partition ownership, versions and marks.
 
-A *run* is a batch of consecutive appends, and a *part* is the events of one append to one stream. Validation changes
-nothing. `rewind_node.partition.appender` logs the valid appends and refuses the others.
+The *tail* is the entries that are logged but not applied yet. A *run* is a batch of consecutive appends, and a *part*
+is the events of one append to one stream. A stream's *head* is its latest version. A *mark* is a named number that an
+append advances atomically with its events. A deletion is an append too: its one event is the *tombstone*.
+
+Validation changes nothing. `rewind_node.partition.appender` logs the valid appends and refuses the others.
 """
 
 import msgspec
@@ -71,6 +74,7 @@ class AppendValidator:
         if (tombstone.types[0], tombstone.datas[0]) != (request.tombstone, request.tombstone_data):
             raise InvalidArgumentError("the event of a deletion is not its tombstone")
         version = validated.first_versions[0] - 1
+        # A deletion that names a version which the stream has not reached is refused like a wrong expected version.
         if validated.mismatch is None and version < request.version_needed:
             return msgspec.structs.replace(validated, mismatch=Mismatch(single.streams[0], single.expected[0], version))
         return validated

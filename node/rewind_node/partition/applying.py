@@ -6,8 +6,9 @@ replica's own. A mismatch is corruption and is never skipped. Operations on cons
 deterministically on every replica.
 
 A compacted entry lacks events and records, so applying one makes the replica incomplete until a snapshot follows; see
-`rewind_node.partition.snapshots`. Meanwhile versions and positions may jump. A split entry lacks only the streams of
-other partitions, so its positions have holes, but the replica stays complete.
+`rewind_node.partition.snapshots`. Meanwhile versions and positions may jump. A *split* entry comes from a restore that
+has divided a partition into several *siblings*. It lacks only the streams of the other siblings, so its positions have
+holes, but the replica stays complete.
 
 The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.stream_index`.
 `checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.
@@ -328,6 +329,7 @@ class EventIndex:
             changes = (*self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows())
             if self._replaces_tables:
                 changes = (self.sessions.rows(), [], self.groups.rows(), [], self.marks.rows())
+            # If all of a context's events have expired, it has none in any applied entry, even beyond its watermark.
             expired = {
                 context: self.applied if watermark.position == self.position(context) else watermark.index
                 for context, watermark in self.deletions.watermarks.items()
@@ -344,6 +346,7 @@ class EventIndex:
         streams = self.streams
         added, streams.added = streams.added, 0
         if self._checkpoint is not None:
+            # Writing twice as many rows as were added finishes this checkpoint before the next one is due.
             self.write_checkpoint(max(SLICE_ROWS, 2 * added))
             streams.segments.compact(MERGE_PACE * added)
         elif streams.segments.needs_compaction:

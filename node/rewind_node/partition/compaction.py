@@ -7,6 +7,9 @@ watermarks on the way are collected and carried out: the indexes lead to the old
 Each step leaves a valid log, and a pass can start over at any time, because it never removes a deletion that it may
 still need. A deletion's record stays as long as its tombstone event. A later deletion that removes the tombstone covers
 all that the earlier one did. A gap keeps the watermarks of the entries that it replaces.
+
+A *gap* is one entry that replaces adjacent entries without remaining events. A *watermark* is a record that expires a
+context's events up to a position. The rows of the position index lead from positions to entries.
 """
 
 from collections import defaultdict
@@ -165,6 +168,7 @@ class Compaction:
         while position < through:
             stored = self._store.position_rows(self._partition, context, position + 1)
             rows = list(islice(stored, ROWS_AT_ONCE))
+            # The iterator must be gone before this generator yields, because the store is written meanwhile.
             del stored
             for number, row in enumerate(rows):
                 if position and not row.first_position <= position + 1 <= row.last_position:
@@ -194,6 +198,7 @@ class Compaction:
             found = self._index.streams.rows(context, stream, first - 1, reverse=False)
             wanted = takewhile(lambda row: row.first_version <= last and row.entry_index <= until, found)
             rows = list(islice(wanted, ROWS_AT_ONCE))
+            # As above, no iterator over the store may survive the `yield`.
             del found, wanted
             yield [row.entry_index for row in rows]
             first = rows[-1].last_version + 1 if len(rows) == ROWS_AT_ONCE else last + 1
@@ -214,11 +219,13 @@ class Compaction:
         cost = sum(len(entry.data) + ENTRY_COST_BYTES for entry in entries)
         before = [*self._gap_at(entries[0].first_index - 1), *entries, *self._gap_at(entries[-1].index + 1)]
         thinned = list(map(self._without_deleted_events, before))
+        # An entry without events can go, because the snapshot has its effects. Raft still needs membership entries.
         is_dead = [
             self._is_expired(entry) or (not entry.event_count and entry.kind is not MEMBERSHIP) for entry in thinned
         ]
         after = merge_gaps(thinned, is_dead, self.horizon)
         self._check(before, after)
+        # An entry that needed no change is still the same object. Only the stretch with changes is written.
         unchanged = set(map(id, before))
         if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
             self._store.rewrite_entries(self._partition, after[changed[0] : changed[-1] + 1])
@@ -248,6 +255,7 @@ class Compaction:
         for position in (own.first_position - 1, own.last_position + 1):
             row = next(store.position_rows(partition, context, position, reverse=True), None)
             is_adjacent = row is not None and row.first_position <= position <= row.last_position
+            # An entry whose first position is 0 is a gap.
             if row is not None and is_adjacent and not store.entry_position_and_timestamp(partition, row.index)[0]:
                 rows.append(row)
         first, count = min(row.first_position for row in rows), sum(row.count for row in rows)
@@ -292,6 +300,7 @@ class Compaction:
             if entry is replaced[0]:
                 continue
             first, last = replaced[0], replaced[-1]
+            # The new entry's term is compared twice: with that of the first and of the last entry that it replaces.
             expected = (first.first_index, first.previous_digest, first.term, last.index, last.digest, last.term)
             if (
                 entry.first_index,

@@ -167,7 +167,7 @@ class ControlPartition(Replica):
         """Nothing is stored but the log."""
 
     def lead(self) -> None:
-        """Start accepting requests."""
+        """Start accepting requests. None is proposed until the entries of earlier leaders are applied."""
         self._proposed_index = self.raft.log.last_index
 
     def resign(self) -> None:
@@ -188,6 +188,8 @@ class ControlPartition(Replica):
             return
         self._answer_existing()
         self._reply_to_change(Code.OK, "")
+        # After a recovery, data partitions may hold events of contexts whose records partition 0 has lost. Those get
+        # names first, so that no new context takes one of their numbers.
         if self.map.unnamed_contexts:
             self._propose(recovered_context_records(self.map), wall_us)
         elif self._creating:
@@ -198,6 +200,7 @@ class ControlPartition(Replica):
             self._propose_changes(wall_us)
 
     def _answer_existing(self) -> None:
+        """Answer the queued creations whose context is in the map by now, whichever request has created it."""
         waiting: list[tuple[Client, CreateContext]] = []
         for client, message in self._creating:
             number = self.map.context_numbers.get(message.name)

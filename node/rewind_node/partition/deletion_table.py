@@ -104,6 +104,7 @@ class DeletionTable:
         self.checkpointed_watermarks = self._frozen_watermarks = dict(self.watermarks)
 
     def _load(self, key: bytes, value: bytes) -> None:
+        # A key without a stream name holds the context's watermark.
         if len(key) == layout.CONTEXT_KEY.size:
             self.apply_watermark(_unpack(key, value, Watermark))
             return
@@ -189,6 +190,7 @@ class DeletionTable:
 
     def _sweep(self, context: int, count: int) -> None:
         """Examine the next `count` rows of a context, and delete those that its checkpointed watermark has passed."""
+        # A new sweep starts just after the row of the watermark, whose key has an empty stream name.
         start = self._sweep_keys.pop(context, self._key(context, "\0"))
         stop = layout.context_end(self._partition, context)
         pairs = list(islice(self._engine.scan(layout.DELETIONS, start, stop), count))

@@ -54,6 +54,8 @@ def remove_events(entry: Entry, deletions: Deletions, horizon: int) -> Entry:
             names = _stream_versions(run)
             offsets = [offset for offset, name in enumerate(names) if not _deletes(deletions, entry, *name)]
             erased = erase(events, [offset for offset in offsets if _erases(deletions, entry, *names[offset])])
+            # An earlier pass may have erased the same events, so the columns are compared to see whether anything
+            # changed.
             is_changed |= (
                 len(offsets) < len(names) or erased[:3] != events[:3] or _metadatas(erased) != _metadatas(events)
             )
@@ -93,11 +95,12 @@ def pack_stretches(
     """Yield the records of a partial entry for those events of a run that are at `offsets`.
 
     `in_entry` has the offset of each of the run's events in its entry. A record is a stretch of consecutive positions.
-    Events of different parts stay apart.
+    Each *part* (the events of one append to one stream) stays a part of its own, because index rows point to parts.
     """
     names = _stream_versions(run)
     parts = [part for part, count in enumerate(run.counts or [1] * len(run.streams)) for _ in range(count)]
-    # Consecutive offsets differ from their places in the list by the same amount.
+    # Within a stretch, an event's offset in the entry and its number in `offsets` both rise by one at each event. So
+    # their difference is constant, and serves as the key of the stretch.
     for _, pairs in groupby(enumerate(offsets), key=lambda pair: in_entry[pair[1]] - pair[0]):
         stretch = [offset for _, offset in pairs]
         by_part = [list(group) for _, group in groupby(stretch, key=parts.__getitem__)]

@@ -103,6 +103,7 @@ class Coordinator:
         if len(members) >= MEMBERS_MAX:
             return f"{MEMBERS_MAX} members are the limit of a group"
         if key not in self._groups and len(self._groups) >= COORDINATED_MAX:
+            # Groups whose members have all expired are dropped only now, when their room is needed.
             for other in list(self._groups):
                 self._set_members(other, self._live_members(other, now_us))
             if len(self._groups) >= COORDINATED_MAX:
@@ -123,6 +124,7 @@ def eligible_members(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
     known = {each for each in wanted.values() if each is not None}
     lists = [each.types for each in known if each.types is not None]
     types = frozenset(chain.from_iterable(lists)) if len(lists) == len(known) else None
+    # This is the narrowest filter that covers all known ones: the union of their types, and their common prefix.
     everything = Wanted(types, commonprefix([each.prefix for each in known]))  # noqa: RUF071 - no paths
     widest = {each for each in known if each.covers(everything)}
     return {member for member, each in wanted.items() if not widest or each is None or each in widest}

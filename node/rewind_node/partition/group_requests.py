@@ -169,6 +169,7 @@ class GroupRequestHandler:
             self._log(client, message, settle)
 
     def _is_fenced(self, state: GroupState, settle: Settle) -> bool:
+        """Return whether a settlement's claim has ended. A release may be repeated, in case its answer was lost."""
         released = state.owner == NO_MEMBER and not settle.release
         return state.epoch > settle.epoch or (state.epoch == settle.epoch and released)
 

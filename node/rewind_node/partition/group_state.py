@@ -11,6 +11,9 @@ not settled; a parked position is settled; a delay belongs to a failed position 
 
 A backlog is a range of one stream's versions that are still unsettled although the checkpoint or a range covers them.
 That keeps the state small however many events of other streams are settled between them.
+
+A *claim* makes a member the group's only consumer in this partition, its *owner*. `head` is always the newest position
+of the group's context. A *replay* is one more delivery of a parked event, at an operator's request.
 """
 
 from bisect import bisect_right
@@ -70,8 +73,12 @@ class Timer(NamedTuple):
 class GroupState:
     """One group in one partition. `epoch` is the index of the entry with the newest claim or reset.
 
-    `sequence` and `blocked_below` come from the owner's newest `Waits`, its report of delays and backlogs.
-    `needs_pruning` is set while the state is the parent partition's, after a split. It affects no operation.
+    `sequence` and `blocked_below` come from the owner's newest `Waits`, its report of delays and backlogs. `sequence`
+    numbers those reports, so that a delayed one is ignored. Unsettled positions below `blocked_below` are queued behind
+    a failed event of their stream, so they are not in flight.
+
+    `needs_pruning` is set after a restore has split a partition, while the state still includes the events that went to
+    the other (sibling) partitions. It affects no operation.
     """
 
     checkpoint: int
@@ -174,6 +181,7 @@ class GroupState:
     def _lowest_uncovered(self, head: int) -> list[int]:
         """Return the lowest position in flight that no settled range covers, as a list of one or none."""
         position = max(self.checkpoint + 1, self.blocked_below)
+        # Search the space before each settled range. A last, imaginary range extends the search to `head`.
         for first, last in (*self.settled, (head + 1, head + 1)):
             while position < first:
                 if position not in self.failed or not self.failed[position].waiting:
@@ -273,6 +281,7 @@ class GroupState:
 
     def _park(self, park: Park) -> None:
         self.parked[park.position] = Parked(min(ATTEMPTS_MAX, park.attempts), park.reason, 0)
+        # A backlog that begins with the parked event now begins with the next version, whose position is not known.
         advanced = [
             each._replace(version=each.version + 1, position=each.position + 1, exact=False)
             if each.exact and each.position == park.position
@@ -321,6 +330,7 @@ class GroupState:
         fields = (self.checkpoint, self.owner, self.epoch, self.max_attempts, self.settled, failed, parked)
         timers = [(position, *timer) for position, timer in self.timers.items()]
         waits = (timers, self.backlogs, self.sequence, self.blocked_below, *([True] if self.needs_pruning else []))
+        # A state without the newer fields keeps the shorter format, which older versions can read.
         packed: bytes = msgpack.packb((*fields, *waits) if any(waits) else fields)
         return packed
 

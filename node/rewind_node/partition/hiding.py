@@ -62,7 +62,11 @@ def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> 
 
 
 def _thin_out(logged: SparseRun, events: Events, kept: list[int]) -> SparseRun | RemovedRun:
-    """Return a run that has holes already, reduced to some of its events."""
+    """Return a sparse run, reduced to the events with the numbers `kept`.
+
+    A sparse run comes from a partition that a restore has split. It lists its events' offsets, so unlike other runs it
+    need not be cut into pieces where events are missing.
+    """
     if not kept:
         return RemovedRun(logged.position, logged.last_position, logged.timestamp)
     streams, versions = streams_and_versions(logged.run)

@@ -7,6 +7,9 @@ data is neither served nor skipped.
 A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
 read the same entries at about the same time. The cache has entries as they were logged. Deleted and erased events are
 hidden on the way out of it, so a deletion need not invalidate it.
+
+A *run* is a record batch, the consecutive appends of one session. A *gap* is an entry that replaces compacted ones. A
+*split* entry comes from a restore that has divided a partition, and has holes where events went to a sibling partition.
 """
 
 from collections import OrderedDict
@@ -103,6 +106,7 @@ class RangeReader:
         found = Range(after, after)
         if (watermark := index.deletions.watermarks.get(context)) is not None:
             found.expired = watermark.position
+            # If the read begins among expired events, the range only skips them.
             if 0 < after <= found.expired if reverse else after < found.expired:
                 found.skip_missing(0 if reverse else found.expired, watermark.timestamp, limits)
                 return found
@@ -145,6 +149,7 @@ class RangeReader:
             if timestamp < stamped:
                 high = position - 1
             elif timestamp < stamped + row.count:
+                # An entry's events have consecutive timestamps.
                 return position + timestamp - stamped
             else:
                 low = row.last_position
@@ -210,6 +215,7 @@ def _hide(index: EventIndex, context: int, runs: Runs, cost: int) -> tuple[Runs,
 def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits, *, reverse: bool) -> bool:
     """Add the matching events of an entry's runs; return False if the range must end within the entry."""
     for logged in reversed(runs) if reverse else runs:
+        # Skip the runs that lie wholly before the start of the range, in the direction of reading.
         if logged.position > found.through if reverse else logged.last_position <= found.through:
             continue
         if isinstance(logged, RemovedRun):
@@ -253,6 +259,7 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
         if record.kind != RecordKind.RUN:
             continue
         run = unpack_run(record.payload)
+        # Only a compacted entry has a horizon, and only there may events be missing between runs.
         if entry.horizon and run.offset > offset:
             runs.append(_removed(entry, offset, run.offset))
             offset = run.offset

@@ -154,9 +154,11 @@ class Repair:
     def _handle_corruption(self) -> None:
         """Reorder misplaced rows; otherwise request the next entry from the leader, or give up if that cannot help."""
         index = self._check.next_index
+        # Reordering is tried only once at each index. If the scan stops there again, it has not helped.
         again, self._last_corrupt = index == self._last_corrupt, index
         if not again and self._store.reorder_entries(self.partition, index):
             return
+        # If a lookup finds the entry intact although the scan failed at it, a copy from the leader cannot help.
         if self._is_intact(index) or self._store.has_lost_rows(self.partition, index - 1):
             self.give_up(f"the pages of its log are inconsistent at entry {index}")
         else:
@@ -234,6 +236,7 @@ class Repair:
         self.wanted = None
 
     def _restore_entries(self, entries: Sequence[Entry]) -> None:
+        # The leader has sent only the rest of a gap, and cannot know the digest before it. The local log supplies that.
         if entries[0].is_trimmed:
             entries = [entries[0].trimmed(entries[0].first_index, self._check.digest), *entries[1:]]
         if horizon := max(entry.horizon for entry in entries):
@@ -249,7 +252,11 @@ class Repair:
         self.wanted = None
 
     def _raise_horizon(self, horizon: int) -> None:
-        """Add a horizon to the checkpoint. After a crash the entries up to there are not applied again to reveal it."""
+        """Store the horizon of fetched compacted entries: the index of the snapshot that makes up for what they lack.
+
+        A replica normally learns it by applying them. But after a crash during the repair it resumes from its old
+        checkpoint, and does not apply the entries before that again.
+        """
         with suppress(DamagedError):  # A corrupt row keeps the replica from loading, and a recovery then reads the log.
             row = self._store.snapshot_row(self.partition)
             self._store.put_snapshot_row(self.partition, row._replace(horizon=max(row.horizon, horizon)))

@@ -221,6 +221,7 @@ class Replica(ABC):
         if output.writes:
             self.awaiting_sync.append(output)
             self._must_commit = True
+        # Raft's `late` messages, such as acknowledgements, wait for the commit. Its `early` ones need not.
         elif output.late:
             self.awaiting_sync.append(output)
         if output.hard_state is not None or output.membership_changed:
@@ -281,6 +282,7 @@ class Replica(ABC):
                 self._apply()
             if self.led_term:
                 self.settle_refusals()
+            # Raft has elected this replica, but it serves as leader only once it has applied enough; see `_may_lead`.
             elif self.raft.led_term:
                 self.follow_role()
                 self._transfer_if_behind(now_us)
@@ -438,6 +440,7 @@ class Replica(ABC):
     def _serve_reads(self, now_us: int) -> bool:
         """Serve the ready reads that fit into this turn, and return whether some are left for the next."""
         if self.damage is not None:
+            # Quarantining again fails the reads that were queued after the corruption was found.
             self.quarantine(self.damage)
             return False
         reads, self._reads = self._reads, []

@@ -57,7 +57,10 @@ class LoggedRun:
 
 @dataclass(slots=True, kw_only=True)
 class SparseRun(LoggedRun):
-    """A run of a split entry. It spans `length` positions, but has events only at the `offsets` among them."""
+    """A run that spans `length` positions, but has events only at the `offsets` among them.
+
+    It comes from a partition that a restore has split. The events at the other positions went to other partitions.
+    """
 
     offsets: Sequence[int]
     length: int

@@ -151,6 +151,7 @@ class SessionTable:
     def opened(self, index: int) -> None:
         """Apply a record that opens a session, and evict the least recently used beyond `SESSIONS_MAX`."""
         session = self._sessions[index] = Session()
+        # A session's number is the index of this entry. An empty run stands for it in the store until it has appends.
         opening = self._put[index, 0] = SessionRun(index, 0, 0, index, 0, session.low, [])
         session.add(opening)
         while len(self._sessions) > SESSIONS_MAX:
@@ -173,11 +174,14 @@ class SessionTable:
         if low > session.low:
             session.low = low
             runs = session.runs
+            # Forget the runs that lie wholly below the new low-water mark. The newest stays, so the session keeps a
+            # row.
             while (oldest := runs[0]) is not run and oldest.first_sequence + oldest.count <= low:
                 self._drop((number, runs.popleft().first_sequence))
         return run
 
     def _drop(self, key: SessionKey) -> None:
+        # A run that no checkpoint has taken yet is not in the store, so there is no row to delete.
         if self._put.pop(key, None) is None:
             self._deleted.append(key)
 
@@ -219,12 +223,18 @@ def wrong_version(
 
 
 def answer_of(run: SessionRun, first: int, last: int) -> Answer:
-    """Return the answer to those of a run's appends that have the numbers `first` to `last`."""
+    """Return the answer to those of a run's appends that have the numbers `first` to `last`.
+
+    A successful answer has columns with one item per *part*, the events of one append to one stream. `parts` has the
+    number of parts of each append, and `counts` the number of events of each part. Either is None if all its numbers
+    are 1.
+    """
     skipped, count = first - run.first_sequence, last - first + 1
     if count == run.count:
         return [first, *run.answer]
     code, last_versions, position, timestamp, counts, parts = run.answer
     if parts is not None:
+        # Convert `skipped` and `count` from appends to parts.
         parts = parts[: skipped + count]
         skipped, parts = sum(parts[:skipped]), parts[skipped:]
         count = sum(parts)

@@ -213,6 +213,7 @@ class StreamIndex:
     def _restart(self, context: int, stream: str, previous: bytes, row: bytes) -> StreamRows | None:
         """Return the fresh rows to keep before a row that does not continue `previous`, or raise `DamagedError`."""
         in_memory = self._fresh[context].get(stream)
+        # If the previous row has expired, the stream was forgotten, and this row begins a new one of the same name.
         if _entry_index(previous) <= self.deletions.watermark(context).index:
             dropped = 0 if in_memory is None else len(_rows(in_memory))
             self._row_counts[context] -= dropped
@@ -318,12 +319,15 @@ class StreamIndex:
             return names
         rows = self.deletions.of_streams(context, names)
         deleted_versions = {name: row.deleted_version for name, row in rows.items() if row.deleted_version}
+        # With a watermark any stream may be forgotten, which shows as version 0. A deleted stream is hidden while its
+        # last event is still the tombstone.
         doubtful = names if context in self._watermarks else deleted_versions
         hidden = {name for name in doubtful if self.head(context, name) == deleted_versions.get(name, 0)}
         return [name for name in names if name not in hidden]
 
     def _names_of(self, context: int, table: Table, prefix: str, after: str | None, count_max: int) -> Iterator[str]:
         """Yield the first of a table's streams that start with `prefix`, from beyond `after` on."""
+        # A table only gains names, so its sorted copy is current as long as their lengths are equal.
         cached = self._names.get((context, id(table)))
         if cached is None or len(cached) < len(table):
             cached = self._names[context, id(table)] = sorted(table)
@@ -378,6 +382,8 @@ class StreamIndex:
             in_memory = list(map(table.__getitem__, streams))
             has_several = list in set(map(type, in_memory))
             first_rows = [_rows(rows)[0] for rows in in_memory] if has_several else cast("list[bytes]", in_memory)
+            # Rows begin with their first version, big-endian, so one comparison shows whether all these streams are
+            # new.
             if max(first_rows) >= _CONTINUING:
                 for stream, row in zip(streams, first_rows, strict=True):
                     self._check_continued(context, stream, row)
@@ -410,6 +416,7 @@ class StreamIndex:
     # Merges.
 
     def _pruning(self, context: int) -> Prune | None:
+        """Return the filter with which a merge of a context's segments drops dead rows, or None if it can have none."""
         if not self._may_have_holes(context):
             return None
         # A watermark that is not checkpointed must not act on the store: after a crash it is not applied at first.

@@ -3,6 +3,8 @@
 A record holds a run of appends, and a *part* is the events of one append to one stream. Every read verifies the
 checksums of header and record, and that the record matches its index row. A mismatch raises `DamagedError`, and is
 never served. Compaction moves the records within an entry, so such a *partial entry* is searched by stream and version.
+
+A *split* entry comes from a restore that has divided a partition, and has holes where events went to other partitions.
 """
 
 from collections.abc import Iterator, Sequence
@@ -129,6 +131,7 @@ class StoredRuns:
         first_version, event_count, index, offset, length = row
         runs, key = self._runs, (index, offset)
         if key in runs:
+            # None marks a record that was read once and not unpacked. Reinserting the key makes it the most recent.
             run = runs[key] = runs.pop(key) or StoredRun(store.entry(partition, index), offset, length)
             part = run.part(stream, first_version, event_count)
             return part if run.split_entry is None else _after_holes(part, run.split_entry)
@@ -212,6 +215,7 @@ class StreamReader:
         appends: list[ChunkRow] = []
         runs = StoredRuns()
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
+        # The chunk has `count_max` events once only this many remain.
         enough = remaining - count_max
         for row, beyond in self._rows(context, stream, start, first, head, reverse=reverse):
             part = runs.part(self._store, self._partition, stream, row)
@@ -247,6 +251,7 @@ class StreamReader:
             is_first = False
             version = first - 1 if reverse else last + 1
             yield row, max(version, lowest - 1) if reverse else head - last
+            # A reverse read has reached the deleted or expired events, whose rows may be missing.
             if version < lowest > 1:
                 return
         if version > 0 if reverse else version <= head:
@@ -282,6 +287,7 @@ class StreamReader:
             append = runs.part(self._store, self._partition, stream, row)
             skipped = version + 1 - append.first_version
             count = min(row.last_version, last_version) - version
+            # Only the events before the first erased one can be compared.
             erased = (offset for offset in range(count) if deletions and deletions.is_erased(version + 1 + offset))
             comparable = next(erased, count)
             stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + comparable))

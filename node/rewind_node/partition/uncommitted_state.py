@@ -99,6 +99,7 @@ class UncommittedState:
     def add_watermark(self, watermark: Watermark) -> None:
         """Record a watermark that is in the log. Unless it is final, it must not cover an entry that is in `heads`."""
         self.watermarks[watermark.context] = watermark
+        # The slower lookup is used only once there is a watermark, because it is called for each append.
         self.applied_head = self._head_after_watermark
 
     def _head_after_watermark(self, context: int, stream: str) -> int:
@@ -110,6 +111,7 @@ class UncommittedState:
         return entry.context in self.watermarks and entry.index <= self.watermarks[entry.context].index
 
     def _restore(self, entry: Entry) -> None:
+        """Add the effects of an unapplied entry that was already in the log when this replica became leader."""
         waiters = Waiters()
         self.track(entry, waiters)
         if entry.kind is not EntryKind.RECORDS:
@@ -126,6 +128,7 @@ class UncommittedState:
                 sequence = refusal.sequence
                 self._restore_numbers(waiters, refusal.low, Pending(refusal.session, sequence, sequence, []))
             elif record.kind == RecordKind.DELETION:
+                # This placeholder keeps `pending` parallel to the outcomes that applying the entry returns.
                 waiters.pending.append(Pending(NO_SESSION, 0, 0, []))
             elif record.kind == RecordKind.SESSION:
                 self._opened.add(entry.index)
@@ -220,6 +223,7 @@ class UncommittedState:
                 tail.pending.remove(pending)
             if pending.waiters:
                 resolved += zip(pending.waiters, repeat(settled))
+        # This bounds the cache. A session without pending numbers is rebuilt from the applied state when needed.
         if len(self._sessions) > SESSIONS_MAX:
             self._sessions = {number: tail for number, tail in self._sessions.items() if tail.pending}
         return resolved, waiters.sessions

@@ -284,7 +284,7 @@ def test_a_black_hole_notifies_neither_end(bystanders: Any, world: Any) -> None:
 
 def test_an_answer_from_a_dead_end_closes_the_other(bystanders: Any, world: Any) -> None:
     connection = joined(world, *bystanders[:2])
-    world.network.close(connection, LISTENER, tell=False)
+    world.network.close(connection, LISTENER, notify=False)
     world.wait(500_000)
     assert connection.is_open[DIALLER]
 

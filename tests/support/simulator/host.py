@@ -94,12 +94,12 @@ class Host(Machine):
 
     @property
     def address(self) -> str:
-        """Where clients reach it."""
+        """The address at which clients reach it."""
         return f"{self.place}:7070"
 
     @property
     def peer_address(self) -> str:
-        """Where other nodes reach it."""
+        """The address at which other nodes reach it."""
         return f"{self.place}:7071"
 
     @property

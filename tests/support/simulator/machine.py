@@ -37,7 +37,7 @@ class Machine:
 
     @property
     def monotonic_us(self) -> int:
-        """What this machine's monotonic clock shows now."""
+        """The current reading of this machine's monotonic clock."""
         return self.clock.monotonic_us(self.world.now_us)
 
     def wake(self) -> None:
@@ -115,7 +115,7 @@ class Machine:
         for connection in self._connections():
             for end in (DIALLER, LISTENER):
                 if connection.machine(end) is self:
-                    self.world.network.close(connection, end, tell=notice, perished=perished)
+                    self.world.network.close(connection, end, notify=notice, perished=perished)
 
     def _stopped(self) -> None:
         self.up = self.paused = False

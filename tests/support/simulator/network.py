@@ -269,8 +269,8 @@ class Network:
 
     # Closing.
 
-    def close(self, connection: Connection, end: int, *, tell: bool = True, perished: bool = False) -> None:
-        """Close one end; with `tell` the other end is notified after everything sent before has arrived."""
+    def close(self, connection: Connection, end: int, *, notify: bool = True, perished: bool = False) -> None:
+        """Close one end; with `notify` the other end is notified after everything sent before has arrived."""
         if not connection.is_open[end]:
             return
         now_us = self._world.now_us
@@ -282,7 +282,7 @@ class Network:
             self._went_down(connection)
         else:
             connection.host.routes.pop(connection.route, None)
-        if tell and not connection.black_hole:
+        if notify and not connection.black_hole:
             self.transmit(connection, end, None, now_us)
         self.recheck_heartbeats(connection)
         self._forget_if_closed(connection)
@@ -299,7 +299,7 @@ class Network:
         """Close all connections between two machines; both ends notice."""
         for connection in self.between(one, other):
             for end in (DIALLER, LISTENER):
-                self.close(connection, end, tell=False)
+                self.close(connection, end, notify=False)
 
     def stall(self, connection: Connection, end: int, for_us: int) -> None:
         """Delay the messages that an end sends or has sent."""
@@ -308,7 +308,7 @@ class Network:
 
     def give_up(self, connection: Connection) -> None:
         """Close the dialler's end without notifying the other."""
-        self.close(connection, DIALLER, tell=False)
+        self.close(connection, DIALLER, notify=False)
 
     def swallow(self, connection: Connection) -> None:
         """Silently drop everything on a connection from now on."""
@@ -359,7 +359,7 @@ class Network:
         if withheld or self._is_withheld(connection, end):
             connection.held[end].append((frames, left_us))
         elif frames is None:
-            self.close(connection, receiver, tell=False)
+            self.close(connection, receiver, notify=False)
         else:
             self._deliver(connection, receiver, frames)
 
@@ -372,7 +372,7 @@ class Network:
     def _reset(self, connection: Connection, end: int) -> None:
         stalled = self._world.now_us < connection.stalled_us[1 - end]
         if not stalled and not self._is_withheld(connection, 1 - end):
-            self.close(connection, end, tell=False)
+            self.close(connection, end, notify=False)
 
     def _deliver(self, connection: Connection, receiver: int, frames: Frames) -> None:
         self._world.trace(connection.number, receiver, crc32(frames[0]))

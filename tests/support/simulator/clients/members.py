@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from simulator.clients.applications import Application
 
 AGAIN_US = 200_000  # a member that could not join tries again
-PAUSED_US = 50_000  # how often the threads of a paused machine look whether it goes on
+PAUSED_US = 50_000  # The threads poll this often whether their paused machine has resumed.
 HURRIED_RETRY_US = 50_000
 TAKING_US = 20  # from the arrival of an event to its being taken
 

@@ -143,9 +143,9 @@ class OrderedSubscriber(Subscriber):
         wanted = arguments["types"], arguments["prefix"]
         return calls.subscribe(after, *wanted, timeout, from_leaders=from_leaders, ordered=True)
 
-    def _was_told(self, tag: Tag, begun_us: int, partition: int, newest: Any) -> None:
+    def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: Any) -> None:
         if self.kept is not NOW and not self._after_time and not isinstance(newest, CutResult):
-            super()._was_told(tag, begun_us, partition, newest)
+            super()._on_newest_position(tag, begun_us, partition, newest)
 
     def _failed_to_begin(self, tag: Tag, error: RewindError | None) -> None:
         super()._failed_to_begin(tag, None if error and _is_expected(self._application.world, error) else error)

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from simulator.clients.applications import Application
 
 AGAIN_US = 200_000  # a subscription that could not begin is tried again
-PAUSED_US = 10_000  # how often a consumer whose machine is paused looks whether it goes on
-CONSUMING_US = 20  # from the arrival of a range to the consumer's look at it, at least
+PAUSED_US = 10_000  # A consumer polls this often whether its paused machine has resumed.
+CONSUMING_US = 20  # A consumer reads a range no sooner than this after its arrival.
 
 
 class Subscriber:
@@ -71,7 +71,7 @@ class Subscriber:
             try:
                 if call.error is not None:
                     raise call.error
-                self._was_told(tag, begun_us, partition, call.result)
+                self._on_newest_position(tag, begun_us, partition, call.result)
                 beginning.accept(partition, call.result)
             except RewindError as error:
                 self._failed_to_begin(tag, error)
@@ -89,7 +89,7 @@ class Subscriber:
         options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
         return calls.subscribe(self.kept, arguments["types"], arguments["prefix"], **options)
 
-    def _was_told(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
+    def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
         """Record the newest position that a node reported. A subscription asks unless it begins at the start."""
         context = self._application.calls[self._operation.arguments["context"]].origin.context
         who = *tag, context, partition, begun_us, self._application.world.now_us
@@ -167,7 +167,7 @@ class StreamSubscriber(Subscriber):
         options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
         return calls.subscribe_stream(arguments["stream"], self.kept, **options)
 
-    def _was_told(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
+    def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
         """Record which version NOW is: that is a linearizable read of the stream."""
         application, arguments = self._application, self._operation.arguments
         context = application.calls[arguments["context"]].origin.context

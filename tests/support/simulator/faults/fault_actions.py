@@ -222,17 +222,17 @@ def drop_connections(it: ActiveFault) -> None:
     others: list[Machine] = [it.hosts[1]] if it.random.random() < 0.5 else [*it.world.clients]
     for other in others:
         for connection in network.between(it.host, other):
-            told = it.random.choice(("both", "both", "dialler", "listener", "neither", "late", "late", "late"))
-            if told == "late":
+            notified = it.random.choice(("both", "both", "dialler", "listener", "neither", "late", "late", "late"))
+            if notified == "late":
                 for end in it.random.choice(((DIALLER,), (LISTENER,), (DIALLER, LISTENER))):
                     network.stall(connection, end, it.random.randint(*STALL_US))
                 it.world.at(it.world.now_us + it.random.randint(*GIVE_UP_US), network.give_up, connection)
-            if told == "neither":
+            if notified == "neither":
                 network.swallow(connection)
-            if told in ("both", "dialler"):
-                network.close(connection, DIALLER, tell=False)
-            if told in ("both", "listener"):
-                network.close(connection, LISTENER, tell=False)
+            if notified in ("both", "dialler"):
+                network.close(connection, DIALLER, notify=False)
+            if notified in ("both", "listener"):
+                network.close(connection, LISTENER, notify=False)
 
 
 def slow_network(it: ActiveFault) -> None:

@@ -1,6 +1,8 @@
-"""Plans that are made for the bugs of placement, health, contexts and consumer groups that few drawn plans show."""
+"""Plans that are made for the bugs that few drawn plans show."""
 
+from collections.abc import Iterable
 from dataclasses import replace
+from operator import itemgetter
 
 from simulator.clients.operations import TENANT
 from simulator.faults import outages
@@ -69,7 +71,28 @@ def deleted_tenant() -> Plan:
     )
 
 
+def contest(kind: str, at_s: float, appends_ms: Iterable[int], reads_ms: Iterable[int], consistency: str) -> Plan:
+    """Return a plan for three nodes with one contested election, and with appends and reads at the given times."""
+    plan = two_leaders_plan()
+    append, read = plan.operations[:2]
+    read = replace(read, arguments=read.arguments | {"consistency": consistency})
+    timed = sorted([(ms, append) for ms in appends_ms] + [(ms, read) for ms in reads_ms], key=itemgetter(0))
+    operations = tuple(
+        replace(each, number=number, at_us=ms * 1000, arguments=each.arguments | {"timeout_ms": 1_000})
+        for number, (ms, each) in enumerate(timed, 1)
+    )
+    shape = replace(plan.shape, short=True, duration_us=operations[-1].at_us + 1_000_000)
+    return replace(plan, shape=shape, faults=(fault(at_s, kind, for_s=3),), operations=operations)
+
+
 PLANS = {
+    # Without later appends, the first leader has no entry of its new term to send.
+    "figure 8": contest("figure-8", 2.5, range(2_000, 2_700, 60), range(5_000, 11_000, 100), "any"),
+    "busy figure 8": contest("figure-8", 2.5, range(2_000, 8_000, 60), (), "any"),
+    # Both leaders write their first entry of the term at the same index.
+    "restarted voter": contest("restarted-voter", 2, range(4_000, 7_000, 100), (), "linearizable"),
+    # Each read begins a round. The last one that the followers hear must be the newest when the stale read arrives.
+    "late replies": contest("late-replies", 2.5, range(2_000, 3_500, 60), (2_520, 2_850), "linearizable"),
     "deleted tenant": deleted_tenant(),
     "waiting streams": consumers(deadly=0),
     "failing batches": consumers(deadly=1_000),
@@ -94,6 +117,12 @@ PLANS = {
     **disaster_plans.PLANS,
 }
 SHOWN_BY = {
+    "vote not persisted": "restarted voter",
+    "term not persisted": "restarted voter",
+    "two votes in a term": "restarted voter",
+    "older term committed by counting": "figure 8",
+    "commit taken over unmatched": "busy figure 8",
+    "read joins a round under way": "late replies",
     "deleted context takes appends": "deleted tenant",
     "attempts forgotten on takeover": "waiting streams",
     "backlog not extended": "waiting streams",

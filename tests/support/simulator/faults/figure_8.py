@@ -66,6 +66,10 @@ class FigureEight(Contest):
             self._second = host
             self._heal()
             self._cut_off(host)
+            self._second_elected()
+
+    def _second_elected(self) -> None:
+        """Do nothing; a subclass adds a fault at this moment."""
 
     def _turn_over(self) -> None:
         """Bring the second back, and cut the first off."""
@@ -79,3 +83,17 @@ class FigureEight(Contest):
         for heal in self._heals:
             heal()
         self._heals.clear()
+
+
+class RestartedVoter(FigureEight):
+    """Figure 8 in which the third voter restarts right after it has elected the second.
+
+    The first has missed that election, so it asks for a vote in the same term. The third must remember its vote.
+    """
+
+    DOWN_US = (1_000, 2_000)
+
+    def _second_elected(self) -> None:
+        for host in self.world.hosts:
+            if host not in (self._first, self._second):
+                self.later((0, 0), self.crash, host, self.DOWN_US)

@@ -21,13 +21,15 @@ from simulator.faults import (
     stragglers,
 )
 from simulator.faults.fault_actions import ActiveFault
+from simulator.faults.figure_8 import RestartedVoter
+from simulator.faults.late_replies import LateReplies
 from simulator.world import World
 
 if TYPE_CHECKING:
     from simulator.plan import Fault, Shape
 
-# How often each kind is drawn, where a run does not prefer some. `forsake` is for plans made by hand: if it were drawn
-# as well, each seed would become another.
+# How often each kind is drawn, where a run does not prefer some. `forsake`, `restarted-voter` and `late-replies` are
+# for plans made by hand: if they were drawn as well, each seed would become another.
 FAULT_KINDS: Mapping[str, float] = {
     "crash": 9,
     "crash-at-step": 9,
@@ -179,6 +181,8 @@ _DOINGS: Mapping[str, Callable[[ActiveFault], None]] = {
     "hound": fault_actions.hound,
     "swing": fault_actions.swing,
     "figure-8": fault_actions.figure_eight,
+    "restarted-voter": lambda it: RestartedVoter(it).begin(),
+    "late-replies": lambda it: LateReplies(it).begin(),
     "borrow": identities.borrow,
     "copy": identities.copy,
     "move": identities.move,

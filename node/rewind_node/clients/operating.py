@@ -50,21 +50,19 @@ class _Command:
         if message.verb in ("node remove", "node replace"):
             self._remarks += UserFiles(state).stale_server_lines(changes)
         self._forecast_done = False
+        self._too_late = False
 
     def queue_step(self) -> None:
         """Queue the next step."""
         self._control.change(self._step, self._step_done)
-
-    @property
-    def _is_late(self) -> bool:
-        return self._state.now_us > self._message.deadline_us
 
     def _step(self) -> Sequence[Change]:
         """Advance the forecast, or return the changes, recomputed because the map may have changed meanwhile."""
         if self._forecast.advance():
             return ()
         self._forecast_done = True
-        if self._message.dry_run or self._is_late:
+        self._too_late = self._state.now_us > self._message.deadline_us  # The operator may have given up.
+        if self._message.dry_run or self._too_late:
             return ()
         return changes_for(self._message.verb, self._message.arguments, current_situation(self._state))
 
@@ -73,6 +71,8 @@ class _Command:
             self._fail(code, text)
         elif not self._forecast_done:
             self.queue_step()
+        elif self._too_late:
+            self._fail(Code.DEADLINE_PAST, "the forecast took longer than the timeout; nothing was changed")
         else:
             assert self._state.map is not None
             result = {**self._forecast.result(), "map_index": self._state.map.index}

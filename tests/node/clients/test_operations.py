@@ -78,6 +78,19 @@ def test_a_dry_run_forecasts_the_effect_and_changes_nothing(four: Any) -> None:
     assert operate(four, "node remove", node="n4").lines == foreseen.lines
 
 
+def test_a_command_whose_deadline_passes_during_the_forecast_fails_and_changes_nothing(four: Any) -> None:
+    leader = four.await_leader(CONTROL)
+    index = leader.state.map.index
+    client = four.client()
+    client.hello(leader)
+
+    answer, _ = client.ask(leader, Operate, "node remove", {"node": "n4"}, False, four.now_us + 1_500)
+
+    assert isinstance(answer, Failed)
+    assert (answer.code, answer.text[-19:]) == (Code.DEADLINE_PAST, "nothing was changed")
+    assert leader.state.map.index == index
+
+
 def test_what_cannot_be_done_is_refused_with_what_is_missing(make_cluster: Any) -> None:
     cluster = make_cluster(3, level=feature_levels.PLACES).start()
     cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))

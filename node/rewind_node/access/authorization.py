@@ -18,7 +18,6 @@ from rewind_node.access.permissions import CHECKS, Denial
 from rewind_node.base.logs import Audit
 from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.connections.frames import Caller, Frames
-from rewind_node.keys.key_usage import PROGRAM_SHOWN_MAX
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 UNKNOWN_KEY = "this node does not know the client's key: ask for a new file: rewind user renew"
@@ -34,8 +33,7 @@ class Authorizer:
     def audit(self, event: str, client: Client | None, **details: str) -> None:
         """Write an audit log entry about a client."""
         if client is not None:
-            user = client.user.name if client.user else ""
-            details |= {"user": user, "host": client.caller.host, "program": client.program[:PROGRAM_SHOWN_MAX]}
+            details |= client.identity
         self._audit.note(self._state.now_us, event, **details)
 
     def is_admitted(self, caller: Caller) -> bool:

@@ -16,6 +16,8 @@ from rewind_node.connections.frames import ANONYMOUS, Frames
 if TYPE_CHECKING:
     from rewind_cluster.access.users import LoadedFile, User
 
+PROGRAM_SHOWN_MAX = 64  # Logs and the status show this many characters of a client's program name.
+
 Answer = list[Any]  # the reply to an append as `AppendsDone` holds it: sequence number, code, details
 
 
@@ -62,6 +64,12 @@ class Client:
         self.connected_us = self.heard_us = self.probed_us = now_us
         self.refused: dict[int, int] = {}
         self._send_epochs: dict[int, SendEpoch] = {}  # the newest send epoch of each partition
+
+    @property
+    def identity(self) -> dict[str, str]:
+        """The fields by which an audit line names this client."""
+        user = self.user.name if self.user else ""
+        return {"user": user, "host": self.caller.host, "program": self.program[:PROGRAM_SHOWN_MAX]}
 
     def may_use(self, owner: str) -> bool:
         """Return whether this client may use a session of `owner`. Without encryption, all may use ownerless ones."""

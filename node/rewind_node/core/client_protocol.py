@@ -372,7 +372,24 @@ class ClientProtocol:
             else:
                 self._fail(client, message.request, code, text[:TEXT_BYTES_MAX], CONTROL)
 
-        self._change_map(lambda cluster_map: deletion_changes(cluster_map, message.name, message.number), reply)
+        self._change_map(partial(self._validate_context_deletion, client, message), reply)
+
+    def _validate_context_deletion(
+        self, client: Client, message: DeleteContext, cluster_map: ClusterMap
+    ) -> list[Change]:
+        if changes := deletion_changes(cluster_map, message.name, message.number):
+            self._audit("accepted the deletion of a context", client, context=message.name)
+        return changes
+
+    def _validate_retention(self, client: Client, message: SetRetention, cluster_map: ClusterMap) -> list[Change]:
+        if changes := retention_changes(cluster_map, message):
+            limits = {"max_age_seconds": message.max_age_us / 1e6 or None, "max_events": message.max_events or None}
+            self._audit("accepted a change of retention", client, context=message.name, **limits)
+        return changes
+
+    def _audit(self, event: str, client: Client, **details: object) -> None:
+        """Write an audit line about a change. Unlike those of the authorizer, none is left out."""
+        self._state.log.info(event, **details, **client.identity, audit=True)
 
     def _set_retention(self, client: Client, message: SetRetention, _frames: Frames) -> None:
         state = self._state
@@ -389,7 +406,7 @@ class ClientProtocol:
                 )
 
         def change() -> None:
-            self._change_map(lambda cluster_map: retention_changes(cluster_map, message), reply)
+            self._change_map(partial(self._validate_retention, client, message), reply)
 
         # A request for the current policy logs nothing, so a deposed leader could confirm a policy that its successor
         # has changed. A ReadIndex round therefore proves first that this node still leads.

@@ -218,6 +218,7 @@ def _load(state: State, partition: int) -> Replica:
             ranges=state.ranges,
             now=lambda: state.now_us,
             metrics=state.metrics,
+            audit=partial(state.log.info, audit=True),
         )
     replica.raft.memberships.fork_index = state.map.bootstrap_record.fork_index(partition)
     state.clock.observe(replica.raft.log.last_timestamp)

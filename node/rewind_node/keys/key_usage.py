@@ -8,11 +8,10 @@ import msgspec
 
 from rewind_cluster.access.users import LoadedFile
 from rewind_cluster.errors import ProtocolError
-from rewind_node.connections.clients import Client
+from rewind_node.connections.clients import PROGRAM_SHOWN_MAX, Client
 from rewind_node.keys.keyring import Keyring
 
 KEYLESS_NAMED_MAX = 5
-PROGRAM_SHOWN_MAX = 64  # characters
 
 
 class KeyUse(msgspec.Struct, array_like=True):

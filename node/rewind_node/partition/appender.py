@@ -69,6 +69,7 @@ class Appender:
         outbox: Outbox,
         has_space: Callable[[], bool],
         log_tail: Iterable[Entry],
+        audit: Callable[..., None],
     ) -> None:
         self.term = raft.term
         self.has_proposals = False  # whether there is anything for `close_turn` to propose
@@ -80,6 +81,7 @@ class Appender:
         self._clock = clock
         self._outbox = outbox
         self._has_space = has_space
+        self._audit = audit
         self._partition = index.partition
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
@@ -311,6 +313,15 @@ class Appender:
             self._uncommitted.heads[context].update(validated.heads)
         if run.deletion is not None:
             draft.add_deletion(run.deletion.record(run.streams[0], validated.first_versions[0]))
+            # The line precedes the commit, so that no crash can lose it. It names no stream, which may name a person.
+            self._audit(
+                "accepted a deletion",
+                tombstone=run.deletion.tombstone.value,
+                context=self._map.contexts[context].name,
+                partition=self._partition,
+                position=draft.first_position + draft.event_count - 1,
+                **send_epoch.client.identity,
+            )
         if run.marks:  # marks go into the same entry as their events, so that both commit atomically
             self._uncommitted.marks(context).update(run.marks)
             if run.streams:

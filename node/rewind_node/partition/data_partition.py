@@ -95,11 +95,13 @@ class DataPartition(Replica):
         ranges: RangeReader,
         now: Callable[[], int],
         metrics: Metrics,
+        audit: Callable[..., None],
     ) -> None:
         super().__init__(partition, store, options, pick, now_us)
         self.raft.listen(now_us, now_us)
         self._now = now
         self._metrics = metrics
+        self._audit = audit
         self._has_space = has_space
         self._map = cluster_map
         self._clock = clock
@@ -202,6 +204,7 @@ class DataPartition(Replica):
             self._outbox,
             partial(self._has_space, self),
             self.unapplied_entries(),
+            self._audit,
         )
         self._group_handler = GroupRequestHandler(
             self.index, self._outbox, self._appender.blocker, self._now, self.raft.log.last_index

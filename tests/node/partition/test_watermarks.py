@@ -4,7 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+import structlog
 from planted.plant import Change, Plant, planted
+from structlog.testing import capture_logs
 
 from rewind_cluster import feature_levels
 from rewind_cluster.access.grants import Grant
@@ -370,3 +372,25 @@ def test_a_deletion_needs_its_permission(make_cluster: Any, grant: str, code: Co
 
     assert script.answer(script.send(-1, DELETE))[0] == code
     assert script.answer(script.send(-1))[0] == Code.OK
+
+
+def test_deletions_and_changes_of_retention_are_audited_without_the_streams_name(make_cluster: Any) -> None:
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(0))  # The fixture restores it.
+    with capture_logs() as lines:
+        script = Script(make_cluster)
+        (connection,) = script.leader.core.client_protocol
+        connection.user = User("ada", (), (Grant.parse("delete default"),))
+        erasure = script.send(-1, DeletionRequest(Tombstone.ERASED, versions=[1]))
+        script.answer(erasure)
+        script.answer(script.send(-1, DeletionRequest(Tombstone.ERASED, versions=[1]), sequence=erasure))
+        script.answer(script.send(99, DELETE))
+        clicks = script.ask_controller(CreateContext, "clicks", False)
+        for _ in range(2):
+            script.ask_controller(SetRetention, "clicks", 60_000_000, 0)
+        script.ask_controller(DeleteContext, "clicks", clicks.number)
+
+    erased, limited, deleted = (line for line in lines if line.get("audit") and "accepted" in line["event"])
+    assert erased == erased | {"user": "ada", "context": "default", "tombstone": "$erased", "position": 3}
+    assert (limited["context"], limited["max_age_seconds"], limited["max_events"]) == ("clicks", 60, None)
+    assert (deleted["event"], deleted["context"]) == ("accepted the deletion of a context", "clicks")
+    assert "cart" not in str(lines)

@@ -154,16 +154,17 @@ function showFigures() {
   fill("figures", [
     drawChart(seen.throughput, seen.pointer),
     fact("nodes up", `${up} of ${nodes.length}`, up < nodes.length ? "bad" : ""),
-    fact("commit, slowest node", commits.length ? milliseconds(Math.max(...commits)) : UNKNOWN),
+    fact("slowest commit", commits.length ? milliseconds(Math.max(...commits)) : UNKNOWN),
     fact("data, one copy", bytes(sum(partitions.map(partition => partition.bytes)))),
     fact("lag of all groups", groups.length ? number(sum(groups.map(group => group.lag))) : UNKNOWN),
     fact("last backup", backup ? `${duration(backup.age_s)} ago` : "none"),
-    fact("deleted data", deletionsText(deletions.waiting))]);
+    fact("deleted data", deletionsText(deletions.waiting, partitions))]);
 }
 
-function deletionsText(waiting) {
+function deletionsText(waiting, partitions) {
+  if (!waiting.length) return partitions.some(partition => partition.leader == null) ? UNKNOWN : "none left";
   const oldest = Math.min(...waiting.map(row => Date.parse(row.since)));
-  return waiting.length ? `waits ${duration(Math.max(0, Date.now() - oldest) / 1000)}` : "none left";
+  return `waits ${duration(Math.max(0, Date.now() - oldest) / 1000)}`;
 }
 
 function notice(lines, [heading, hint]) {

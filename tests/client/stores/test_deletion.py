@@ -7,10 +7,12 @@ from uuid import UUID, uuid4
 
 import pytest
 from both_shells import AsyncioShell, BlockingShell
+from planted.plant import Change, Plant, planted
 
 import rewind
 from rewind import ALL, NO_STREAM, EventsDeleted, InvalidArgument, NewEvent, WrongExpectedVersion
 from rewind.core import reads
+from rewind.engine.deleting import StreamDeletion
 from rewind_cluster import feature_levels
 from rewind_node.testing import MemoryCluster
 
@@ -277,6 +279,13 @@ def test_a_stopped_group_blocks_a_deletion_until_it_has_the_events(shell: Any, s
         next(group).park("no address")
         next(group).ack()
         assert shell.call("delete_stream", "cart").version == 4
+
+
+def test_a_deletion_that_does_not_wait_for_groups_is_found(shell: Any, store: rewind.Store) -> None:
+    change = Change(StreamDeletion._wait_for_groups, "- if not behind:\n+ if True:")
+
+    with planted(Plant("", "", "", 0, (), (change,))), pytest.raises(pytest.fail.Exception, match="GroupBehind"):
+        test_a_stopped_group_blocks_a_deletion_until_it_has_the_events(shell, store)
 
 
 def test_a_group_skips_events_whose_deletion_was_forced(store: rewind.Store) -> None:

@@ -154,23 +154,6 @@ def test_a_throttled_compaction_waits_until_its_log_grows(lab, monkeypatch):
     assert not lab.has_secret(lab.leader)
 
 
-def test_a_compaction_starts_over_after_a_repair(lab, monkeypatch):
-    monkeypatch.setattr(compaction, "SLICE_BYTES", compaction.ENTRY_COST_BYTES)
-    for _ in range(20):
-        lab.append("person", SECRET)
-    lab.delete("person")
-    follower, before = lab.follower, lab.replica(lab.follower)
-    lab.until(lambda: before.freed_bytes > 0)
-    assert not before.compacted
-
-    follower.engine.put(layout.log_table(PARTITION), [(layout.U64.pack(15), b"corrupt")])
-    follower.state.touch(before).quarantine("entry 15 is corrupt")
-    lab.cluster.until(lambda: follower.state.replicas.get(PARTITION) not in (None, before))
-    lab.await_compaction(follower)
-
-    assert (before.compacted, lab.has_secret(follower), lab.version(follower, "person")) == (0, False, 21)
-
-
 def test_the_dump_of_a_compacted_log_shows_gaps_and_partial_entries_and_no_damage(lab, tmp_path):
     lab.send("person", SECRET)
     lab.append("kept", b"one")

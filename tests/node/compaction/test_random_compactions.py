@@ -107,5 +107,5 @@ def test_a_planted_bug_is_found_by_the_model(plant):
 
 @pytest.mark.parametrize(("plant", "script"), IN_SCRIPTS, ids=[plant.name for plant, _ in IN_SCRIPTS])
 def test_a_planted_bug_is_found_by_its_script(make_cluster, plant, script):
-    with planted(plant), lab(make_cluster) as made, pytest.raises(AssertionError):
+    with planted(plant), lab(make_cluster) as made, pytest.raises((AssertionError, DamagedError)):
         script(made)

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from planted.plant import Change, Plant, planted
 
 from rewind_node.storage import defrag, lmdb_engine
 from rewind_node.storage.data_directory import DataDirectory
@@ -101,6 +102,13 @@ def test_the_new_file_has_every_row_written_meanwhile_and_no_deleted_byte(direct
     assert files_with_word(directory.path) == []
     assert sorted(path.name for path in directory.path.iterdir()) == ["lock", "shard-0"]
     assert contents(engine) == contents(model)
+
+
+def test_a_journal_that_survives_the_switch_is_found(directory: DataDirectory):
+    change = Change(lmdb_engine.LmdbEngine._replace_file, "- (self._path / JOURNAL_FILE).unlink(missing_ok=True)")
+
+    with planted(Plant("", "", "", 0, (), (change,))), pytest.raises(StorageFailedError, match="does not belong"):
+        test_the_new_file_has_every_row_written_meanwhile_and_no_deleted_byte(directory, 0)
 
 
 def test_the_file_shrinks_each_time_and_later_commits_survive_a_crash(directory: DataDirectory, tmp_path: Path):

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from planted.plant import Change, Plant, planted
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
@@ -178,7 +179,14 @@ def test_a_trimmed_gap_is_not_attached_to_the_tail_of_a_deposed_leader(store, lo
 
     repair(store, [first, gap_of(committed, 2, 6), committed[6]])
 
-    assert deposed[1].data not in store.rows_from(1, 1, 10)
+    assert deposed[1].data not in store.rows_from(1, 1, 10), "an entry that was never committed is kept"
+
+
+def test_a_repair_that_does_not_check_the_term_of_a_trimmed_gap_is_found(store, log):
+    change = Change(Repair._is_contradicted_by, "- return entry.term != self._check.term\n+ return False")
+
+    with planted(Plant("", "", "", 0, (), (change,))), pytest.raises(AssertionError, match="never committed"):
+        test_a_trimmed_gap_is_not_attached_to_the_tail_of_a_deposed_leader(store, log)
 
 
 def test_a_state_that_was_never_compacted_has_the_layout_of_older_versions(store):

@@ -135,4 +135,17 @@ IN_SCRIPTS = (
         _plant("repair from the cache", Compactor._start, "replica.raft.log.evict_through(compaction.horizon)", "pass"),
         scripts.repair_after_compaction,
     ),
+    (
+        _plant(
+            "compaction continues after a repair",
+            Compactor.work,
+            "if self._state.replicas.get(replica.partition) is replica and replica.damage is None:",
+            "if replica.damage is not None:\n"
+            "+     self._running[replica.partition] = running\n"
+            "+     if self._state.replicas.get(replica.partition, replica) is not replica:\n"
+            "+         self._slice(self._running.pop(replica.partition))\n"
+            "+ else:",
+        ),
+        scripts.repair_during_compaction,
+    ),
 )

@@ -27,7 +27,7 @@ from rewind_cluster.client_messages import (
 from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.raft.messages import Append, Envelope, Heartbeat, Message
-from rewind_node.partition import data_partition, snapshots
+from rewind_node.partition import compaction, data_partition, snapshots
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.storage import layout
 from rewind_node.storage.store import Store
@@ -242,9 +242,28 @@ def repair_after_compaction(lab: Lab) -> None:
     assert lab.version(follower, "person") == 2
 
 
+@patch.object(compaction, "SLICE_BYTES", compaction.ENTRY_COST_BYTES)
+def repair_during_compaction(lab: Lab) -> None:
+    """Have a follower repaired in the middle of a pass, which must then start over."""
+    for _ in range(20):
+        lab.append("person", SECRET)
+    lab.delete("person")
+    follower, before = lab.follower, lab.replica(lab.follower)
+    lab.until(lambda: before.freed_bytes > 0)
+    assert not before.compacted
+
+    follower.engine.put(layout.log_table(PARTITION), [(layout.U64.pack(15), b"corrupt")])
+    follower.state.touch(before).quarantine("entry 15 is corrupt")
+    lab.cluster.until(lambda: follower.state.replicas.get(PARTITION) not in (None, before))
+    lab.await_compaction(follower)
+
+    assert (before.compacted, lab.has_secret(follower), lab.version(follower, "person")) == (0, False, 21)
+
+
 SCRIPTS = (
     incomplete_replica_serves_nothing,
     receiver_of_unapplied_gaps_is_elected,
     snapshot_under_load,
     repair_after_compaction,
+    repair_during_compaction,
 )

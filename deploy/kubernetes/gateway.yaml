@@ -75,7 +75,7 @@ spec:
               exec: {command: [sleep, "5"]}
           resources:
             requests: {cpu: 500m, memory: 512Mi}
-            # Slow subscribers must not take the nodes' memory: see ../../client/GATEWAY.md.
+            # Slow subscribers must not take the nodes' memory: see ../GATEWAY.md.
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false

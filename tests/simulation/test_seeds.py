@@ -10,7 +10,7 @@ from simulator.profiles import draw_plan
 
 from rewind_cluster import feature_levels
 
-SEEDS = range(1, 61)  # five of each flavour; `tox -e sim-long` runs thousands
+SEEDS = range(1, 61)  # five of each profile; `tox -e sim-long` runs thousands
 SHORT_SEEDS = range(short_runs.FIRST_SEED, short_runs.FIRST_SEED + 100)
 SEEDS_PER_TEST, SHORT_SEEDS_PER_TEST = 2, 5
 

@@ -65,7 +65,7 @@ def _initial_state(replica: int, membership: Membership) -> ReplicaState:
 
 
 class Replicas:
-    """The owner of a node's replicas."""
+    """The owner of a node's replicas, which `Node` calls to create, load and remove them."""
 
     def __init__(self, state: State, subscriptions: Subscriptions) -> None:
         self.deadlines: dict[int, int] = {}  # each replica's next deadline, by partition; only a turn changes it
@@ -130,6 +130,7 @@ class Replicas:
         if isinstance(replica, ControlPartition):
             self._state.control = replica
         elif replica.raft.replica not in replica.raft.membership.voters:
+            # A learner's incoming entries are queued, so that its catch-up can be throttled.
             self._state.backlogs[partition] = Backlog(replica.raft, self._state.options)
 
     def remove_for_repair(self, replica: Replica, damage: str) -> None:
@@ -181,6 +182,7 @@ class Replicas:
         led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]
         for number, replica in enumerate(led):
             target = choose_transfer_target(state, replica.raft, number)
+            # A node that shuts down transfers even without an eligible target: Raft then picks the best voter.
             if state.draining or target is not None:
                 replica.raft.transfer(target, state.now_us)
                 state.touch(replica)

@@ -6,6 +6,10 @@ per context, which becomes one log entry at the end of the turn.
 
 An accepted append is answered once its entry is committed, before it is applied. Version conflicts go to
 `rewind_node.partition.version_conflicts`, because refusals must be linearizable too. No state here outlives the term.
+
+A client numbers the appends of a session, and may use `SESSION_WINDOW` numbers from its low-water mark (`low`) on. A
+*send epoch* is a period in which it sends them in order to one leader. After a refusal for routing or load it resends
+them in a new epoch. The code `OPEN` means that an append is in doubt: it may or may not take effect.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -118,6 +122,7 @@ class Appender:
         blocker = self.blocker()
         context = self._map.contexts.get(batch.context)
         session = self._uncommitted.session(batch.session)
+        # Ask again with the disk reserve allowed if the batch has only deletions, which must work on a full disk.
         if blocker is not None and (blocker := self.blocker(may_use_reserve=all(run.deletion for run in runs))):
             self.refuse(send_epoch, runs, *blocker)
         elif (context is None or self._watermarks) and self._is_deleted(batch.context):
@@ -265,6 +270,8 @@ class Appender:
             if validated.mismatch is None:
                 self._write(send_epoch, single, context.number, session, validated)
                 return
+            # The refusal must wait. It keeps the events' fingerprints, to find out then whether they are already
+            # stored.
             pieces = starts(single.counts, len(single.streams))
             events = fingerprints(unpack_columns(single.events, single.event_count)) if single.streams else b""
             parts = [
@@ -324,6 +331,7 @@ class Appender:
             )
         if run.marks:  # marks go into the same entry as their events, so that both commit atomically
             self._uncommitted.marks(context).update(run.marks)
+            # One record must carry the sequence number: that of the events if there are any, else that of the marks.
             if run.streams:
                 draft.add_marks(Marking(NO_SESSION, 0, 0, run.marks), [])
             else:

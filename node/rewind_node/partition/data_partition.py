@@ -209,6 +209,7 @@ class DataPartition(Replica):
         self._group_handler = GroupRequestHandler(
             self.index, self._outbox, self._appender.blocker, self._now, self.raft.log.last_index
         )
+        # After a restore has split a partition, its groups still hold state that belongs to the sibling partitions.
         if GroupPruner.is_needed(self.index, self.unapplied_entries()):
             self._pruner = GroupPruner(self.index, self._ranges, self._map, self.raft.log.last_index)
 
@@ -235,6 +236,7 @@ class DataPartition(Replica):
         appender, handler = self._appender, self._group_handler
         assert appender is not None
         assert handler is not None
+        # A snapshot must equal the state at the end of the log, so nothing is proposed until the whole log is applied.
         if self._snapshot_requested:
             if self.applied < self.raft.log.last_index or self.raft.transferring:
                 return
@@ -299,6 +301,7 @@ class DataPartition(Replica):
         appender = self._appender
         if appender is None or appender.blocker(may_use_reserve=True) is not None:
             return False
+        # A replica that `guard` has quarantined needs a turn too, in which the node takes it out of service.
         return not self.guard(appender.end_deleted_contexts) or appender.has_proposals
 
     def reads_ready(self, number: int) -> None:
@@ -403,6 +406,7 @@ class DataPartition(Replica):
             after = self._find_time(message)
             position = self.index.position(message.context)
             self._outbox.send(client, TimeIs(message.request, after, position, self._clock.latest))
+            # The binary search has read about log2(position) entries, which counts against the turn's read limit.
             self._outbox.charge(ENTRY_COST_BYTES * position.bit_length())
         elif isinstance(message, GetMarks):
             self._serve_marks(client, message)
@@ -545,4 +549,5 @@ def _asks_for_missing(message: ReadStream, chunk: Chunk, expired: int) -> bool:
         return not message.reverse and chunk.first_version > 1
     if expired and message.after > chunk.version:
         return True
+    # The first version read is `after + 1`, or `after` itself in reverse.
     return 0 < message.after + (not message.reverse) < chunk.first_version

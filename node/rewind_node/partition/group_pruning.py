@@ -2,8 +2,9 @@
 
 Each child of a split partition inherits all its parent's group operations, and so the parent's whole group state. For
 acknowledgements that is right, because a position means the same in every child. But each failed or parked event and
-each backlog must stay in only one child. Replicas cannot decide that on their own, because they compact their logs at
-different times. So the leader decides, and logs a `Prune` for each group before it serves any.
+each *backlog* (a range of one stream's versions that the group must read again) must stay in only one child.
+Replicas cannot decide that on their own, because they compact their logs at different times. So the leader decides, and
+logs a `Prune` for each group before it serves any.
 """
 
 from collections.abc import Iterable, Iterator
@@ -20,7 +21,11 @@ LOOKUPS_PER_TURN = 32  # Each lookup may read an entry of a megabyte.
 
 
 class GroupPruner:
-    """The pruning during one term of leadership. `inherited_index` is the last log index when that began."""
+    """The pruning during one term of leadership. `inherited_index` is the last log index when that began.
+
+    `_steps` is a generator that does the work, and pauses after each lookup, so that it can be spread over many
+    iterations (*turns*) of the node's loop. It is None once it has finished.
+    """
 
     def __init__(self, index: EventIndex, ranges: RangeReader, cluster_map: ClusterMap, inherited_index: int) -> None:
         self._index = index
@@ -53,7 +58,7 @@ class GroupPruner:
         return b"".join(records)
 
     def _prune_all(self) -> Iterator[bytes]:
-        """Yield no bytes after each lookup, and a record after each group."""
+        """Yield `b""` after each lookup, so that the caller can pause there, and a `Prune` record for each group."""
         for (context, group), state in list(self._index.groups.items()):
             if not state.needs_pruning:
                 continue
@@ -70,6 +75,7 @@ class GroupPruner:
         A stream whose events have all expired keeps its backlog, by which the group learns that it has missed them.
         """
         known = self._map.contexts.get(context)
+        # All streams of an ordered context have gone to the same child.
         if known is not None and known.partition is not None:
             return []
         streams = [backlog.stream for backlog in state.backlogs if not self._index.head(context, backlog.stream)]

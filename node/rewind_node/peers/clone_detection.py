@@ -111,7 +111,10 @@ class Handshakes(Protocol):
 
 
 class CloneDetector:
-    """Decides which process is accepted as each node, and whether this process is itself a clone."""
+    """Decides which process is accepted as each node, and whether this process is itself a clone.
+
+    The peer protocol calls it during each handshake. It also serves as this process's own `ProcessAge`.
+    """
 
     def __init__(self, state: State, handshakes: Handshakes) -> None:
         self._state = state
@@ -171,6 +174,7 @@ class CloneDetector:
             self._exit(_clone_message(other, self._state.me), permanent=cluster_id != "")
 
     def _exit(self, reason: str, *, permanent: bool) -> NoReturn:
+        """Exit. With `permanent`, first mark the data directory as a clone, unless it is a sole node's."""
         if permanent and not self._is_alone:
             self._state.store.put_node_value(COPY_KEY, reason.encode())
             self._state.store.commit()
@@ -220,6 +224,8 @@ class CloneDetector:
 
     def answered(self, link: Link, message: PeerWelcome) -> None:
         """Handle a welcome, which may answer probes, or come from a process older than the accepted one."""
+        # A link counts its hellos and welcomes. The n-th welcome answers the n-th hello, so only it or a later one
+        # proves that the process was alive after the probe was sent.
         due = [probe for probe in link.probes if probe.hello <= link.welcomes]
         link.probes = [probe for probe in link.probes if probe.hello > link.welcomes]
         for probe in due:
@@ -239,9 +245,9 @@ class CloneDetector:
         if incarnation is None or incarnation.nonce == message.nonce:
             return False
         heard_ago_us = self._state.now_us - incarnation.heard_us
-        return is_older(
-            message, replace(incarnation, member_us=incarnation.member_us and incarnation.member_us + heard_ago_us)
-        )
+        # The values 0 (not a member) and None (unknown) are not ages, so they stay as they are.
+        member_now_us = incarnation.member_us and incarnation.member_us + heard_ago_us
+        return is_older(message, replace(incarnation, member_us=member_now_us))
 
     def _switch_to_older(self, other: NodeInfo, nonce: bytes, answer: PeerWelcome | None) -> None:
         """Switch to the older process if its second answer has proved it alive, and refuse the other."""

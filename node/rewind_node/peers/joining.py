@@ -51,7 +51,10 @@ class Joining:
         return is_complete and len(set(self._connected_seeds().values())) <= 1
 
     def blockers(self) -> dict[str, bool]:
-        """Return why this node waits although seeds belong to a cluster, in the form of `Bootstrapper.blockers`."""
+        """Return why this node waits although seeds belong to a cluster, in the form of `Bootstrapper.blockers`.
+
+        Each reason maps to whether an operator must fix it.
+        """
         clusters = self._connected_seeds()
         lines = [f"seed {seed} belongs to cluster {cluster_id}" for seed, cluster_id in sorted(clusters.items())]
         if len(set(clusters.values())) <= 1:
@@ -90,6 +93,7 @@ def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
 
 
 def _name_in_use(state: State, peer: NodeInfo, message: PeerHello) -> PeerRefused | None:
+    """Refuse a node whose name belongs to this node or to another connected one."""
     if state.map is not None and state.map.level >= feature_levels.PLACES and peer.id in state.map.nodes:
         return None  # a member is always admitted, even if its name was taken, because a majority may need its vote
     is_ours = state.bootstrap_record is not None and message.cluster_id == state.cluster_id

@@ -32,7 +32,7 @@ class SeedReport(NamedTuple):
 
 
 class Seeds:
-    """All seeds of a bootstrap, of which at least one is prepared."""
+    """All seeds of a bootstrap, of which at least one is prepared. The bootstrapper builds it from their hellos."""
 
     def __init__(self, seeds: Sequence[SeedReport]) -> None:
         self._nodes = {seed.node.id: seed.node for seed in seeds}
@@ -41,10 +41,15 @@ class Seeds:
         for node, report in self._reports.items():
             for log in report.logs:
                 self._logs.setdefault(log.partition, {})[node] = log
+        # The old cluster's properties are taken from one report, preferably a survivor's, because only a survivor
+        # reports the replication factor.
         self._source = max(self._reports.values(), key=lambda report: (report.has_logs, report.replication_factor))
 
     def blockers(self) -> dict[str, bool]:
-        """Return the reasons against a bootstrap now, in the form of `Bootstrapper.blockers`."""
+        """Return the reasons against a bootstrap now, in the form of `Bootstrapper.blockers`.
+
+        Each reason maps to whether an operator must fix it.
+        """
         if disagreement := self._disagreement():
             return {disagreement: True}
         if not self._source.has_logs:
@@ -93,6 +98,7 @@ class Seeds:
         ]
 
     def _unusable_partitions(self) -> list[str]:
+        """Return the reasons why partitions may lose committed entries, unless `--accept-loss` names them."""
         accepted = {partition for report in self._reports.values() for partition in report.accept_loss}
         missing, diverged, cut_off = [], [], []
         for partition in sorted(set(range(self._source.partitions + 1)) - accepted):
@@ -134,6 +140,7 @@ class Seeds:
         fork_points = tuple(self._fork_point(empty, partition) for partition in partitions)
         until = max(report.until for report in reports)
         limits = tuple(self._checkpoint_limit(partition) for partition in partitions)
+        # An older ancestor's checkpoints are valid only as far as this bootstrap keeps the entries too.
         older = [structs.replace(each, limits=tuple(map(min, each.limits, limits))) for each in source.ancestors]
         newest = Ancestor(
             source.source_cluster, until, limits, any(report.recovers for report in reports), source.split
@@ -152,6 +159,7 @@ class Seeds:
         return replace(empty, lineage=lineage)
 
     def _fork_point(self, empty: BootstrapRecord, partition: int) -> ForkPoint:
+        """Return the end of a partition's best log, and the first term, voters and learners in the new cluster."""
         places = {node.id: place for place, node in enumerate(empty.nodes)}
         logs = self._logs.get(partition, {})
         term = max((log.raft_term for log in logs.values()), default=0) + 1

@@ -91,6 +91,7 @@ class OtherClusters:
             self._check_seeds()
 
     def _report(self) -> None:
+        """Update the warnings. A sole node that another cluster claims is *fenced*: it refuses appends."""
         state, claim = self._state, self._claim
         is_fenced = claim is not None and _is_alone(state)
         claimed = [] if claim is None else [_claimed_message(state, claim, is_fenced=is_fenced)]
@@ -108,6 +109,7 @@ class OtherClusters:
         state.warnings[WARNING_TOPIC] = displaced if is_fenced else self._warnings
 
     def _check_seeds(self) -> None:
+        """Raise `ForeignClusterError` if a new seed is in another cluster, and no node of this one has answered."""
         state = self._state
         if self._met_own or self._foreign_since_us is None or state.map is None:
             return
@@ -144,6 +146,7 @@ def _is_unwritten(state: State) -> bool:
         or control.applied < control.raft.log.last_index
     ):
         return False
+    # Context 1 is the default context, which every cluster has.
     if state.map.last_context > 1 or state.map.access.users or state.map.access.tokens:
         return False
     rafts = [replica.raft for partition, replica in state.replicas.items() if partition != CONTROL]

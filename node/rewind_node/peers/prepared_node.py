@@ -46,6 +46,7 @@ def refusal_by_member(bootstrap_record: BootstrapRecord, peer: NodeInfo, hello: 
     cluster_id = bootstrap_record.cluster_id
     # A restored cluster leaves its source alone, because the restore may be a trial beside production.
     if any(each.recovered and each.cluster_id == hello.cluster_id for each in bootstrap_record.ancestors):
+        # The refusal names the old cluster, because a node exits as removed only if its own cluster says so.
         return PeerRefused("removed", LEFT_BEHIND.format(hello.cluster_id, cluster_id), hello.cluster_id)
     report = unpack_report(hello.log_report)
     if report is not None and not belongs_in(bootstrap_record, peer.id, report):

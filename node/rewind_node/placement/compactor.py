@@ -35,7 +35,10 @@ class _Running:
 
 
 class Compactor:
-    """The compactions of one node. One is abandoned when its replica leaves service, for example for a repair."""
+    """The compactions of one node. One is abandoned when its replica leaves service, for example for a repair.
+
+    The object is truthy while a compaction runs. The throttle calls `poll` and `work`.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -48,6 +51,7 @@ class Compactor:
         """Request the snapshots and start the compactions that are due."""
         for replica in self._state.replicas.values():
             if isinstance(replica, DataPartition) and replica.index.snapshots.row.last_deletion:
+                # Merges of the stream index may drop the rows of events that have left the log.
                 replica.index.streams.segments.compacted = replica.compacted
                 # Unlike `or`, the operator `|` makes both requests.
                 if replica.request_snapshot() | replica.request_checkpoint():
@@ -74,6 +78,7 @@ class Compactor:
         if running is None:
             return False
         replica = running.replica
+        # `_slice` puts an unfinished compaction back, at the end of the queue.
         del self._running[replica.partition]
         if self._state.replicas.get(replica.partition) is replica and replica.damage is None:
             self._state.touch(replica).guard(self._slice, running)

@@ -89,12 +89,14 @@ class Controller:
         moving = {partition: state.map.placement(partition).index for partition in state.map.moving}
         if not moving:
             return []
+        # These are pairs of a partition and the index of the placement that its leader has reached.
         reached = set(state.converged.items())
         for report in state.peers.reports.values():
             reached.update((row.partition, row.place) for row in report.replicas if row.partition in moving)
         return [PlacementConverged(*each) for each in sorted(reached.intersection(moving.items()))]
 
     def _planned(self) -> list[Change]:
+        """Return the planner's changes. It runs when the map has changed, and otherwise once per interval."""
         state = self._state
         assert state.map is not None
         if state.now_us < self._plan_us and state.map.index == self._planned_index:
@@ -124,7 +126,8 @@ class Controller:
         damaged = [(partition, repair.unrepairable) for partition, repair in state.repairs.items()]
         for report in state.peers.reports.values():
             damaged += [(row.partition, row.lost) for row in report.replicas if row.role == "quarantined"]
-        return all(map(state.peers.is_up, others)) and all(lost and partition != CONTROL for partition, lost in damaged)
+        all_await_replacement = all(lost and partition != CONTROL for partition, lost in damaged)
+        return all(map(state.peers.is_up, others)) and all_await_replacement
 
 
 def _ignore_result(_code: Code, _text: str) -> None:

@@ -4,6 +4,8 @@ Defragmentation copies the database into a new file, which leaves the last bytes
 at its start, in a `Note`, how far each log is compacted and which partitions have no data here. The note is written
 into the new file, so one rename both removes the deleted data and publishes the note. The note names the cluster and
 the replica IDs, so it says nothing about a replica that was created later.
+
+A *slice* is one short step of the copy. The throttle decides when the next may run.
 """
 
 from collections.abc import Collection
@@ -79,6 +81,7 @@ class Defragmenter:
                 reports.append(FilesReport(partition, placement, is_clean=self._is_clean(partition, has_rows)))
                 continue
             replica_id, defragged, timestamp = note.replicas.get(partition, (0, 0, 0))
+            # The note does not apply to another replica, or to a log that is less compacted than it was then.
             if replica_id != replica.raft.replica or defragged > replica.compacted:
                 defragged = timestamp = 0
             reports.append(
@@ -120,6 +123,7 @@ class Defragmenter:
         every_us = state.map.settings.defrag_every_us if state.map else None
         if self._run is not None:
             return
+        # Runs begin at least `defrag-every` apart. A last run in the future means a wrong clock, and delays nothing.
         if every_us is None or not self._would_help(files) or 0 <= state.wall_us - self._note.began_wall_us < every_us:
             self._due_us, self._awaited, self.lacks_room = None, None, False
             return
@@ -131,6 +135,7 @@ class Defragmenter:
             self._start()
 
     def _would_help(self, files: Collection[FilesReport]) -> bool:
+        """Return whether a log was compacted, or a replica completely deleted, since the last run."""
         if any(each.compacted > each.defragged for each in files):
             return True
         remains = {each.partition for each in files if not each.replica and not each.is_clean}

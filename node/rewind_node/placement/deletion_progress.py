@@ -75,6 +75,7 @@ class DeletionProgress:
         self._defragmenter.poll(files, is_compacting=is_compacting)
         # A map that is replayed after a restart may name an older placement than this node has acted on.
         files = files if files and is_map_current(state) else ()
+        # The report is set twice, because `_lead` must see this node's new `files` before it can say what waits.
         state.deletions = DeletionsReport((), files, self._defragmenter.lacks_room)
         reports = _reports(state)
         by_partition: defaultdict[int, dict[str, FilesReport]] = defaultdict(dict)
@@ -115,6 +116,7 @@ class DeletionProgress:
         if state.map.converged(replica.partition).index != placement.index or members != placement.replicas:
             obstacles[Stage.MOVE] = sorted(placement.replicas.keys() ^ state.map.replica_nodes(replica.partition))
         for node in state.map.nodes:
+            # `wanted` is the ID of the replica that the node should have, or 0 if it should have none.
             row, wanted = files.get(node), placement.replicas.get(node, 0)
             if node not in reports:
                 obstacles[Stage.DOWN].append(node)

@@ -109,6 +109,7 @@ class LeaderBalancer:
         self._transfer_one()
 
     def _reset_order(self) -> None:
+        """Read each partition's eligible nodes from the map. If they have changed, balancing starts over."""
         cluster_map = self._state.map
         assert cluster_map is not None
         self._index = cluster_map.index
@@ -125,6 +126,7 @@ class LeaderBalancer:
             self._order, self._balanced = order, False
 
     def _balance_order(self) -> None:
+        """Take one step towards equally many preferred leaderships per node. It changes only `_order`."""
         cluster_map = self._state.map
         assert cluster_map is not None
         active = [node for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE]
@@ -141,6 +143,7 @@ class LeaderBalancer:
             for partition, replica in state.replicas.items()
             if (partition in self._order or partition == CONTROL) and replica.leading
         }
+        # A node that is not eligible now drops out, so its time starts again when it returns.
         self._eligible_since_us = {
             (partition, node): self._eligible_since_us.get((partition, node), state.now_us)
             for partition, replica in led.items()

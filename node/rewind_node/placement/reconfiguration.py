@@ -40,6 +40,9 @@ def end_joint_memberships(state: State, attempts: dict[int, tuple[int, int]]) ->
     """Leave joint consensus as soon as it is committed, because appends need more voters while it lasts.
 
     `attempts` has the moving partitions, each with the term and the membership index of its last attempt.
+
+    The node calls this in every loop iteration between two runs of `follow_placements`, so each membership is tried
+    only once here.
     """
     for partition, tried in attempts.items():
         replica = state.touched.get(partition)

@@ -68,6 +68,8 @@ class ReplicaDeletion:
     A replica goes out of service as soon as the map shows that its group has converged without it, because it gets no
     more messages. Its data is deleted later, only by this class, one replica at a time and in slices. Until then the
     partition's next replica can reuse the data, unless it is corrupt.
+
+    `withdraw` takes a partition's replica out of service. The throttle calls `delete_slice` while one is `due`.
     """
 
     def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
@@ -99,6 +101,7 @@ class ReplicaDeletion:
             return partition in self._stuck
         elif self._is_obsolete(partition) or (repair is not None and repair.unrepairable):
             self._schedule(partition, state.now_us)
+            # The replica is scheduled now, so the second call takes one of the first two cases.
             return self.make_way(partition)
         return True
 
@@ -151,6 +154,8 @@ class ReplicaCreation:
     """The creation of a replica, when a leader sends to a replica ID that this node's own map confirms.
 
     The map alone never triggers it, because the group may still need the vote of the previous replica.
+
+    `adopt` creates a partition's replica under the given ID, and reuses an old log if one is left.
     """
 
     def __init__(
@@ -176,7 +181,9 @@ class ReplicaCreation:
         if state.map is None:
             return False
         if partition == CONTROL:  # the map comes from partition 0, so it cannot confirm this replica
+            # The bootstrap uses only IDs up to `NODES_MAX`.
             return replica > NODES_MAX and CONTROL not in state.replicas and CONTROL not in state.repairs
+        # Only IDs from `IDS_PER_RECORD` on come from placement records. Lower ones are from the bootstrap.
         return (
             state.map.level >= feature_levels.PLACES
             and partition in state.map.partitions

@@ -1,7 +1,8 @@
 """The throttle of background work: sending, receiving and deleting replicas, backups, compaction, defragmentation.
 
-All of these run in slices. Together they may take the share of a busy node's time that the setting `copy-share` gives.
-While none is in progress, a turn pays nothing.
+All of these run in *slices*: steps that are short enough for one *turn*, an iteration of the node's loop. Together they
+may take the share of a busy node's time that the setting `copy-share` gives. While none is in progress, a turn skips
+the throttle. A parameter `wait` means that the share is used up for now.
 """
 
 from rewind_cluster.client_messages import ReadLog
@@ -66,9 +67,8 @@ class RebalanceThrottle:
         self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
         self._reads = 0  # the number of reads and pushed events at the last poll
-        self._last_indexes: dict[
-            tuple[int, int], int
-        ] = {}  # last log indexes at the last poll, by partition and last term
+        # These are the logs' last indexes at the last poll, by partition and last term.
+        self._last_indexes: dict[tuple[int, int], int] = {}
         self._sliced = False  # whether this turn has done a slice
 
     def poll(self) -> None:
@@ -93,7 +93,11 @@ class RebalanceThrottle:
         self.active = True
 
     def _has_served(self, replicas: list[Replica]) -> bool:
-        """Return whether clients have read or written since the last poll, ignoring entries of elections and moves."""
+        """Return whether clients have read or written since the last poll, ignoring entries of elections and moves.
+
+        A log that has grown means client writes, with three exceptions: its last term has changed (an election), it
+        ends with a membership change, or it belongs to a learner that is catching up.
+        """
         reads, last_indexes = self._reads, self._last_indexes
         rafts = {
             (each.partition, each.raft.log.last_term): each.raft
@@ -121,6 +125,7 @@ class RebalanceThrottle:
         return has_written
 
     def _send(self, *, wait: bool) -> bool:
+        """Pause or resume the leaders' copies to learners, and return whether one sends in this turn."""
         for replica in self._senders:
             replica.raft.throttle_catch_up(wait=wait)
         due = [] if wait else [replica for replica in self._senders if replica.raft.has_catch_up_due]

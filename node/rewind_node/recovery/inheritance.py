@@ -27,6 +27,7 @@ def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, 
     """
     assert bootstrap_record.lineage is not None
     logs = {log.partition: log for log in report.logs} if report else {}
+    # A corrupt key in the table of replica states could otherwise hide the states that are written below.
     store.repair_states()
     for partition in sorted({*range(bootstrap_record.partitions + 1), *logs}):
         forget_ids(store, partition)

@@ -141,6 +141,7 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
             log = RaftLog(store.log_store(partition))
             is_voter = is_restored or state.replica in Membership.unpack(state.membership).voters
             if state.applied <= log.last_index:
+                # A backup holds only committed entries, so all of a restored log is reported as applied.
                 applied = log.last_index if is_restored else state.applied
                 context = _last_context(store, partition, log, state.applied)
                 if max(store.snapshot_row(partition).horizon, _horizon_after(log, state.applied)) > log.last_index:
@@ -165,6 +166,7 @@ def _with_stored_index(store: Store, end: LogEnd) -> LogEnd:
 
 
 def _horizon_after(log: RaftLog, index: int) -> int:
+    """Return the highest horizon among the entries after an index, or 0 if none of them is compacted."""
     return max((entry.horizon for entry in _entries_after(log, index)), default=0)
 
 
@@ -212,6 +214,7 @@ def _last_context(store: Store, partition: int, log: RaftLog, indexed: int) -> i
     try:
         highest = max(_last_indexed_context(store, table, partition) for table in CONTEXT_TABLES)
     except DamagedError:
+        # The indexes are corrupt, so the whole log is read instead.
         indexed = 0
     for entry in _entries_after(log, 0 if partition == CONTROL else indexed):
         highest = max([highest, entry.context, *(watermark.context for watermark in watermarks_of(entry))])

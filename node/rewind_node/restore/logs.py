@@ -124,6 +124,7 @@ class RestoredLogs:
         return ready
 
     def _may_end_log(self, entry: Entry) -> bool:
+        """Return whether a stored log may end with this entry, as the module's docstring explains."""
         return entry.kind is RECORDS and not (self._split > 1 and is_unfinished_snapshot(entry))
 
     def _append(self, partition: int, entries: list[Entry]) -> None:
@@ -144,12 +145,14 @@ class RestoredLogs:
                 log.index.streams.segments.compact(COMPACTED_ROWS)
 
     def _open(self, partition: int, until: int) -> None:
+        """Create or truncate a partition's log, and bring its index up to the log's end."""
         store = self._store
         if store.replica_state(partition) is None:
             store.create_partition(partition)
             self._put_state(partition, 0)
         last = self._truncate(partition, until)
         applied = store.known_state(partition).applied
+        # With an applied index of 0, any index rows are left over from before a truncation, and must go first.
         while not applied and not store.drop_indexes(partition, DROPPED_ROWS):
             self._commit()
         index = None if partition == CONTROL else EventIndex(partition, store, applied)
@@ -181,6 +184,7 @@ class RestoredLogs:
     def _apply(self, log: _Log, entries: list[Entry]) -> None:
         if (index := log.index) is None:
             return
+        # After the loop, `rows` is the number of new index rows, plus one for each entry.
         rows = len(entries) - index.streams.row_count
         for entry in entries:
             index.apply(entry)

@@ -147,6 +147,7 @@ class Restorer:
         self.catalog = Catalog(self.catalog.repository, self.catalog.cluster_id)
 
     def _copy(self, source: Source, until_us: int) -> None:
+        """Bring the logs to a time from one source, after removing what an earlier run has stored beyond that time."""
         until = last_timestamp(until_us)
         record = BootstrapRecord.unpack(source.last_file.table.bootstrap_record)
         count, split = self._options.partitions_after_split(record.partitions), self._options.split
@@ -225,6 +226,7 @@ class Restorer:
         deletions = 0
         problems: list[ClusterError] = [*self.catalog.listed_damage(newest_us)]
         unusable: set[str] = set()
+        # Each failure rules out a file, and the newest recovery point that does not need it is tried next.
         while (found := self.catalog.last_intact(unusable)) and (compared_us := found[1].time_us) > until_us:
             chain, point = found
             try:
@@ -237,12 +239,14 @@ class Restorer:
                 unusable.add(error.path)
             except (WrongKeyError, NewerFormatError, ProtocolError) as error:
                 problems.append(error)
+                # These errors name no file, so the chain's first file is ruled out, and with it the whole chain.
                 unusable.add(chain.path_to(point)[0].path)
         if found is None or compared_us < newest_us:
             self._observer.warned(f"more users may have been revoked after that time than are listed: {problems[0]}")
         return changes.result(deletions)
 
     def _compare(self, changes: UndoneChanges, source: Source, later: int) -> None:
+        """Pass the entries of partition 0 between the restored log's end and the timestamp `later` to `changes`."""
         ends = {CONTROL: LogEnd(self._store.last_index(CONTROL))}
         for _, _, entries in source.read(source.plan(ends, later), ends, later):
             for entry in entries:

@@ -1,7 +1,8 @@
 """Splitting: the entries of a backup's partition, the *parent*, are reduced to those of each of its *children*.
 
-Slots are assigned in ranges, and K times as many ranges subdivide them exactly. So each child has one parent. Its log
-has the parent's indexes, terms, timestamps, positions and digests, but only its own streams and marks.
+`restore --split K` makes K children of each parent. A partition owns a range of *slots*, the hash values of stream
+names, and K times as many ranges subdivide the old ones exactly. So each child has one parent. Its log has the parent's
+indexes, terms, timestamps, positions and digests, but only its own streams and marks.
 
 | in the parent                 | in each child                                                                   |
 |-------------------------------|---------------------------------------------------------------------------------|
@@ -11,8 +12,8 @@ has the parent's indexes, terms, timestamps, positions and digests, but only its
 | snapshots                     | the state that these records give, so that they still pass a replica's check    |
 | watermarks, gaps, other kinds | unchanged                                                                       |
 
-A child's entry depends only on the parent's entry, or on all parts of a snapshot. So a run can resume anywhere, and all
-seeds get equal logs.
+A snapshot is logged as several consecutive entries, its *parts*. A child's entry depends only on the parent's entry, or
+on all parts of a snapshot. So a restore can resume anywhere, and all seeds get equal logs.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -46,6 +47,7 @@ from rewind_node.partition.group_state import GroupState
 from rewind_node.partition.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
 from rewind_node.storage.layout import GroupRow
 
+# A child gets this empty record in place of a deletion in another child's stream.
 _SIBLING_DELETION = pack_record(RecordKind.SIBLING_DELETION, ())
 _OF_SESSIONS = (RecordKind.SESSION, RecordKind.REFUSAL)
 _FOR_ALL = (RecordKind.WATERMARK, RecordKind.GONE, RecordKind.SIBLING_DELETION)
@@ -70,6 +72,7 @@ class Splitter:
         self._partitions = partitions
         self._split = split
         records = (record for entry in control_log for record in unpack_control(entry))
+        # A context's record is (number, name, partition). Only an ordered context has a partition.
         self._ordered = {payload[0] for kind, payload in records if kind == RecordKind.CONTEXT and payload[2]}
 
     def split(self, parent: int, entries: Sequence[Entry]) -> dict[int, list[Entry]]:
@@ -81,6 +84,7 @@ class Splitter:
         for entry in entries:
             part = _snapshot_part(entry)
             first, is_last = (0, False) if part is None else unpack_part(part.payload)
+            # Each part names its snapshot's first index. Any other entry interrupts the snapshot collected so far.
             if parts and parts[0][0].index != first:
                 rows += self._abandon(parts)
                 parts = []
@@ -92,6 +96,7 @@ class Splitter:
                 rows += self._split_snapshot(parts) if parts[0][0].index == first else self._abandon(parts)
                 parts = []
         assert not parts
+        # The rows, one per entry, are transposed into one list of entries per child.
         return dict(zip(children(parent, self._split), map(list, zip(*rows, strict=True)), strict=True))
 
     def _owner(self, context: int, name: str) -> int:
@@ -131,11 +136,17 @@ class Splitter:
             else:
                 for child, packed in self._split_record(entry, record):
                     bodies[child].records.append(packed)
+        # Only a compacted entry has a horizon. Its children stay compacted entries.
         if entry.horizon:
             return [entry.as_partial(b"".join(body.records), entry.horizon) for body in bodies]
         return [entry.as_split(b"".join(body.records), body.offsets) for body in bodies]
 
     def _split_run(self, entry: Entry, record: Record, event_offsets: Sequence[int], bodies: list[_Body]) -> None:
+        """Add to each child's body its share of a *run*, a batch of appends.
+
+        A *part* of a run is the events that one append has for one stream. `event_offsets` has the distance of each of
+        the entry's events from the entry's first position.
+        """
         run, events = unpack_run(record.payload), unpack_events(record.events)
         in_entry = event_offsets[run.offset : run.offset + run.event_count]
         if not len(in_entry) == run.event_count == events.event_count:
@@ -148,6 +159,7 @@ class Splitter:
             body = bodies[child]
             numbers = parts if bounds is None else [number for part in parts for number in range(*bounds[part])]
             if entry.horizon:
+                # A compacted entry needs one record for each stretch of consecutive positions.
                 body.records += pack_stretches(run, events, numbers, in_entry)
             else:
                 body.records.append(_pack_parts(run, parts, events.select(numbers), len(body.offsets)))
@@ -183,6 +195,7 @@ class Splitter:
         return [[entry.as_split(body) for body in bodies] for (entry, _), *bodies in zip(parts, *by_child, strict=True)]
 
     def _reduce(self, snapshot: Snapshot, child: int) -> Snapshot:
+        """Return a child's share of a snapshot: its groups and marks, and no sessions."""
         groups = [_unpruned(row) for row in snapshot.groups if child in self._group_owners(row.context)]
         marks = [row for row in snapshot.marks if self._owner(row.context, row.name) == child]
         return replace(snapshot, sessions=[], owners={}, groups=groups, marks=marks)
@@ -216,6 +229,7 @@ def _pack_parts(run: RecordBatch, parts: Sequence[int], events: Events, offset: 
 
 
 def _unpruned(row: GroupRow) -> GroupRow:
+    """Return a group's row, flagged so that the child's leader removes the events of its siblings from it."""
     state = GroupState.unpack(row.state)
     state.needs_pruning = True
     return row._replace(state=state.pack())

@@ -159,6 +159,7 @@ def _count_events(store: Store, partition: int) -> int:
     while (row := store.engine.floor(layout.POSITIONS, before)) and start <= row[0] < before:
         _, context = layout.CONTEXT_KEY.unpack_from(row[0])
         heads[context] = layout.unpack_position(*row).last_position
+        # This prefix sorts below all rows of the context, so the next search finds the context before it.
         before = row[0][: layout.CONTEXT_KEY.size]
     tail = store.scan_entries(partition, store.known_state(partition).applied + 1, store.last_index(partition))
     for entry in map(Entry.decode, tail):

@@ -24,6 +24,7 @@ def delete_out_of_order(engine: Tables, table: str, key: bytes, is_valid: KeyChe
     """Delete the out-of-order rows around the position where a search for `key` ends; return how many."""
     rows = engine.around(table, key, NEIGHBOURS)
     deleted = 0
+    # Each row is reached through the key before it. Going backwards keeps that key in place until it is used.
     for offset in reversed(_out_of_order(rows, is_valid)):
         before = rows[offset - 1][0] if offset else b""
         if engine.run(table, before, 1) == [rows[offset]]:  # Otherwise no cursor can reach the row.

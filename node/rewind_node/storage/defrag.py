@@ -98,6 +98,9 @@ class FileDefragmentation:
 
     `opened` is the status of the file that the engine has open. `replace_file` gets the path of the finished file.
     `size_bytes` is the size of the new file.
+
+    `live_bytes` is the size of the old file's pages in use, and `map_bytes` that of the new file's memory map. A
+    *slice* is the work of one call of `work`.
     """
 
     def __init__(
@@ -119,6 +122,7 @@ class FileDefragmentation:
         self._draft: _Draft | None = None
         self._error = DefragmentationError("it has ended")  # This is raised whenever there is no draft.
         self._copied: dict[str, bytes] = {}  # This is the last key copied of each table that was begun.
+        # This is the same for the second pass. In both, `TABLE_END` marks a finished table.
         self._compared: dict[str, bytes] = {}
         self._uncommitted_bytes = self._unsynced_bytes = self._unchecked_bytes = 0
         self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.
@@ -221,6 +225,7 @@ class FileDefragmentation:
         kind, table = change[:2]
         if kind in ("delete_run", "replace_run"):  # These find rows by their position among corrupt keys.
             raise DefragmentationError(f"table {table} is being repaired")
+        # The engine records an append as `append_again`; see `lmdb_writer`.
         if kind in ("put", "append_again"):
             self._count_old_file_growth(_cost(change[2]))
         if table not in self._copied:
@@ -243,6 +248,7 @@ class FileDefragmentation:
             self._unchecked_bytes = 0
 
     def _count_written(self, draft: _Draft, size: int) -> None:
+        """Count bytes that were written to the new file, and commit or sync it when enough have accumulated."""
         self._uncommitted_bytes += size
         if self._uncommitted_bytes >= COMMIT_BYTES:
             check_room(self._shard, self._uncommitted_bytes)

@@ -45,6 +45,7 @@ def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
         is_valid = is_piece if table == layout.PIECES else layout.has_valid_checksum
         out_of_order = 1
         while out_of_order:  # Rows that were out of order may have hidden others.
+            # A slice that has deleted nothing yet takes one row whatever its size, so that it always makes progress.
             size = _delete_up_to(engine, table, start, stop, bytes_left, rows_min=int(bytes_left == bytes_max))
             if size is None:
                 return False

@@ -205,6 +205,7 @@ def pack_record(generation: int, number: int, payload: bytes) -> bytearray:
     start = HEAD_BYTES + sectors
     padding = bytes(sectors * SECTOR_BYTES - start - len(payload))
     record = bytearray().join((head, CHECKSUM.pack(crc32(head)), bytes(sectors), payload, padding))
+    # The first byte of each sector is saved behind the head, and then overwritten with the tag.
     record[HEAD_BYTES:start] = record[::SECTOR_BYTES]
     record[::SECTOR_BYTES] = bytes((tag,)) * sectors
     record[0] = first_tag
@@ -212,6 +213,7 @@ def pack_record(generation: int, number: int, payload: bytes) -> bytearray:
 
 
 def _sectors_of(payload_bytes: int) -> int:
+    """Return the sectors of a record. Each holds one byte less than its size, because it adds a saved byte."""
     return -(-(HEAD_BYTES + payload_bytes) // (SECTOR_BYTES - 1))
 
 

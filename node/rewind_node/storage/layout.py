@@ -17,7 +17,7 @@
     sessions   partition 2, session 8, first sequence 8  count 4, index 8, offset 4, low 8, answer in msgpack
     groups     partition 2, context 4, group in ASCII    the group's state, see `rewind_node.partition.group_state`
     marks      partition 2, context 4, mark in UTF-8     value 8
-    snapshots  partition 2                               the fields of `SnapshotRow`, 8 each
+    snapshots  partition 2                               the numbers of `SnapshotRow`, 8 each, then `pending`
     deletions  partition 2, context 4, stream in UTF-8   the stream's deletions, or without a stream the watermark
 
 Numbers are sizes in bytes; integers are big-endian, so that keys sort as numbers do. The 0x00 cannot occur in a
@@ -134,8 +134,8 @@ class SessionRun(msgspec.Struct, frozen=True, array_like=True):
     """The results of `count` appends of a session, from `first_sequence` on, kept to deduplicate retries.
 
     A count of 0 records the session's opening. `index` and `offset` locate the record in the log, and determine the
-    least recently used session. `low` is as in `RecordBatch`. `answer` is the part of `AppendsDone` after the first
-    number.
+    least recently used session. The client had the results of all sequence numbers below `low`. `answer` is the part
+    of the reply `AppendsDone` after the first sequence number.
     """
 
     session: int

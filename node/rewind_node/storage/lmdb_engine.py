@@ -126,6 +126,7 @@ class LmdbEngine(LmdbWriter):
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
         """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
+        # The change is recorded as `append_again`, whose replay skips the order check that is made here.
         if self._attempt(LmdbEngine._append, table, items):
             self._remember(("append_again", table, items))
 
@@ -288,6 +289,7 @@ class LmdbEngine(LmdbWriter):
         return size
 
     def _attempt(self, operation: Callable[..., int], *arguments: Any) -> int:
+        """Run an unbound method on this engine. Enlarge the map if it is full, and translate LMDB's other errors."""
         self._writes += 1
         try:
             return operation(self, *arguments)

@@ -79,10 +79,13 @@ class _Walk:
             low, high, node_flags, key_bytes = NODE.unpack_from(page, offset)
             data = offset + NODE.size + key_bytes
             if flags & BRANCH:
+                # In a branch page, these three fields together are the child's page number.
                 yield low | high << 16 | node_flags << 32
             elif node_flags & TABLE:
                 yield NUMBER.unpack_from(page, data + TABLE_ROOT)[0]
             elif node_flags & OVERFLOW:
+                # Here `low` and `high` are the data's size. Its pages are contiguous and refer to no others, so only
+                # the last one is checked, and it is yielded only to fail the check.
                 more_pages = (PAGE_HEADER_BYTES + (low | high << 16) - 1) // self._page_bytes
                 last = NUMBER.unpack_from(page, data)[0] + more_pages
                 if last >= self._page_count:

@@ -159,6 +159,7 @@ class LmdbReader:
             # corrupt table its search could end elsewhere.
             cursor = self._transaction.cursor(self._tables[table])
             before = 0
+            # The cursor first steps back over up to `count` pairs, and then reads forward from there.
             found = cursor.prev() if cursor.set_range(key) else cursor.last()
             while found and before < count:
                 before += 1

@@ -69,7 +69,7 @@ def _covered_key(partition: int) -> bytes:
 def index_of(data: bytes) -> int | None:
     """Return the index in an entry's header, or None if the header is corrupt. `data` may be just the first piece."""
     try:
-        read_position_and_timestamp(data)
+        read_position_and_timestamp(data)  # This call only verifies the header's checksum.
     except DamagedError:
         return None
     index: int = HEADER.unpack_from(data)[_INDEX_FIELD]

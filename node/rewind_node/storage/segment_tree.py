@@ -38,14 +38,16 @@ _FILTER = attrgetter("filter")
 class StreamSegments:
     """The stored rows of one partition's streams. Methods raise `DamagedError` on corruption.
 
-    `applied` is the replica's applied index, which the rows cover. `pruning` returns the filter for a merge in a
-    context, or None if no event of the context is missing.
+    `applied` is the replica's applied index, which the rows cover. `pruning` returns, for a context, the function with
+    which a merge drops the rows of deleted events, or None if no event of the context is missing.
     """
 
     def __init__(
         self, partition: int, engine: Tables, applied: int, pruning: Callable[[int], Prune | None] = lambda _: None
     ) -> None:
-        self.compacted = 0  # The deletions up to this index were carried out in the log, so their rows are not needed.
+        # The deletions up to this index were carried out in the log, so their rows are not needed. The compactor sets
+        # it, and the functions that `pruning` returns read it.
+        self.compacted = 0
         self._pruning = pruning
         self._expired: Mapping[int, int] = {}
         self._engine = engine
@@ -114,6 +116,7 @@ class StreamSegments:
                 # The first test saves most rows a property call.
                 if row.first_version > after or row.last_version > after:
                     yield row
+            # The stream can continue in the next block only if no later name follows it in this one.
             found = blocks.after(block) if block.names[-1] <= name else None
 
     def _rows_reversed(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:

@@ -70,6 +70,7 @@ class Store:
             return
         self.engine.create_table(layout.PIECES)
         self.engine.put(layout.NODE, [layout.format_row(version)])
+        # An older program checks the format in LMDB's file, before it reads the journal.
         self.engine.commit_without_journal()
         self._in_pieces, self._format = True, version
 
@@ -173,6 +174,7 @@ class Store:
         data = self.engine.get(layout.log_table(partition), U64.pack(index))
         if data is None:
             index, data = self._gap_around(partition, index)
+        # Only a row of exactly `PIECE_BYTES` can be the first piece of a larger entry.
         return data if len(data) != PIECE_BYTES else reassemble(self.engine, partition, index, data)
 
     def _gap_around(self, partition: int, index: int) -> tuple[int, bytes]:
@@ -309,6 +311,7 @@ class Store:
         table, first, last = layout.log_table(partition), entries[0].first_index, entries[-1].index
         end = max(counted_end(self.engine, partition), last)
         with self.engine.atomically():
+            # A single row is simply overwritten.
             if first < last:
                 self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
             size = PIECE_BYTES if self._in_pieces else None
@@ -343,6 +346,7 @@ class Store:
 
     def position_head(self, partition: int, context: int) -> int:
         """Return the position of a context's last event, or 0 if it has none."""
+        # A corrupt key could hide the last rows, and positions would then be assigned twice.
         check_adjacent_rows(
             self.engine, layout.POSITIONS, layout.CONTEXT_KEY.pack(partition, context) + U64.pack(layout.U64_MAX)
         )
@@ -464,6 +468,7 @@ class Store:
         mark_rows.forget_count(self.engine, partition)
         start, stop = layout.partition_range(partition)
         for table in layout.INDEX_TABLES:
+            # When the range looks empty, rows with corrupt keys may remain, and may hide others; see `damaged_keys`.
             while deleted := (
                 self.engine.delete_range(table, start, stop, count_max)
                 or delete_out_of_order(self.engine, table, start)
@@ -500,6 +505,7 @@ def _in_order(first: int, rows: Sequence[Pair], end: int | None) -> list[Pair]:
             last = max(last, index)
         else:
             unplaced.append(data)
+    # These indexes have no row. As many unplaced rows are assumed to be theirs, and are dropped.
     holes = max(0, last + 1 - first - len(by_index) - covered)
     if end is not None:
         by_index.update(enumerate(unplaced[holes:], last + 1))

@@ -40,7 +40,7 @@ FILTER_PIECE_BYTES = (VALUE_BYTES_MAX - CHECKSUM.size) // 8 * 8  # Rounded down 
 _PACKED_ROW = Struct(f"{ROW.size}s")
 _VERSION_BYTES = U64.size
 _ROW_AND_SEPARATOR_BYTES = ROW.size + 1
-_KEY_BYTES_BESIDE_NAME = 9
+_KEY_BYTES_BESIDE_NAME = 9  # A key suffix has the name, 0x00 and a version of 8 bytes.
 _WORD_BITS = 64
 _PATTERN_SHIFT = 20  # The highest 12 bits of a checksum select the bit pattern.
 _SPREAD = 0x9E37_79B9_7F4A_7C15  # 2^64 divided by the golden ratio. Its multiples are spread evenly over the 64 bits.
@@ -66,6 +66,7 @@ def block_ends(names: Sequence[bytes]) -> list[int]:
 
 @native_implementation(_ROW_AND_SEPARATOR_BYTES)
 def _fill_blocks(names: Sequence[bytes], room: int) -> list[int]:
+    """Return the end offsets of blocks whose rows and names take at most `room` bytes each."""
     sizes = list(accumulate(map(len, names)))
     room -= max(map(len, names), default=0)  # Leave room for the name in the next block's key.
 
@@ -196,6 +197,7 @@ def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[
     The checksum is mixed before it selects a word, because the streams of one partition share up to ten of its bits.
     Unmixed, they could crowd into few words: with 16 partitions and a filter of 3 * 2^18 + 1 words, into a seventh.
     """
+    # For each stream, this is the number that selects its word, and the bits that must be set there.
     probes = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]
     found = []
     for number, each in enumerate(filters):

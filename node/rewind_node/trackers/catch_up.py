@@ -155,4 +155,5 @@ def sample_indexes(last: int) -> list[int]:
     """Return the log indexes to sample, in an order of which every prefix is spread evenly over the log."""
     count = min(last, SAMPLES)
     step = STRIDE if count % STRIDE else 1
+    # The log is cut into `count` equal parts, which are visited in the order 0, step, 2 * step, ... modulo `count`.
     return [1 + number * step % count * last // count for number in range(count)]

@@ -31,9 +31,11 @@ class History:
         before, self._nodes = self._nodes, {}
         for node_id, node in nodes.items():
             old, since_us = before.get(node_id, (None, now_us))
+            # The first call reports nothing, because otherwise every node would seem to have just joined.
             if change := _change(old, node) if before else "":
                 self._entries.append((now_us, f"{node.name} {change}"))
                 since_us = now_us
+            # While the process is unknown the last known one is kept, so that a restart is noticed afterwards.
             self._nodes[node_id] = node._replace(process=node.process or (old.process if old else b"")), since_us
         self._entries.extend((now_us, f"{before[gone][0].name} was removed") for gone in before if gone not in nodes)
         moved: dict[str, list[int]] = defaultdict(list)

@@ -47,6 +47,7 @@ class Leaders:
         """Record a replica's term and leader after a turn, and return the change, if any."""
         raft, partition = replica.raft, replica.partition
         leader = node_of(replica, raft.leader) if raft.leader else ""
+        # A leader whose node is not known yet stays out of `seen`, so that it is looked up again.
         if leader or not raft.leader:
             self.seen[partition] = raft.term, raft.leader
         before = self.of(partition)

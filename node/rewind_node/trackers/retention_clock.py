@@ -4,8 +4,8 @@ Expiry cannot be undone, so this clock does not follow the wall clock when that 
 monotonic clock for an hour, in which an operator can correct the time, and only then catches up.
 
 A node cannot distinguish a jump from the time that it was down. So it stores this clock, and treats the difference at
-its next start as a jump. Another node's retention clock, which has passed the same test, ends the doubt at once. So
-only a start of the whole cluster delays retention.
+its next start as a jump. But it may advance at once to another node's retention clock, because that clock ignores
+jumps in the same way. So only a start of the whole cluster delays retention.
 """
 
 from collections.abc import Iterable
@@ -24,7 +24,7 @@ QUIET_DOWNTIME_US = 3_600_000_000  # A shorter downtime is no reason to suspect 
 class RetentionClock:
     """One node's retention clock. All clocks are kept as offsets from the monotonic clock.
 
-    A node that has stored none believes its wall clock.
+    `rewind_node.core.retention` reads and stores it. On a node that has never stored it, it starts at the wall clock.
     """
 
     def __init__(self, store: Store, now_us: int, wall_us: int) -> None:
@@ -35,16 +35,20 @@ class RetentionClock:
         self._offset_us = (wall_us if stored_us is None else stored_us) - now_us
         self._wall_offset_us = wall_us - now_us
         self._held_until_us = now_us + HOLD_US
+        # Only a larger jump is reported. It becomes 0 after a jump in this process, which cannot be downtime.
         self._quiet_us = QUIET_DOWNTIME_US
 
     def read(self, now_us: int, wall_us: int, others_us: Iterable[int]) -> int:
         """Return the time, which is never after `wall_us`. `others_us` are the retention clocks of other nodes."""
         wall_offset_us = wall_us - now_us
+        # The wall clock has jumped since the last call, so the hour of waiting begins again.
         if wall_offset_us - self._wall_offset_us > JUMP_US:
             self._held_until_us, self._quiet_us = now_us + HOLD_US, 0
         self._wall_offset_us = wall_offset_us
+        # While this clock is far behind the wall clock, it advances to the latest of the other nodes' clocks.
         if wall_offset_us - self._offset_us > JUMP_US:
             self._offset_us = max([self._offset_us, *(other_us - now_us for other_us in others_us)])
+        # It follows the wall clock once that is near or behind it, or the hour is over.
         if wall_offset_us - self._offset_us <= JUMP_US or self._held_until_us <= now_us:
             self._offset_us = wall_offset_us
         return now_us + self._offset_us

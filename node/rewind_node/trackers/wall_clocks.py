@@ -24,6 +24,7 @@ class WallClocks:
     def __init__(self, now_us: int, wall_us: int) -> None:
         self._offset_us = wall_us - now_us
         self._offsets: dict[str, int] = {}  # node ID → clock offset
+        # Like the others, the agreed clock is an offset and not a time.
         self._agreed_us = self._offset_us
         self._checks_ahead: dict[str, int] = {}  # consecutive checks that found a node's clock ahead; "" is this node
 
@@ -53,6 +54,7 @@ class WallClocks:
         credible = [clock for clock in clocks if clock >= stamped_us - AHEAD_MAX_US]
         if 2 * len(credible) >= len(clocks):
             clocks = credible
+        # Of two middle clocks the earlier is taken, because only a clock that is ahead does harm.
         self._agreed_us = clocks[(len(clocks) - 1) // 2]
 
     def check_skew(self) -> None:

@@ -40,7 +40,10 @@ class Authenticator:
         self._encrypted_ports: list[zmq.Socket[bytes]] = []
 
     def require_encryption(self, socket: "zmq.Socket[bytes]", port: bytes) -> None:
-        """Require encryption on a port if the keyring says so. Call it before binding the port."""
+        """Require encryption on a port if the keyring says so. Call it before binding the port.
+
+        `port` is `CLIENTS` or `PEERS`. The keyring *locks* a port if it requires encryption there.
+        """
         key = self._keyring.listening
         if key is None or not (self._keyring.locks_clients if port == CLIENTS else self._keyring.locks_peers):
             return
@@ -67,6 +70,7 @@ class Authenticator:
 
     def answer(self, request: Frames) -> Frames:
         """Return the reply to a ZAP request. The handshake has already proved possession of the secret key."""
+        # The fields are those of the ZAP specification. `port` is the ZAP domain, and `public` the client's key.
         requester, _, version, number, port, host, _, _, public = request
         head = [requester, b"", version, number]
         if not self._admits(port, public.hex()):
@@ -74,6 +78,7 @@ class Authenticator:
             return [*head, b"400", b"unknown key", b"", b""]
         # A random routing ID, because a client that could reuse a closed connection's ID would receive its events.
         route = GENERATED_ROUTE_PREFIX + secrets.token_bytes(ROUTE_BYTES)
+        # The last two frames are the user ID and metadata. The property `Identity` sets the connection's routing ID.
         return [*head, b"200", b"", public.hex().encode(), b"\x08Identity" + len(route).to_bytes(4) + route]
 
     def _admits(self, port: bytes, key: str) -> bool:

@@ -80,6 +80,7 @@ class DescriptorReserve:
         lowest = 0
         for _ in range(count):
             try:
+                # Duplicating any descriptor, here standard input, returns the lowest free number from `lowest` on.
                 free = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, lowest)
             except OSError:  # No descriptor is free from `lowest` on.
                 return False

@@ -59,6 +59,7 @@ class Links:
     def dial(self, wanted: set[str]) -> None:
         """Connect to these addresses and to no others."""
         self._undiallable &= wanted
+        # Some links are still connecting, and may have to be replaced.
         if len(self._by_address) > len(self._connected):
             self._end_stalled_handshakes()
             self._close_links_to_outdated_addresses()
@@ -87,6 +88,7 @@ class Links:
         self._publish_handshake_failures()
 
     def _end_stalled_handshakes(self) -> None:
+        """Close the links to servers that accept the connection but do not speak ZeroMQ."""
         for address in [address for address in self._by_address if self._attempts[address].is_foreign_server()]:
             self._attempts[address].failed(denied=False)
             self._disconnect(self._by_address.pop(address))

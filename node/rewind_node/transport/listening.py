@@ -17,7 +17,10 @@ TTL_MAX = 255
 
 
 def listen(flag: str, address: str, queue_max: int = QUEUE_MAX) -> socket.socket:
-    """Return a socket that listens on `host:port`, or raise `AddressUnavailableError` or `UsageError`."""
+    """Return a socket that listens on `host:port`, or raise `AddressUnavailableError` or `UsageError`.
+
+    `flag` is the command line option that gave the address, for error messages.
+    """
     host, _, port = address.rpartition(":")
     try:
         listening = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)

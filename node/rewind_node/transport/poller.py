@@ -81,7 +81,7 @@ class Poller:
             if not zmq.zmq_poll([(socket, POLLIN)], 0):
                 break
         else:
-            return
+            return  # The limit was reached and messages remain, so the next `poll` must check this socket again.
         self._to_recheck.discard(socket)
 
     def try_send(self, socket: "zmq.Socket[bytes]", frames: Frames) -> int:

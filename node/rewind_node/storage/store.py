@@ -254,6 +254,9 @@ class Store:
                 pieces += further_pieces(partition, entry, self.engine.page_value_bytes)
                 data = data[:PIECE_BYTES]
             rows.append((U64.pack(entry.index), data))
+        if not pieces and not covered:  # The usual case is a single write, which is atomic by itself.
+            self.engine.append(layout.log_table(partition), rows)
+            return
         with self.engine.atomically():
             self.engine.append(layout.log_table(partition), rows)
             if pieces:

@@ -1,4 +1,4 @@
-# Events as programs give and get them: twins for the client, `rewind`.
+# Native implementations for the client, `rewind`: creating, packing and unpacking events.
 
 from cpython.object cimport PyObject_GenericSetAttr as set_frozen  # `object.__setattr__`
 

@@ -1,8 +1,8 @@
-# The index of streams: twins for `overlay`, `stream_index`, `sample_sort` and `stream_blocks` of `rewind_node`.
+# Native implementations for the stream index: `uncommitted_state`, `stream_index` and `stream_blocks` of `rewind_node`.
 
 from cpython.unicode cimport PyUnicode_Compare
 
-# What filters hold is part of the stored format, so these never change.
+# The filters' bits are part of the stored format, so these never change.
 cdef uint64_t SPREAD = 0x9E3779B97F4A7C15
 
 
@@ -17,7 +17,7 @@ cdef inline uint64_t filter_bits(uint64_t checksum) noexcept:
 
 def set_bits(uint64_t[::1] words not None, names):
     cdef uint64_t count = len(words), checksum
-    for checksum in [crc32(name) for name in names]:  # first all of them: then the waits for memory overlap
+    for checksum in [crc32(name) for name in names]:  # Computed first, so that the cache misses overlap.
         words[filter_number(checksum) % count] |= filter_bits(checksum)
 
 

@@ -1,6 +1,6 @@
-# One stream's part of a stored record: the twin for `rewind_node.partition.stream_reader`.
+# The native fast path that reads one stream's part of a record, for `rewind_node.partition.stream_reader`.
 #
-# It checks all that its reference does, in one walk over the entry, and leaves each failure to the reference.
+# It makes all the checks of the Python reference in one pass over the entry, and calls the reference if one fails.
 
 cdef enum:  # offsets in an entry, see `rewind_cluster.entry`
     POSITION_AT = 24
@@ -54,7 +54,7 @@ def read_part(
 
 
 cdef bint skip_nil(Walk walk):
-    """Pass over the next value if it is nil, and return whether it was."""
+    """Skip the next value if it is nil, and return whether it was."""
     if walk.read(1) == NIL:
         return True
     walk.place -= 1
@@ -65,7 +65,7 @@ cdef Py_ssize_t find_part(
     Walk walk, bytes data, Py_ssize_t part_count, bytes name, uint64_t first_version, Py_ssize_t stream_max,
     uint64_t version_max,
 ) except -1:
-    """Pass over a run's streams and versions, and return the number of the last part that has these."""
+    """Skip a run's streams and versions, and return the number of the last part that has these."""
     cdef Py_ssize_t number, size, found = -1
     cdef set of_stream = set()
     for number in range(part_count):
@@ -84,7 +84,7 @@ cdef Py_ssize_t find_part(
 
 
 cdef Py_ssize_t part_start(Walk walk, Py_ssize_t part_count, Py_ssize_t wanted, uint64_t event_count) except -1:
-    """Pass over a run's counts, and return how many events stand before a part that has `event_count`."""
+    """Skip a run's counts, and return how many events precede a part that has `event_count`."""
     cdef Py_ssize_t number, start = 0
     if skip_nil(walk):
         expect(event_count == 1)
@@ -110,7 +110,7 @@ cdef int skip_parts_of_appends(Walk walk, Py_ssize_t part_count) except -1:
 
 
 cdef tuple slice_events(Walk walk, bytes data, Py_ssize_t id_bytes, Py_ssize_t start, Py_ssize_t stop):
-    """Pass over events, and return the columns of those from `start` to before `stop`, or None if these are all."""
+    """Skip events, and return the columns of those from `start` to before `stop`, or None if these are all."""
     cdef Py_ssize_t number, size, count, ids_at, ids_size
     expect(walk.array_length() == 4)
     ids_size = walk.bytes_length()

@@ -1,12 +1,12 @@
-# What entries hold: twins for `rewind_cluster.records` and `rewind_cluster.columns`.
+# Native fast paths that decode records, for `rewind_cluster.records` and `rewind_cluster.columns`.
 #
-# They know the few forms of msgpack that this program writes. All else is `Unusual`, and the reference's to judge.
+# They know the few forms of msgpack that this program writes. Any other raises `Unusual`, and goes to the reference.
 
 cimport cython
 
 from msgpack import unpackb
 
-cdef enum:  # what values of msgpack begin with
+cdef enum:  # The first bytes of msgpack values.
     FIXED_NUMBER_MAX = 0x7F
     FIXED_ARRAY = 0x90
     FIXED_TEXT = 0xA0
@@ -20,7 +20,7 @@ cdef enum:  # what values of msgpack begin with
 
 
 class Unusual(ValueError):
-    """Input that a shortcut leaves to its reference."""
+    """Input that a fast path leaves to its reference."""
 
 
 cdef inline int expect(bint is_usual) except -1:
@@ -32,7 +32,7 @@ cdef inline int expect(bint is_usual) except -1:
 @cython.final
 @cython.internal
 cdef class Walk:
-    """A place in msgpack. Each step passes over one value, or the head of an array."""
+    """A cursor in msgpack data. Each step consumes one value, or the header of an array."""
 
     cdef const uint8_t[::1] data
     cdef Py_ssize_t place

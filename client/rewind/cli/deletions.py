@@ -15,7 +15,11 @@ from rewind.deletion_status import Deletions, WaitingPartition
 from rewind.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from rewind_cluster.util.formatting import listed, partition_list
 
-POLL_S = 0.5
+# The pause between two polls grows, because each counts as a read, after which a node throttles the awaited work for
+# half a second.
+POLL_S_MIN = 0.5
+POLL_S_MAX = 5.0
+POLL_GROWTH = 1.1
 EXIT_NOT_GONE = 1
 
 
@@ -50,13 +54,15 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
 def _wait(store: Store, found: Deletions, limit: datetime) -> Deletions:
     """Poll until all data deleted before `limit` is gone, even during outages. Print new reasons to wait to stderr."""
     printed: set[str] = set()
+    pause_s = POLL_S_MIN
     while found.gone_before < limit:
         lines = _reasons([each for each in found.waiting if each.since < limit])
         for line in lines:
             if line not in printed:
                 click.echo(escape_text(line), err=True)
         printed = set(lines)
-        time.sleep(POLL_S)
+        time.sleep(pause_s)
+        pause_s = min(pause_s * POLL_GROWTH, POLL_S_MAX)
         with suppress(Unavailable, DeadlineExceeded):
             found = store.deletions()
     return found

@@ -4,6 +4,7 @@ import json
 import sys
 import time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -11,8 +12,10 @@ from both_shells import PAUSE_S
 
 import rewind
 from rewind import NewEvent
-from rewind.cli import program
+from rewind.cli import deletions, program
+from rewind.deletion_status import Deletions
 from rewind_node.core import retention
+from rewind_node.placement.throttle import BUSY_US
 from rewind_node.testing import MemoryCluster
 
 
@@ -129,3 +132,14 @@ def test_an_import_does_not_bring_events_back(run, store, tmp_path, command, rea
     code, _, errors = run("import", str(file))
 
     assert (code, reason in errors, store.version("person")) == (1, True, 4)
+
+
+def test_a_long_wait_for_deletions_does_not_keep_idle_nodes_throttled(monkeypatch):
+    start, pauses = datetime.now(UTC), []
+    monkeypatch.setattr(deletions, "time", SimpleNamespace(sleep=pauses.append))
+    store = SimpleNamespace(deletions=lambda: Deletions(start + timedelta(seconds=sum(pauses)), (), start))
+
+    deletions._wait(store, store.deletions(), start + timedelta(minutes=10))
+
+    assert len(pauses) * BUSY_US / 1e6 < 0.2 * sum(pauses)
+    assert max(pauses) <= 5

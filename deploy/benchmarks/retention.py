@@ -73,14 +73,15 @@ def appends(rate: float | None, rounds: int, megabytes: int, partitions: int, as
 @click.option("--megabytes", default=10_000, type=click.IntRange(1), help="Data in each replica of one partition.")
 @click.option("--replicas", default="3", type=click.Choice(["1", "3"]), help="With 1, only one node has the data.")
 @click.option("--rate", default=100.0, type=click.FloatRange(1), help="Appends a second meanwhile.")
+@click.option("--copy-share", default=20, type=click.IntRange(1, 100), help="The cluster setting, in percent.")
 @json_option
-def defrag(megabytes: int, replicas: str, rate: float, as_json: bool) -> None:
+def defrag(megabytes: int, replicas: str, rate: float, copy_share: int, as_json: bool) -> None:
     """Time a large defragmentation and the node's turns meanwhile, and count the elections."""
     with exit_on_error("retention"):
         node_bytes = COPIES * megabytes * MEGABYTE
         check_disk_space(Path(tempfile.gettempdir()), node_bytes, "lower --megabytes", int(replicas))
         say(f"machine: {sample_machine_load([])}")
-        show(measure_defragmentation(megabytes, int(replicas), rate), as_json=as_json)
+        show(measure_defragmentation(megabytes, int(replicas), rate, copy_share), as_json=as_json)
 
 
 def show(results: Mapping[str, Mapping[str, float]], *, as_json: bool) -> None:

@@ -57,7 +57,7 @@ def measure_phases(rate: float | None, partitions: int, megabytes: int) -> dict[
     return {name: figures_between(slices, at_s, at_s + PHASE_S) for name, at_s in zip(PHASES, starts_s, strict=True)}
 
 
-def measure_defragmentation(megabytes: int, replicas: int, rate: float) -> dict[str, dict[str, float]]:
+def measure_defragmentation(megabytes: int, replicas: int, rate: float, copy_share: int) -> dict[str, dict[str, float]]:
     """Fill a partition on the node that leads partition 0, and return the figures of that node's defragmentation.
 
     With one replica, the other two nodes stay empty. They still elect a new leader of partition 0 if that node stalls.
@@ -68,6 +68,7 @@ def measure_defragmentation(megabytes: int, replicas: int, rate: float) -> dict[
         rewind.connect(cluster.servers, timeout=WAIT_MAX_S) as store,
     ):
         _set(cluster, "replicas", str(replicas))
+        _set(cluster, "copy-share", f"{copy_share}%")
         _wait(lambda: _is_settled(cluster, replicas), f"each partition has {replicas} replicas")
         node, partition = _leader_of_two(cluster)
         stream, doomed = islice((name for name in map(str, count()) if store.partition_of(name) == partition), 2)
@@ -75,7 +76,7 @@ def measure_defragmentation(megabytes: int, replicas: int, rate: float) -> dict[
         _fill(store, [stream], megabytes)
         store.append(doomed, rewind.NewEvent("Happened", b""))
         store.delete_stream(doomed)
-        _wait(lambda: any(each.stage == "defrag" for each in store.deletions().waiting), "it is compacted", timeout_s)
+        _wait(lambda: _is_compacted(cluster), "it is compacted", timeout_s)
         terms = _terms(cluster)
         if replicas == 1 and status_of(cluster)["partitions"][CONTROL]["leader"] != node.name:
             raise BenchError(f"{node.name} has lost the leadership of partition 0 while it was filled; run again")
@@ -109,6 +110,11 @@ def _wait(condition: Callable[[], bool], description: str, timeout_s: float = WA
             raise BenchError(f"waited {timeout_s:.0f} s until {description}; is the disk full, or the machine busy?")
         time.sleep(POLL_S)
     return time.monotonic()
+
+
+def _is_compacted(cluster: LocalCluster) -> bool:
+    """Ask the status, because `deletions()` counts as a read, and reads make the nodes throttle their compactions."""
+    return any(row["stage"] == "defrag" for row in status_of(cluster)["deletions"]["waiting"])
 
 
 def _is_defragmenting(node: LocalNode) -> bool:

@@ -34,6 +34,7 @@ from simulator.profiles import draw_plan, profile_of
 from simulator.run import run
 
 from planted.disaster_plans import SHOWN_BY_TEST
+from planted.focused_plans import FAMILIES, FAMILY_OF
 from planted.made_plans import PLANS, SHOWN_BY
 from planted.plant import Plant, planted
 
@@ -52,6 +53,7 @@ COUNTED = frozenset(
 )
 
 VARIANTS = 30  # of a made plan, with other random choices: which of them shows a bug changes with the product
+FOCUSED_PLANS = 40
 TESTS = Path(__file__).parents[2]
 RUN_TEST = """
 import sys, pytest
@@ -102,12 +104,14 @@ def seeds_of(plant: Plant, lowest: int = 1) -> Iterator[int]:
 def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
     """Look for a bug on the seeds of its profiles, so many at most, and none below `lowest`.
 
-    A plan that is made for it comes before the first seed.
+    Plans that are made for it, or focused on its kind, come before the first seed.
     """
     if plant.name in SHOWN_BY_TEST:
         return _hunt_with_test(plant, *SHOWN_BY_TEST[plant.name])
     variants = range(VARIANTS if plant.name in SHOWN_BY and lowest <= 1 else 0)
     made = [f"{SHOWN_BY[plant.name]}, {variant}" for variant in variants]
+    if plant.name in FAMILY_OF and lowest <= 1:
+        made += [f"{FAMILY_OF[plant.name]}, {number}" for number in range(FOCUSED_PLANS)]
     return hunt_on(plant, chain(made, islice(seeds_of(plant, lowest), seeds_max)))
 
 
@@ -125,6 +129,8 @@ def _plan(seed: Seed) -> Plan:
     if isinstance(seed, int):
         return draw_plan(seed)
     name, _, number = seed.rpartition(", ")
+    if name in FAMILIES:
+        return FAMILIES[name](int(number))
     plan, variant = PLANS[name], int(number)
     faults = tuple(replace(fault, choice=fault.choice + variant) for fault in plan.faults)
     return replace(plan, seed=plan.seed + variant, faults=faults)

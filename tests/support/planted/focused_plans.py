@@ -1,0 +1,67 @@
+"""Focused plans: some kinds of a drawn plan's operations in a single partition, under a few kinds of faults in turn.
+
+They are for planted bugs that only one drawn plan in dozens shows, and that need no exact order of events. A focused
+plan takes a fifth of the time, and shows such a bug more often.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from itertools import count, cycle
+
+from simulator.clients.group_operations import has_groups
+from simulator.clients.operations import FIRST_US
+from simulator.plan import Fault, Plan
+from simulator.profiles import draw_plan
+
+from planted.two_leaders import two_leaders_plan
+
+DURATION_US = 8_000_000
+FAULT_US = 1_200_000  # long enough for an election
+
+
+def _focused(drawn: Plan, operations: Collection[str], faults: Sequence[str], every_ms: int) -> Plan:
+    shape = replace(two_leaders_plan().shape, short=True, duration_us=DURATION_US)
+    scale = DURATION_US / drawn.shape.duration_us
+    kept = tuple(
+        replace(each, at_us=FIRST_US + int(each.at_us * scale), client=each.client % shape.clients)
+        for each in drawn.operations
+        if each.kind in operations and each.at_us < drawn.shape.duration_us
+    )
+    times_us = range(1_000_000, DURATION_US, every_ms * 1000)
+    timed = tuple(Fault(at_us, kind, (0, 1), FAULT_US, at_us) for at_us, kind in zip(times_us, cycle(faults)))
+    return Plan(drawn.seed, shape, timed, kept)
+
+
+def _late_requests(number: int) -> Plan:
+    faults = ("late-requests", "late-requests", "late-answers")
+    return _focused(draw_plan(number + 1), ("append", "batch", "multi", "submit"), faults, 500)
+
+
+def _deposed_leaders(number: int) -> Plan:
+    return _focused(draw_plan(number + 1), ("append", "read", "read_all", "subscribe"), ("forsake",), 1_500)
+
+
+def _groups(number: int) -> Plan:
+    drawn = next(plan for plan in map(draw_plan, count(100 * number + 1)) if has_groups(plan.operations))
+    operations = ("append", "batch", "member", "operate", "pause")
+    return _focused(drawn, operations, ("transfer", "forsake", "late-answers", "forsake"), 700)
+
+
+FAMILIES: dict[str, Callable[[int], Plan]] = {
+    "late requests": _late_requests,
+    "deposed leaders": _deposed_leaders,
+    "groups with new leaders": _groups,
+}
+FAMILY_OF = {
+    "epoch rule dropped": "late requests",
+    "low-water mark ignored": "late requests",
+    "refusal final with a copy open": "late requests",
+    "refused copy taken later": "late requests",
+    "index rows left after truncation": "deposed leaders",
+    "read_all without a round": "deposed leaders",
+    "claim not applied yet taken for over": "groups with new leaders",
+    "report without an answer forgotten": "groups with new leaders",
+    "reset without an end of the claim": "groups with new leaders",
+    "settlement answered before it is committed": "groups with new leaders",
+    "what stands in the log told as refused": "groups with new leaders",
+}

@@ -27,7 +27,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.ranges import pack_rows
 from rewind_node.exits import UsageError
 from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.range_reader import Limits, RangeReader
+from rewind_node.partition.range_reader import RangeReader
 from rewind_node.partition.selection import Selection
 from rewind_node.storage.store import Store
 from simulator.disasters.backups import Backups, Deletion, Report
@@ -40,11 +40,11 @@ from simulator.disasters.logs import (
     repository_of,
     restored_store,
 )
+from simulator.disasters.split_checks import NO_LIMITS, check_split
 from simulator.findings import BACKUP_FAILS, NOT_RESTORABLE, PRUNED_TOO_SOON, WRONG_RESTORE, Finding
 from simulator.world import World
 
 RUN_US = 20_000_000  # A run without faults takes a fraction of a second.
-NO_LIMITS = Limits(1 << 30, 1 << 30, 1 << 30)
 
 
 def chains_of(files: Mapping[str, bytes], cluster_id: str) -> list[Chain]:
@@ -74,7 +74,15 @@ def check_last_run(backups: Backups, *, is_rolled_back: bool) -> Iterator[Findin
 
 
 def check_backups(backups: Backups, history: History, committed: Logs) -> Iterator[Finding]:
-    """Check all reports and deletions of a generation."""
+    """Check all reports and deletions of a generation. If they are right, check a split of the last report too."""
+    findings = list(_check_reports_and_deletions(backups, history, committed))
+    yield from findings
+    if backups.reports and not findings:
+        report = backups.reports[-1]
+        yield from check_split(report.files, report.cluster_id, newest_point_us(report.files, report.cluster_id))
+
+
+def _check_reports_and_deletions(backups: Backups, history: History, committed: Logs) -> Iterator[Finding]:
     for report in backups.reports:
         yield from _check_acknowledged(report, history)
         for files in (report.files, *([backups.repository.files] if report.files != backups.repository.files else [])):

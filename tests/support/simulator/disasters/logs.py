@@ -66,10 +66,10 @@ def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:
     return repository
 
 
-def restored_store(files: Mapping[str, bytes], cluster_id: str, until_us: int) -> Store:
+def restored_store(files: Mapping[str, bytes], cluster_id: str, until_us: int, split: int = 1) -> Store:
     """Restore a backup into an empty store. Raises as `Restorer.restore` does."""
     store = open_store(MemoryEngine())
-    options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True)
+    options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True, split=split)
     Restorer(store, repository_of(files), options).restore(until_us)
     return store
 

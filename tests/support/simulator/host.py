@@ -395,7 +395,9 @@ class NodeLog:
     def info(self, event: str, **facts: Any) -> None:
         """Trace an event and notify the listeners."""
         world = self._host.world
-        world.note("log", host=self._host.name, event=event, **facts)
+        # An audit line has a `host` of its own, which is the client's.
+        traced = {"client_host" if name == "host" else name: value for name, value in facts.items()}
+        world.note("log", host=self._host.name, event=event, **traced)
         for listener in world.listeners:
             listener(self._host, event, facts)
 

@@ -26,7 +26,8 @@ FIELD_BYTES_MAX = 1024
 NODE_FIELDS = 6  # Feature level 2 adds a seventh field, which older nodes ignore.
 LABELS_MAX = 32  # Labels per node are limited, because every node keeps all nodes' labels in its map.
 # A cluster ID is a UUID in hex, whose version digit selects the initial placement rule. A new field would not work,
-# because older nodes drop unknown fields when they forward the record. Their IDs always have version 4.
+# because older nodes drop unknown fields when they forward the record. The cluster IDs that older nodes generate are
+# UUIDs of version 4, so that digit stands for their rule.
 ID_VERSION_DIGIT = 12
 # With ROTATED, each partition's replicas start one node after those of the previous partition. With EVEN, they start
 # where the previous partition's end.
@@ -188,9 +189,9 @@ class BootstrapRecord:
             learners = [(member.node, replica) for replica, member in members.items() if not member.voter]
             return Placement(0, dict(voters[first:] + voters[:first] + learners))
         if self.is_even and partition != CONTROL:
-            # A partition's first replica is always on a multiple of `stride`: with 6 nodes and 3 voters, on node 0 or
-            # 3. So that the nodes in between lead too, the leader moves on by one replica after each round, which is
-            # when partitions have started on all those multiples.
+            # If the first replica always led, some nodes would lead nothing, because partitions start only on nodes
+            # whose position is a multiple of `stride`. With 6 nodes and 3 voters, they start on nodes 0, 3, 0, 3, ...
+            # So each time that sequence repeats (a round), the next replica leads: nodes 0, 3, then 1, 4, then 2, 5.
             stride = gcd(len(self.nodes), len(voters))
             rounds = (partition - 1) * stride // len(self.nodes)
             position = (partition - 1) * len(voters) + rounds % stride

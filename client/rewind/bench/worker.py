@@ -59,8 +59,8 @@ async def _work(client: ClientSpec, lines: Lines) -> None:
                 await commands.fill(task.events)
                 send_ready()
             elif isinstance(task, CommandTask):
-                cpu_s = time.process_time()
-                send_outcome((await commands.run(task.pace)).outcome(cpu_s))
+                cpu_before_s = time.process_time()
+                send_outcome((await commands.run(task.pace)).outcome(cpu_before_s))
             else:
                 send_outcome(await _do(task, stores, target, lines))
 
@@ -68,19 +68,19 @@ async def _work(client: ClientSpec, lines: Lines) -> None:
 async def _do(
     task: AppendTask | MixedTask | ReadTask | SubscribeTask, stores: Sequence[AsyncStore], target: Target, lines: Lines
 ) -> TaskResult:
-    cpu_s = time.process_time()
+    cpu_before_s = time.process_time()
     match task:
         case AppendTask():
             if task.shell == "blocking":
                 with Store(target) as blocking:
                     blocking.open_context()
                     stats, appends = append_one_by_one(blocking, task)
-                return _outcome(stats, cpu_s, appends.heads, {})
+                return _outcome(stats, cpu_before_s, appends.heads, {})
             stats, appends, position_times = await append(stores, task)
-            return _outcome(stats, cpu_s, appends.heads, position_times.encoded())
+            return _outcome(stats, cpu_before_s, appends.heads, position_times.encoded())
         case MixedTask():
             stats, appends = await mix(stores, task)
-            return _outcome(stats, cpu_s, appends.heads, {})
+            return _outcome(stats, cpu_before_s, appends.heads, {})
         case ReadTask():
             return read(target, task)
         case SubscribeTask():
@@ -89,7 +89,7 @@ async def _do(
 
 async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> TaskResult:
     """Subscribe, and record arrivals up to the positions that the parent sends on the next line after the appends."""
-    began_s, cpu_s = time.monotonic(), time.process_time()
+    began_s, cpu_before_s = time.monotonic(), time.process_time()
 
     async def stop_at() -> Heads:
         return {int(partition): head for partition, head in json.loads(await lines.get()).items()}
@@ -98,13 +98,13 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
         listener: Listener = await subscribe(store, send_ready, stop_at, task)
     else:
         listener = await subscribe_blocking(target, send_ready, stop_at, task)
-    held = anonymous_bytes()
+    memory_bytes = anonymous_bytes()
     return TaskResult(
         began_s=began_s,
         ended_s=time.monotonic(),
-        cpu_s=time.process_time() - cpu_s,
-        early_bytes=held,
-        most_bytes=held,
+        cpu_s=time.process_time() - cpu_before_s,
+        early_bytes=memory_bytes,
+        most_bytes=memory_bytes,
         done={},
         events={"delivery": listener.count},
         latencies={},
@@ -112,9 +112,10 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
     )
 
 
-def _outcome(stats: RunStats, cpu_s: float, heads: Heads, position_times: dict[str, list[str]]) -> TaskResult:
+def _outcome(stats: RunStats, cpu_before_s: float, heads: Heads, position_times: dict[str, list[str]]) -> TaskResult:
+    """Return the result of a task that appended. `heads` has the newest position in each partition."""
     by_name = {str(partition): head for partition, head in heads.items()}
-    return replace(stats.outcome(cpu_s), heads=by_name, position_times=position_times)
+    return replace(stats.outcome(cpu_before_s), heads=by_name, position_times=position_times)
 
 
 if __name__ == "__main__":

@@ -173,7 +173,7 @@ class Appender:
         uncommitted = self._uncommitted.tail_bytes
         if self.has_proposals:
             uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
-        if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.open) > CONFLICTS_MAX:
+        if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.pending) > CONFLICTS_MAX:
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
         if (self._raft.storage_full or self._raft.quorum_full()) if may_use_reserve else not self._has_space():
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
@@ -245,7 +245,7 @@ class Appender:
         if pending is not None:
             pending.waiters.append((send_epoch, sequence, sequence))
             return True
-        conflict = self.conflicts.open.get((send_epoch.session, sequence))
+        conflict = self.conflicts.pending.get((send_epoch.session, sequence))
         if conflict is not None:
             conflict.join((send_epoch, sequence, sequence), is_open=single.open)
         return conflict is not None
@@ -407,7 +407,7 @@ class Appender:
             self.log_records(pack_session(opening[0].id), wall_us, Waiters(sessions=[opening]))
         self._sessions_to_open.clear()
         self.has_proposals = False
-        if self.conflicts.fresh:
+        if self.conflicts.new_in_turn:
             self.conflicts.close_turn(self._raft.read(), self._raft.log.last_index)
 
     def log_records(self, body: bytes, wall_us: int, waiters: Waiters | None = None) -> int:

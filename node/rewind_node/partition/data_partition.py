@@ -243,7 +243,7 @@ class DataPartition(Replica):
             self._snapshot_requested = False
             if not self.guard(self._log_snapshot, appender, wall_us):
                 return
-        if appender.has_proposals or appender.conflicts.fresh:
+        if appender.has_proposals or appender.conflicts.new_in_turn:
             appender.close_turn(wall_us)
         if handler.unproposed and not self.raft.transferring:
             handler.close_turn(partial(appender.log_records, wall_us=wall_us))
@@ -312,7 +312,7 @@ class DataPartition(Replica):
     def settle_refusals(self) -> None:
         """Answer the version conflicts whose read-index round has succeeded and whose entries are applied."""
         assert self._appender is not None
-        if self._appender.conflicts.open:
+        if self._appender.conflicts.pending:
             self._appender.answer_conflicts(self.applied)
 
     # Checkpoints.

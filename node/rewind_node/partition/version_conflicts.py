@@ -11,9 +11,10 @@ names that ID. If those events are deleted or erased, nothing can be compared, a
 
 A deletion of a version that its stream has not reached is refused in the same way, because that depends on the state.
 
-If an earlier attempt of the request is unanswered, one attempt could be refused and another accepted. Such a refusal is
-first logged under the request's sequence number, so that no attempt can take effect. Retries that arrive in the
-meantime wait for the same answer. A logged refusal names no ID, because it could outlast the erasure of that event.
+A refusal promises that the append will never be written. But if the request is a retry, an unanswered earlier attempt
+may still be in transit, and could be accepted later. So the refusal of such a request is first logged under its
+sequence number, and then applies to every attempt. Retries that arrive in the meantime wait for the same answer. A
+logged refusal names no event ID, because it could outlast the erasure of that event.
 """
 
 from collections.abc import Mapping
@@ -59,10 +60,10 @@ class Conflict:
     sequence: int
     low: int  # The request's low-water mark: the client has the answers to all lower sequence numbers.
     open: bool  # an earlier attempt is in doubt, so the refusal must be logged
-    parts: list[Part]
+    parts: list[Part]  # The request's streams, each with its expected version and the fingerprints of its events.
     mismatch: Mismatch
     waiters: list[Waiter]
-    marks: Mapping[str, int]
+    marks: Mapping[str, int]  # The values to which the request would advance marks.
     round: int = 0
     after: int = 0
 
@@ -78,7 +79,10 @@ class Conflict:
         return Refusal(self.session, self.sequence, self.low, stream, expected, actual, of_mark, is_deleted)
 
     def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
-        """Return the original result if the events are already stored and `marks` have advanced, else the refusal."""
+        """Return the original result if an earlier append has stored the same events, and otherwise the refusal.
+
+        `marks` are the context's stored marks. The earlier append must also have advanced those that the request names.
+        """
         may_be_stored = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
         try:
             earlier = reader.earlier_answer(self.context, self.parts, runs) if may_be_stored else None
@@ -95,38 +99,41 @@ class Conflicts:
     """The pending refusals of one partition, by session and sequence number.
 
     Usually there are none. The leader checks for them at every step, so it reads the fields directly, without a call:
-    `open` holds them all, and `fresh` those added since the last `close_turn`. `highest` has an upper bound for each
-    session on the sequence numbers of its pending refusals.
+
+    - `pending`: all of them.
+    - `new_in_turn`: those added in this turn of the event loop. `close_turn` gives them their read-index round.
+    - `highest`: for each session, an upper bound on the sequence numbers of its pending refusals. An append above it
+      cannot be a retry of one of them, so the leader need not look it up.
     """
 
     def __init__(self) -> None:
-        self.open: dict[tuple[int, int], Conflict] = {}
+        self.pending: dict[tuple[int, int], Conflict] = {}
         self.highest: dict[int, int] = {}
-        self.fresh: list[Conflict] = []
+        self.new_in_turn: list[Conflict] = []
         self.round = 0  # the newest read-index round that has succeeded
 
     def add(self, conflict: Conflict) -> None:
         """Add a request that is to be refused."""
-        self.open[conflict.session, conflict.sequence] = conflict
+        self.pending[conflict.session, conflict.sequence] = conflict
         self.highest[conflict.session] = max(conflict.sequence, self.highest.get(conflict.session, 0))
-        self.fresh.append(conflict)
+        self.new_in_turn.append(conflict)
 
     def close_turn(self, number: int, last_index: int) -> None:
-        """Let the fresh conflicts wait for read-index round `number` and for the log up to `last_index`."""
-        for conflict in self.fresh:
+        """Let this turn's conflicts wait for read-index round `number` and for the log up to `last_index`."""
+        for conflict in self.new_in_turn:
             conflict.round, conflict.after = number, last_index
-        self.fresh = []
+        self.new_in_turn = []
 
     def ready(self, applied: int) -> list[Conflict]:
         """Return the conflicts whose read-index round has succeeded and whose entries are applied."""
-        return [each for each in self.open.values() if 0 < each.round <= self.round and each.after <= applied]
+        return [each for each in self.pending.values() if 0 < each.round <= self.round and each.after <= applied]
 
     def end(self, conflict: Conflict) -> None:
-        """End a conflict: its answer is known."""
-        del self.open[conflict.session, conflict.sequence]
-        if not self.open:
+        """Remove a conflict whose answer is known."""
+        del self.pending[conflict.session, conflict.sequence]
+        if not self.pending:
             self.highest.clear()
 
     def resign(self) -> list[Waiter]:
         """Return all waiters, because this replica no longer leads."""
-        return [waiter for conflict in self.open.values() for waiter in conflict.waiters]
+        return [waiter for conflict in self.pending.values() for waiter in conflict.waiters]

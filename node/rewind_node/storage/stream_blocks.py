@@ -195,7 +195,8 @@ def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[
     """Return (filter index, stream index) for each filter that may hold a stream.
 
     The checksum is mixed before it selects a word, because the streams of one partition share up to ten of its bits.
-    Unmixed, they could crowd into few words: with 16 partitions and a filter of 3 * 2^18 + 1 words, into a seventh.
+    Unmixed, they could crowd into few words. For example, with 16 partitions they would use only a seventh of a filter
+    of 3 * 2^18 + 1 words.
     """
     # For each stream, this is the number that selects its word, and the bits that must be set there.
     probes = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]

@@ -1,8 +1,8 @@
 """The request for `gone_before`: the time before which all deleted data has left the files of all nodes.
 
-It is a *cut* (see `rewind.core.order.cuts`): every leader promises to stamp nothing more at or below one timestamp, so
-no later deletion can fall before the answer. With the special context `DELETIONS`, each leader's answer (`CutRow`) has
-the version of its cluster map as `position`, and its oldest deletion that is not gone as `waiting`.
+The request takes a *cut* (see `rewind.core.order.cuts`): every leader promises to stamp nothing more at or below one
+timestamp, so no later deletion can fall before the answer. With the special context `DELETIONS`, each leader's answer
+(`CutRow`) has the version of its cluster map as `position`, and its oldest deletion that is not gone as `waiting`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,7 +24,10 @@ def deletions_request(cluster_id: str, partitions: Sequence[int], timeout_us: in
 
 
 def _lagging_maps(rows: Mapping[int, CutRow]) -> list[int]:
-    """Return the partitions whose leaders may not know of a context that was deleted before the cut."""
+    """Return the partitions whose leaders have an older cluster map than partition 0. If any do, the cut is retaken.
+
+    Such a leader may not know of a context that was deleted before the cut, and would not report its data as waiting.
+    """
     return [partition for partition, row in rows.items() if row.position < rows[CONTROL].position]
 
 

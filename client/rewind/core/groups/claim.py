@@ -8,6 +8,10 @@ The events of a stream are delivered one at a time, each after the previous one 
 nacked event waits for its retry, and blocks only its own stream, see `rewind.core.groups.window`. After `max_attempts`
 it is parked (dead-lettered) and its stream continues.
 
+A blocked stream must not fill the window, so the events behind its first can be *evicted*. They become a *backlog*: a
+range of versions that is read again later. The cluster stores backlogs and retry delays only from feature level 5 on,
+which `reporting.keeps_waits` indicates. At a lower level the claim makes no backlogs.
+
 A poison event can crash its consumer, which then reports nothing. So when an owner is lost, the cluster *blames* the
 lowest position that is neither settled nor waiting: it counts a failed attempt for it. Three rules make that the right
 event:
@@ -303,8 +307,8 @@ class PartitionClaim:
     def _begin(self, held: HeldEvent, now_us: int) -> None:
         """Take the next step toward delivering an event that is the first of its stream.
 
-        While other events are blocked, the lowest unsettled position need not be the one in progress. So during serial
-        delivery a first attempt is then announced too, and the cluster can blame the right event for a crash.
+        Normally only a redelivery is announced. During serial delivery a first attempt is announced too if other events
+        are blocked, because the cluster could otherwise blame one of those, at a lower position, for a crash.
         """
         if held.attempts >= self._max_attempts:
             self._start_parking(held, f"failed {held.attempts} times", now_us)

@@ -124,9 +124,10 @@ class ClaimIs:
     `settled`: `[[first, last], …]` beyond the checkpoint; `attempts`: `[[position, attempts], …]` of unsettled ones;
     `replays`: parked positions to be delivered again.
 
-    When an owner crashes, the next claim counts a failed attempt for the event that it was probably handling, but never
-    for one that is marked as waiting for redelivery. This claim marks all failed positions so. Before redelivering one,
-    the member MUST therefore report that it is no longer waiting, and receive the reply.
+    A claim sets `Attempt.waiting` on every position that has failed before. Before the member redelivers one, it MUST
+    clear that flag with a `SettleGroup`, and receive the reply. The reason is crash counting: after an owner's crash,
+    the next claim counts a failed attempt for the event that the owner was probably handling, and never picks a waiting
+    one. With the flag still set, an event that crashes its consumer would never be parked.
 
     `level`: the cluster's feature level. `delays`: rows as `Delay`, with the remaining time, which may be 0. A failed
     position without a row was not handed back for a retry: it may have crashed its consumer. `backlogs`: rows as

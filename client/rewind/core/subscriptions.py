@@ -91,9 +91,12 @@ class Subscriptions:
     def add(self, subscription: SubscriptionState, now_us: int) -> None:
         """Begin a subscription, with feeds of its own while the store has few, and otherwise on shared feeds.
 
-        One without `may_share` (a group's claim, an ordered subscription, a shared feed) always gets its own. One to a
-        single stream always goes through the fan-out, which alone can start at a version. While there is room for a
-        dedicated feed, it gets a shared feed there that the node filters by the stream's name.
+        There are two exceptions:
+
+        - A subscription without `may_share` always gets feeds of its own. That is a group's claim, an ordered
+          subscription, or the internal subscription through which a shared feed receives its events.
+        - A subscription to a single stream always uses a shared feed, because only `Fanout` can start at a version.
+          While the store has few feeds, the node filters that feed by the stream's name; otherwise it is unfiltered.
         """
         if not subscription.may_share:
             self._add_feeds(subscription, now_us)

@@ -1,15 +1,17 @@
 """Log compaction: one pass of a replica over its own log, which removes all that was deleted before a snapshot.
 
+A *gap* is one entry that replaces adjacent entries without remaining events. A *watermark* is a record that expires a
+context's events up to a position. A *position row* maps a range of a context's positions to the entry that has those
+events. When that entry becomes a gap, the row points to the gap, whose first position is stored as 0.
+
 The pass walks from the previous snapshot to the entry before the new one. The new snapshot stays, because it has the
-only copy of the state that the compacted entries held. Entries without events become gaps. The deletions and
-watermarks on the way are collected and carried out: the indexes lead to the older entries that they concern.
+only copy of the state that the compacted entries held. The walk turns entries without events into gaps, and collects
+the deletions and watermarks that it meets. Their events may lie anywhere earlier in the log, so the pass then finds
+those entries, through the stream index for a deletion and the position rows for a watermark, and rewrites them.
 
 Each step leaves a valid log, and a pass can start over at any time, because it never removes a deletion that it may
 still need. A deletion's record stays as long as its tombstone event. A later deletion that removes the tombstone covers
 all that the earlier one did. A gap keeps the watermarks of the entries that it replaces.
-
-A *gap* is one entry that replaces adjacent entries without remaining events. A *watermark* is a record that expires a
-context's events up to a position. The rows of the position index lead from positions to entries.
 """
 
 from collections import defaultdict
@@ -163,7 +165,7 @@ class Compaction:
         return DamagedError(f"context {context} has a hole at position {position} of partition {self._partition}")
 
     def _position_rows(self, context: int, through: int) -> Iterator[list[PositionRow]]:
-        """Yield batches of a context's stored rows up to position `through`, as far as they lead to walked entries."""
+        """Yield batches of a context's position rows, up to position `through` and no further than the snapshot."""
         position = 0  # The oldest rows may be deleted, so the first row begins anywhere.
         while position < through:
             stored = self._store.position_rows(self._partition, context, position + 1)
@@ -247,7 +249,8 @@ class Compaction:
     def _merge_positions(self, entry: Entry) -> None:
         """Merge the row of an entry that has become a gap with adjacent rows that lead to gaps too.
 
-        None of them lies beyond the walk, because the row of the tombstone that deleted the entry comes first.
+        The merged row cannot reach past the entries walked so far: the tombstone that deleted these events has been
+        walked, and its row, which points to no gap, lies in between.
         """
         store, partition, context = self._store, self._partition, entry.context
         own = self._row_at(context, entry.first_position)

@@ -35,8 +35,9 @@ ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry, about 30 µs
 class Limits:
     """The limits of one read. It ends at the first limit that it reaches, but examines at least one entry.
 
-    `bytes_max` bounds the rows, except the first, which has its own limit. `cost_max` bounds the cost of the rows and
-    of the data that is filtered out. Unless it `skips_missing`, the read ends before a deleted or expired event.
+    A *row* here is an item of `Range.rows`, the matching events of one run, and not an index row. `bytes_max` bounds
+    the rows' total size, but the first row may have up to `first_bytes_max`. `cost_max` bounds the work, in bytes,
+    including data that is filtered out. Without `skips_missing`, the read ends before a deleted or expired event.
     """
 
     count_max: int

@@ -1,10 +1,14 @@
 """The restorer, which fills a store from a repository. It has no clock, thread or file of its own.
 
-Each log is taken up to its last entry of records that begins at or before the time of the restore. So all seeds that
-are restored to one time have equal logs, whichever chain they use and however far the backup has got meanwhile.
+A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has every event. The
+restorer tries the chains that cover the requested time, until one can be read. A *run* is one execution of a restore.
+It commits its `Progress` as it goes, so a later run continues an interrupted or a finished one.
 
-See `catalog` for *chain* and *recovery point*, and `logs` for *entry of records*. A name that ends in `_us` is a time
-in microseconds; `until` is the last hybrid logical clock timestamp of the microsecond `until_us`.
+Each log ends with its last entry of kind `RECORDS` that begins at or before the requested time; `logs` explains why. So
+all seeds that are restored to one time have equal logs, whichever chain they use and however far the backup has got.
+
+A name that ends in `_us` is a time in microseconds. `until` is the last hybrid logical clock timestamp of the
+microsecond `until_us`. `since_us` is the earliest time to which logs with compacted entries can be restored.
 """
 
 from collections.abc import Callable, Sequence

@@ -6,9 +6,8 @@ plan takes a fifth of the time, and shows such a bug more often.
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from itertools import count, cycle
+from itertools import cycle
 
-from simulator.clients.group_operations import has_groups
 from simulator.clients.operations import FIRST_US
 from simulator.plan import Fault, Plan
 from simulator.profiles import draw_plan
@@ -41,16 +40,9 @@ def _deposed_leaders(number: int) -> Plan:
     return _focused(draw_plan(number + 1), ("append", "read", "read_all", "subscribe"), ("forsake",), 1_500)
 
 
-def _groups(number: int) -> Plan:
-    drawn = next(plan for plan in map(draw_plan, count(100 * number + 1)) if has_groups(plan.operations))
-    operations = ("append", "batch", "member", "operate", "pause")
-    return _focused(drawn, operations, ("transfer", "forsake", "late-answers", "forsake"), 700)
-
-
 FAMILIES: dict[str, Callable[[int], Plan]] = {
     "late requests": _late_requests,
     "deposed leaders": _deposed_leaders,
-    "groups with new leaders": _groups,
 }
 FAMILY_OF = {
     "epoch rule dropped": "late requests",
@@ -59,9 +51,4 @@ FAMILY_OF = {
     "refused copy taken later": "late requests",
     "index rows left after truncation": "deposed leaders",
     "read_all without a round": "deposed leaders",
-    "claim not applied yet taken for over": "groups with new leaders",
-    "report without an answer forgotten": "groups with new leaders",
-    "reset without an end of the claim": "groups with new leaders",
-    "settlement answered before it is committed": "groups with new leaders",
-    "what stands in the log told as refused": "groups with new leaders",
 }

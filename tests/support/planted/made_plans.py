@@ -8,7 +8,7 @@ from simulator.clients.operations import TENANT
 from simulator.faults import outages
 from simulator.plan import Fault, Operation, Plan
 
-from planted import disaster_plans, order_plans
+from planted import disaster_plans, group_plans, order_plans
 from planted.two_leaders import two_leaders_plan
 
 
@@ -113,6 +113,7 @@ PLANS = {
     "two at once": plan_of(
         *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=1
     ),
+    **group_plans.PLANS,
     **order_plans.PLANS,
     **disaster_plans.PLANS,
 }
@@ -147,6 +148,7 @@ SHOWN_BY = {
     "silence not counted anew": "silent controller",
     "level raised over an old node": "half upgraded",
     "balance from reports": "two at once",
+    **group_plans.SHOWN_BY,
     **order_plans.SHOWN_BY,
     **disaster_plans.SHOWN_BY,
 }

@@ -68,7 +68,6 @@ WELL_US = 10_000_000  # a few reports, and the time for which a problem that is 
 WELL_POLL_US = 250_000
 COMPACTS_US = 25_000_000  # This covers the interval between snapshots, and a repair that the compaction may set off.
 GONE_US = 25_000_000
-GONE_EVERY = 4  # Only one deletion run in so many waits for the last defragmentations, which takes a few seconds.
 
 
 class Verdict:
@@ -105,7 +104,7 @@ class Verdict:
         self._see_catching_up()  # again: replicas that the audit found damaged are being repaired
         if plan.shape.profile != deletions.PROFILE:
             self._see_terms()
-        elif plan.seed % GONE_EVERY == 0:
+        elif deletions.waits_until_gone(plan.seed, plan.shape):
             self._see_deletions_gone()
         if plan.shape.elastic:
             self._see_health()

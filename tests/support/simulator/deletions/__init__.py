@@ -8,7 +8,8 @@ which `histories.checker` leaves out, because its rules assume that events stay 
 | `plans` | drawing a plan |
 | `workload` | running its operations, and waiting for their effects in the end |
 | `callers` | the appends, deletions and reads of one client |
-| `consumers` | subscriptions and members of consumer groups |
+| `consumers` | subscriptions, readers of the whole context, and members of consumer groups |
 | `commits` | the commit indexes between which a call took place |
 | `call_checks`, `consumer_checks` | the comparison of their records with the uncompacted log |
+| `chain_checks` | the search of backups for deleted data |
 """

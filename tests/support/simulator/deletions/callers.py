@@ -17,6 +17,7 @@ from rewind.core.requests import Call, Request
 from rewind.core.rows import Filter
 from rewind.engine import deleting
 from rewind.engine.calls import Calls
+from rewind.engine.group_admin import replay_parked
 from rewind.errors import (
     ContextNotFound,
     EventsDeleted,
@@ -227,6 +228,12 @@ class Caller:
         """Set the context's retention."""
         limits = operation.arguments["max_age_ms"] * 1000, operation.arguments["max_events"]
         self.start(request_types.set_retention(CONTEXT, *limits, TIMEOUT_US), lambda _: None)
+
+    def replay(self, operation: Operation, calls: Calls) -> None:
+        """Have a group's parked events delivered again."""
+        for partition in calls.partitions:
+            where = calls.origin, partition, operation.arguments["group"], TIMEOUT_US
+            self.start(replay_parked(*where, positions=None, discard=False), lambda _: None)
 
     def drop(self, _: Operation, calls: Calls) -> None:
         """Delete the context."""

@@ -6,12 +6,13 @@ A *ceiling* is the partition's commit index when a consumer saw something. No la
 * A subscription gets each event once and in order, across its restarts. It misses one only if that was deleted, or if
   it has expired and the subscription was told so or skips expired events. It is told so only if that is true.
 * An ordered subscription gets the events of all partitions in the order of their timestamps.
+* Pages of `read_all` are checked as one subscription.
 * A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.
   The same exceptions apply.
 * A deletion that is not forced removes no event that a group has yet to settle.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from typing import Any, NamedTuple
 from histories.deletion_model import Lifetime
 
 from rewind.events import Event
+from rewind.tokens import parse_token
 from simulator.deletions.call_checks import Write
 from simulator.findings import FALSELY_OVERTAKEN, GROUP_MISSES, SUBSCRIPTION_MISSES, WRONG_DELIVERY, Finding
 
@@ -45,6 +47,11 @@ class SubscriptionHistory:
     starts: dict[int, int] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)
     errors: list[tuple[int, str]] = field(default_factory=list)
+
+    def reach(self, checkpoint: str, ceiling: Callable[[int], int], *, is_told: bool = False) -> None:
+        """Record a checkpoint. `ceiling` returns a partition's."""
+        for partition, position in parse_token("checkpoint", checkpoint)[1].items():
+            self.steps.append(Step(partition, position, ceiling(partition), is_told=is_told))
 
     def wants(self, lifetime: Lifetime) -> bool:
         """Return whether an event matches the filter."""

@@ -1,18 +1,19 @@
-"""Subscriptions and group members in a context with deletions. `consumer_checks` checks what they record.
+"""Subscriptions, `read_all` and group members in a context with deletions. `consumer_checks` checks their records.
 
-Both take `work_ms` for an event, close after `open_ms`, and come back after `rest_ms`, so that deletions and retention
+They take `work_ms` for an event, close after `open_ms`, and come back after `rest_ms`, so that deletions and retention
 overtake them. After `EventsDeleted` a subscription continues from the error's checkpoint, and a member joins again with
 `skip_expired`. The operations have further arguments:
 
 | operation | arguments |
 |---|---|
 | `follow` | `after`: `oldest` or `now`; `ordered`; `types`; `stream`, or "" for all; `skip_expired`; `window_bytes` |
+| `scan` | `ordered`; `types`; `skip_expired`; `limit`: the number of events in a page |
 | `join` | `group`; `window`; `skip_expired`; `failures`: the share of deliveries that are retried or parked |
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -22,9 +23,11 @@ from rewind.core.groups.claim import HeldEvent
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import PendingMember
 from rewind.core.order.buffer import make_buffer
+from rewind.core.order.read import OrderedRead
+from rewind.core.reads import ContextRead
 from rewind.core.requests import Call
 from rewind.engine.calls import Calls
-from rewind.errors import ContextNotFound, EventsDeleted, RewindError
+from rewind.errors import ContextNotFound, EventsDeleted, InvalidArgument, RewindError
 from rewind.tokens import make_token, parse_token
 from rewind_cluster.group_messages import MEMBER_BYTES
 from rewind_node.partition.data_partition import DataPartition
@@ -146,7 +149,7 @@ class Consumer(ABC):
 
     @abstractmethod
     def _reached(self, leader: DataPartition) -> int | None:
-        """Return the consumer's position in a partition, or None if it is not open."""
+        """Return the consumer's position in a partition, or None if it is not open or has other work left."""
 
     @abstractmethod
     def _overtaken(self, error: EventsDeleted) -> None:
@@ -217,20 +220,18 @@ class Follower(Consumer):
             return
         event = self._buffer.pop()
         if event is not None:
-            self.history.steps.append(Step(event.partition, event.position, self._ceiling(event.partition), event))
+            self.history.steps.append(
+                Step(event.partition, event.position, self._commits.ceiling(event.partition), event)
+            )
             self._visit_soon()
         elif (wait_us := self._buffer.wait_us(self._caller.world.now_us)) is not None:
             self._caller.later(wait_us, self._visit_soon)
         self._save(self._buffer.checkpoint)
 
-    def _ceiling(self, partition: int) -> int:
-        return self._commits.ceiling(partition)
-
     def _save(self, checkpoint: str, *, is_told: bool = False) -> None:
         if checkpoint != self._checkpoint or is_told:
             self._checkpoint = checkpoint
-            for partition, position in parse_token("checkpoint", checkpoint)[1].items():
-                self.history.steps.append(Step(partition, position, self._ceiling(partition), is_told=is_told))
+            self.history.reach(checkpoint, self._commits.ceiling, is_told=is_told)
 
     def _overtaken(self, error: EventsDeleted) -> None:
         self._caller.world.tally["subscriptions overtaken"] += 1
@@ -258,6 +259,56 @@ class Follower(Consumer):
         self.has_ended |= bool(self._arguments["stream"]) and self._state is not None
         self._state = self._buffer = None
         self._is_visit_due = False
+
+
+class Scanner:
+    """A reader that pages through the context with `read_all`, from position 0 until it has reached the end once."""
+
+    def __init__(self, caller: Caller, operation: Operation, calls: Calls) -> None:
+        starts = dict.fromkeys(calls.partitions, 0)
+        self.history = SubscriptionHistory(
+            f"operation {operation.number}", calls.origin.context, operation.arguments, starts
+        )
+        self._caller = caller
+        self._calls = calls
+        self._checkpoint = make_token(calls.origin, starts)
+
+    def read_page(self) -> None:
+        """Read the page after the checkpoint."""
+        arguments = self.history.arguments
+        options = {name: arguments[name] for name in ("ordered", "skip_expired")}
+        wanted = arguments["limit"], arguments["types"], "", False
+        self._continue(self._calls.read_all(self._checkpoint, *wanted, "linearizable", None, None, **options))
+
+    def _continue(self, read: ContextRead | OrderedRead) -> None:
+        if read.full:
+            self._caller.later(self.history.arguments["work_ms"] * 1000, self.read_page)
+        elif (asked := read.next_request()) is not None:
+            self._caller.start(asked[1], partial(self._received, read, asked[0]))
+
+    def _received(self, read: ContextRead | OrderedRead, partition: int, call: Call) -> None:
+        caller, history = self._caller, self.history
+        ceiling = caller.shared.commits.ceiling
+        try:
+            if call.error is not None:
+                raise call.error
+            read.accept(partition, call.result)
+        except EventsDeleted as error:
+            caller.world.tally["reads overtaken"] += 1
+            history.errors.append((len(history.steps), str(error)))
+            self._checkpoint = error.checkpoint
+            history.reach(self._checkpoint, ceiling, is_told=True)
+            self.read_page()
+        except RewindError as error:
+            caller.check_error(history.name, history.context, error)
+        else:
+            history.steps += [
+                Step(each.partition, each.position, ceiling(each.partition), each) for each in read.rest()
+            ]
+            with suppress(InvalidArgument):  # It has no checkpoint until all partitions have answered.
+                self._checkpoint = read.checkpoint
+                history.reach(self._checkpoint, ceiling)
+            self._continue(read)
 
 
 class _Closed:
@@ -335,7 +386,7 @@ class Member(Consumer):
 
     def _reached(self, leader: DataPartition) -> int | None:
         state = leader.index.groups.find(self._context, self._history.group)
-        if state is None or self._deliveries is None:
+        if state is None or self._deliveries is None or state.replays:
             return None
         self._history.checkpoints[leader.partition] = state.settled_through
         return state.settled_through

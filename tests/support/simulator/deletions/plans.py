@@ -7,7 +7,8 @@
 | `query` | `stream`; `what`: `stream`, `range` or `names`; `fresh`; `node`: the host to ask, or None for any |
 | `retain` | `max_age_ms`, `max_events` |
 | `drop` | none. It deletes the context, which the next operation creates again |
-| `follow`, `join` | see `simulator.deletions.consumers` |
+| `replay` | `group`, whose parked events are delivered again |
+| `follow`, `scan`, `join` | see `simulator.deletions.consumers` |
 
 `expected` is `any`, `known` for the version that was seen last, or `none`.
 """
@@ -29,7 +30,7 @@ from simulator.randomness import source
 
 FIRST_SEED = 2_000_001
 PROFILE = "deletions"
-KINDS = ("write", "remove", "query", "retain", "drop", "follow", "join")
+KINDS = ("write", "remove", "query", "retain", "drop", "follow", "scan", "join", "replay")
 STREAMS = ("cart-1", "cart-2", "cart-3", "cart-4", "cart-5")
 TYPES = ("Added", "Removed")
 FIRST_US = 600_000  # Most clusters have bootstrapped by then.
@@ -77,6 +78,11 @@ def draw_plan(seed: int) -> Plan:
     return Plan(seed, shape, tuple(faults), tuple(operations))
 
 
+def waits_until_gone(seed: int, shape: Shape) -> bool:
+    """Return whether a run ends with the last defragmentations and a full backup. Few do, because that takes long."""
+    return shape.profile == PROFILE and seed % 4 == 0
+
+
 def _draw_faults(random: Random, shape: Shape) -> list[Fault]:
     """Return a few ordinary faults, flipped bits, and a reason for a replica to be copied."""
     hosts = shape.nodes + shape.late_nodes
@@ -109,10 +115,14 @@ def _draw_operations(random: Random, shape: Shape) -> list[Drawn]:
         add("retain", {"max_age_ms": max_age_ms, "max_events": max_events}, last_us=3_500_000 if number else 2_000_000)
     for _ in range(random.choice((0, 0, 1, 2, 3))):
         add("follow", _draw_subscription(random, shape), last_us=random.choice((1_000_000, DURATION_US)))
+    if random.random() < 0.3:
+        scan = {"stream": "", "after": "start", "limit": random.choice((4, 15)), "ordered": random.random() < 0.6}
+        add("scan", _draw_subscription(random, shape) | scan, 1_500_000)
     group = {"group": f"billing-{random.getrandbits(16)}", "window": random.choice((2, 4, 1_000))}
     group |= {"skip_expired": random.random() < 0.4, "failures": random.choice((0, 0.1, 0.3))}
     for _ in range(random.choice((0, 0, 0, 1, 1, 2))):
         add("join", group | _draw_pace(random), last_us=random.choice((1_000_000, 2_500_000)))
+        add("replay", {"group": group["group"]}, 2_000_000)
     for kind, chance in (("drop", 0.15), ("restart", 0.1)):
         if random.random() < chance:
             add(kind, {}, 1_500_000)

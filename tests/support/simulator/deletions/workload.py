@@ -19,8 +19,8 @@ from simulator.clients.workload import Workload
 from simulator.deletions.call_checks import check_calls, check_watermarks
 from simulator.deletions.callers import CONTEXT, Caller, Shared
 from simulator.deletions.commits import Commits
-from simulator.deletions.consumer_checks import GroupChecks, GroupHistory, check_subscription
-from simulator.deletions.consumers import Consumer, Follower, Member
+from simulator.deletions.consumer_checks import GroupChecks, GroupHistory, SubscriptionHistory, check_subscription
+from simulator.deletions.consumers import Consumer, Follower, Member, Scanner
 from simulator.deletions.plans import KINDS, STREAMS
 from simulator.disasters.logs import Logs, committed_logs
 from simulator.faults.elastic import newest_map
@@ -47,6 +47,7 @@ class DeletionWorkload(Workload):
         self._shared = Shared(Commits(world))
         self._callers = [Caller(machine, self._shared) for machine in world.clients]
         self._consumers: list[Consumer] = []
+        self._subscriptions: list[SubscriptionHistory] = []
         self._groups: dict[tuple[int, str], GroupHistory] = {}
         world.listeners.append(self._count)
         for operation in plan.operations:
@@ -75,14 +76,22 @@ class DeletionWorkload(Workload):
         self.records.counts[operation.kind] += 1
         self._world.note(operation.kind, operation=operation.number, context=context, **operation.arguments)
         if operation.kind == "follow":
-            self._consumers.append(Follower(caller, operation, context))
+            follower = Follower(caller, operation, context)
+            self._subscriptions.append(follower.history)
+            self._add(follower)
+        elif operation.kind == "scan":
+            scanner = Scanner(caller, operation, calls)
+            self._subscriptions.append(scanner.history)
+            scanner.read_page()
         elif operation.kind == "join":
             key = context, operation.arguments["group"]
-            self._consumers.append(Member(caller, operation, self._groups.setdefault(key, GroupHistory(*key))))
+            self._add(Member(caller, operation, self._groups.setdefault(key, GroupHistory(*key))))
         else:
             getattr(caller, operation.kind)(operation, calls)
-            return
-        self._consumers[-1].begin()
+
+    def _add(self, consumer: Consumer) -> None:
+        self._consumers.append(consumer)
+        consumer.begin()
 
     def _do(self, operation: Operation) -> None:
         super()._do(operation)
@@ -173,10 +182,10 @@ class DeletionWorkload(Workload):
         for fate in ("removed", "erased", "expired"):
             indexes = (getattr(each, fate) for own in lifetimes.values() for each in own.values())
             tally[f"events {fate}"] += sum(index < Lifetime.NEVER for index in indexes)
-        for consumer in self._consumers:
-            if isinstance(consumer, Follower) and consumer.history.context == context:
-                tally["events of subscriptions"] += sum(bool(step.event) for step in consumer.history.steps)
-                yield from check_subscription(consumer.history, lifetimes, has_policy=bool(policies))
+        for history in self._subscriptions:
+            if history.context == context:
+                tally["events of subscriptions"] += sum(bool(step.event) for step in history.steps)
+                yield from check_subscription(history, lifetimes, has_policy=bool(policies))
         for group in self._groups.values():
             if group.context == context:
                 tally["events of groups"] += sum(each.is_settlement for each in group.deliveries)

@@ -16,6 +16,8 @@ from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.raft.elections import Role
 from simulator.clocks import EPOCH_US
+from simulator.deletions import plans as deletions
+from simulator.deletions.chain_checks import check_chains
 from simulator.disasters import backup_checks
 from simulator.disasters.backups import Backups
 from simulator.disasters.fork_checks import ForkChecks
@@ -188,9 +190,13 @@ class Generation:
     def _check(self, history: History) -> Iterator[Finding]:
         world, backups, origin = self.world, self._backups, self._origin
         is_rolled_back = self._cause == UNNOTICED_ROLLBACK
+        if deletions.waits_until_gone(world.seed, world.shape):
+            backups.programs[0].start({"full": True, "keep_ms": None, "full_every_ms": 1_000_000})
         yield from backup_checks.check_last_run(backups, is_rolled_back=is_rolled_back)
         committed = committed_logs(world)
         yield from backup_checks.check_backups(backups, history, committed)
+        if not is_rolled_back:  # After a rollback, chains may belong to either history.
+            yield from check_chains(world, backups.repository.files, committed)
         if origin:
             yield from self._check_old_backup(committed)
         if origin and not is_rolled_back:

@@ -102,15 +102,19 @@ class UncompactedLogs:
             history.append(self._entries[history[-1].previous_digest])
         return history[::-1]
 
+    def _deleted_until(self, last: Entry) -> tuple[list[Entry], Deleted]:
+        """Return the history that ends with an entry, and what it has deleted."""
+        if last.digest not in self._deleted:
+            history = self.history(last.digest)
+            self._deleted[last.digest] = history, deleted_by(history)
+        return self._deleted[last.digest]
+
     def _deleted_before(self, snapshot: int, entry: Entry) -> list[Deleted]:
         """Return what is deleted before each snapshot that ends at an index, in a history that has `entry`."""
         found = []
         for last in self._by_index[snapshot]:
             if [record.payload[1] for record in records_of(last, RecordKind.SNAPSHOT)] == [True]:
-                if last.digest not in self._deleted:
-                    history = self.history(last.digest)
-                    self._deleted[last.digest] = history, deleted_by(history)
-                history, deleted = self._deleted[last.digest]
+                history, deleted = self._deleted_until(last)
                 if entry.index <= snapshot and history[entry.index - 1].digest == entry.digest:
                     found.append(deleted)
         return found
@@ -118,7 +122,8 @@ class UncompactedLogs:
     def check_log(self, store: Store, partition: int, compacted: int) -> Iterator[Problem]:
         """Yield the ways in which a stored log is not a valid compaction up to the snapshot at `compacted`."""
         index, digest = 1, NO_DIGEST
-        for entry in map(Entry.decode, list(store.scan_entries(partition, 1, store.last_index(partition)))):
+        entries = [Entry.decode(data) for data in list(store.scan_entries(partition, 1, store.last_index(partition)))]
+        for entry in entries:
             if (entry.first_index, entry.previous_digest) != (index, digest):
                 yield BROKEN_LOG, f"entry {entry.index} does not continue the log at {index}"
                 return
@@ -127,12 +132,16 @@ class UncompactedLogs:
                 problems = list(self._check_compacted(entry))
                 self._valid.update(() if problems else [bytes(entry.data)])
                 yield from problems
-            for deleted in (
-                self._deleted_before(compacted, entry) if entry.event_count and entry.index < compacted else ()
-            ):
-                for key, event in events_of(entry).items():
-                    if key in deleted.removed or (key in deleted.erased and event != event.erased):
-                        yield DELETED_DATA_KEPT, f"entry {entry.index} has {key}, deleted before {compacted}"
+        if 0 < compacted < index:
+            yield from self._check_removed(entries, self.history(digest)[compacted - 1])
+
+    def _check_removed(self, entries: Sequence[Entry], snapshot: Entry) -> Iterator[Problem]:
+        """Yield the events that a log still has, although they were deleted before one of its snapshots."""
+        _, deleted = self._deleted_until(snapshot)
+        for entry in entries:
+            for key, event in events_of(entry).items():
+                if key in deleted.removed or (key in deleted.erased and event != event.erased):
+                    yield DELETED_DATA_KEPT, f"entry {entry.index} has {key}, deleted before {snapshot.index}"
 
     def _check_compacted(self, entry: Entry) -> Iterator[Problem]:
         originals = self.originals(entry)

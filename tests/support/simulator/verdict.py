@@ -5,6 +5,7 @@ after all its data was read; terms stop rising. Some plans keep a one-way cut, a
 two hosts at its ends. Finally the replicas' logs are read from their stores for the checker.
 """
 
+import re
 from collections.abc import Iterator
 
 from histories.gone_before import NOT_GONE
@@ -68,6 +69,7 @@ WELL_US = 10_000_000  # a few reports, and the time for which a problem that is 
 WELL_POLL_US = 250_000
 COMPACTS_US = 25_000_000  # This covers the interval between snapshots, and a repair that the compaction may set off.
 GONE_US = 25_000_000
+LAGGING_GROUP = re.compile(r"group (\S+) of context \S+ lags by")
 
 
 class Verdict:
@@ -231,6 +233,9 @@ class Verdict:
             # Timestamps never go back, so a warning about those that a clock jump has left ahead is right and stays.
             if microseconds(host.node.state.clock.latest) > host.clock.wall_us(self._world.now_us) + CLOCK_AHEAD_MAX_US:
                 lines = [line for line in lines if "event timestamps are" not in line]
+            # A group that an earlier generation has left behind has no members, so it does lag.
+            own = {each.arguments["group"] for each in self._plan.operations if each.kind == "join"}
+            lines = [line for line in lines if not (found := LAGGING_GROUP.search(line)) or found[1] in own]
             if lines:
                 yield f"{host.name} reports {lines}"
             elif not is_ready(host):

@@ -11,9 +11,10 @@ from histories.logs import StoredLog
 from rewind.engine.calls import Calls
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Retention
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import Entry, is_compacted
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.applying import apply_to_map
+from rewind_node.storage.layout import log_table
 from simulator.clients.subscribers import Subscriber
 from simulator.clients.workload import Workload
 from simulator.deletions.call_checks import check_calls, check_watermarks
@@ -64,12 +65,11 @@ class DeletionWorkload(Workload):
         """Count the work of nodes, so that a campaign shows whether its runs exercise it."""
         if event in COUNTED:
             self._world.tally[COUNTED[event]] += 1
-        if event == "a replica has been repaired" and facts["partition"] != CONTROL:
-            self._world.at(self._world.now_us, self._count_repair, host, facts["partition"])  # It is loaded by then.
-
-    def _count_repair(self, host: Host, partition: int) -> None:
-        replica = self._world.replica(host, partition)
-        self._world.tally["repairs of compacted logs"] += bool(replica and replica.raft.log.horizon)
+        if event == "a replica has been repaired":
+            table = log_table(facts["partition"])
+            self._world.tally["repairs of compacted logs"] += any(
+                is_compacted(host.engine.get(table, key)) for key in host.engine.rows(table)
+            )
 
     def _run(self, operation: Operation, calls: Calls) -> None:
         caller, context = self._callers[operation.client], calls.origin.context

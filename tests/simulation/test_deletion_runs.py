@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from histories.gone_before import NOT_GONE, find_remains
-from histories.uncompacted import LoggedEvent, UncompactedLogs
+from histories.uncompacted import DELETED_DATA_KEPT, LoggedEvent, UncompactedLogs
 from planted.gone import PLANTS
 from planted.plant import Change, Plant, planted
 from simulator import findings
@@ -18,10 +18,12 @@ from simulator.plan import Operation, Plan, from_json
 from simulator.profiles import draw_plan
 from simulator.run import Outcome, run
 
+from rewind.backup.source import Source
 from rewind.core import expiry
 from rewind.engine.deleting import StreamDeletion
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.append_validation import AppendValidator
+from rewind_node.partition.compaction import Compaction
 from rewind_node.partition.range_reader import RangeReader
 
 
@@ -52,8 +54,9 @@ def made_plan() -> Plan:
         remove(1.3, "cart-3", "$deleted", force=False),
         (1.35, "query", read),
         write(1.4, "cart-4", "cart-5"),
-        (2.6, BACKUP, {"full": True, "keep_ms": None, "full_every_ms": 1_000_000}),
+        *((at_s, BACKUP, {"full": True, "keep_ms": None, "full_every_ms": 1_000_000}) for at_s in (1.25, 2.6)),
     ]
+    scheduled.sort(key=lambda each: each[0])
     shape = replace(draw_plan(FIRST_SEED).shape, late_nodes=0, partitions=1, network=CALM, duration_us=2_800_000)
     operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
     return Plan(4, shape, (), tuple(operations))
@@ -144,6 +147,26 @@ MUTATIONS = {
             """
             - if not behind:
             + if True:
+            """,
+        ),
+    ),
+    "compaction keeps deleted events": (
+        DELETED_DATA_KEPT,
+        Change(
+            Compaction._without_deleted_events,
+            """
+            - return remove_events(entry, self._deletions[entry.context], self.horizon)
+            + return entry
+            """,
+        ),
+    ),
+    "a backup claims a later gone_before": (
+        NOT_GONE,
+        Change(
+            Source.gone_before_us,
+            """
+            - return microseconds(gone_before((yield from wait(self._runtime.send(request)))))
+            + return microseconds(gone_before((yield from wait(self._runtime.send(request))))) + 10_000_000
             """,
         ),
     ),

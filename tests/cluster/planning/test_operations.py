@@ -63,7 +63,7 @@ def test_a_node_without_which_too_few_are_left_stays():
     cluster.run(Random(1))
 
     assert reported == (
-        "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first, or say "
+        "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first, or give "
         "--replicas 1"
     )
     assert lines == ["each will have 1 replica"]

@@ -146,12 +146,17 @@ def switch(old: LocalCluster, seconds: float, split: int) -> Figures:
         restoring = (*NODE, "restore", repository, "--split", split, "--json")
         restores = [(*restoring, "--data-dir", node.directory) for node in new.nodes]
         with ExitStack() as stack:
+            processes = []
             for words in ((*backup, "--every", "1s"), *((*restore, "--follow") for restore in restores)):
                 command = dying_with_this_process([str(word) for word in words])
                 process = subprocess.Popen(command, stdout=subprocess.DEVNULL)  # noqa: S603 - our own programs
                 stack.callback(stack.enter_context(process).terminate)
+                processes.append(process)
             asyncio.run(appends_during(old.servers, "old", partial(asyncio.sleep, seconds)))
             began_s = time.monotonic()
+            # The repeated backup ends first, or the standbys could pass the last recovery point.
+            processes[0].terminate()
+            processes[0].wait()
             point = run_command(*backup).output
             old.stop()
         chosen = ("--cluster", point["cluster_id"], "--until", point["until"])

@@ -171,7 +171,20 @@ def test_a_time_within_a_snapshot_gives_logs_that_end_before_it(make_cluster):
     site.back_up(chain)
     site.restore(cluster.hosts[0], 2)
 
-    assert Site(cluster, 1).contents() == site.contents()
+    split = Site(cluster, 1)
+    assert split.contents() == site.contents()
+    split.await_compaction()  # Both children have the whole log, and so compare their state with the snapshot.
+
+
+def test_a_child_that_misses_a_siblings_deletion_differs_from_its_snapshot(make_cluster):
+    patch = """
+    - yield from ((child, packed if child == owner else _SIBLING_DELETION) for child in everyone)
+    + yield owner, packed
+    """
+    plant = Plant("", "", "", 0, (), (Change(Splitter._split_record, patch),))
+
+    with planted(plant), pytest.raises(AssertionError, match="differs from the snapshot"):
+        test_a_time_within_a_snapshot_gives_logs_that_end_before_it(make_cluster)
 
 
 def test_seeds_take_shares_from_different_chains_and_the_cluster_is_repaired_and_recovered(site):

@@ -222,7 +222,7 @@ class Site:
                 replica = host.state.replicas[partition]
                 state = replica.index.snapshots
                 self.cluster.until(lambda: state.problem or replica.compacted >= state.row.last_deletion)  # noqa: B023
-                assert not state.problem
+                assert not state.problem, state.problem
                 assert replica.damage is None
 
     # Backups.

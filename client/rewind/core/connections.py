@@ -47,7 +47,8 @@ class Connections:
     """The open connections, `by_address`.
 
     `requeue_lost` is called with a connection when its messages in flight are lost. `cluster_id`: the only cluster to
-    accept, or "" for that of the first node that answers.
+    accept, or "" for that of the first node that answers. It is set when a node welcomes the client, so an empty one
+    means that the cluster has never been reached.
     """
 
     def __init__(
@@ -230,6 +231,9 @@ class Connections:
 
         A `ProtocolError` counts even while other addresses are silent. It is how a recovered or restored cluster
         refuses the old cluster's clients, and the nodes that were lost will never answer.
+
+        `Unavailable` means that something other than a node answers. That counts only if the cluster has never been
+        reached, because the address is then probably wrong.
         """
         failures = [each.handshake_failure for each in self if each.handshake_failure is not None]
         if len(failures) < len(self.by_address):  # Some addresses have not rejected this client.

@@ -269,7 +269,8 @@ def _partition(state: State, partition: int, reported: _PartitionReports, work: 
         "leader_id": reported.leader,
         "term": reported.term,
         "commit": reported.commit,
-        # An in-sync confirmation stays valid when the voters change, unless they grow from fewer than `SAFE_REPLICAS`.
+        # `confirmed` has the voters that the leader recently reported as all in sync, or is empty. Members may have
+        # changed since. That matters only if there are more now, and too few were confirmed to survive the loss of one.
         "in_sync": len(confirmed) >= min(sum(members.values()), SAFE_REPLICAS) > 0,
         "replicas": replicas,
         "bytes": max((row.bytes for row in sized if row.bytes is not None), default=None),

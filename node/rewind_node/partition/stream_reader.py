@@ -204,6 +204,7 @@ class StreamReader:
     ) -> Chunk:
         """Return appends that hold the events asked for, at least one, at most what the limits allow.
 
+        A forward read begins above version `after`, and a reverse read at it. None means the whole stream.
         Missing events are skipped. In reverse they count as `more`, so that the reader asks for them and finds out.
         """
         head = self._index.head(context, stream)
@@ -235,7 +236,7 @@ class StreamReader:
     def _rows(
         self, context: int, stream: str, start: int, lowest: int, head: int, *, reverse: bool
     ) -> Iterator[tuple[StreamRow, int]]:
-        """Yield a stream's index rows, each with the number of events beyond it.
+        """Yield a stream's index rows, each with the number of events that follow it in the direction of the read.
 
         A gap or an overlap between the versions `lowest` and `head` is corruption.
         """
@@ -259,6 +260,8 @@ class StreamReader:
 
     def earlier_answer(self, context: int, parts: Sequence[Part], runs: StoredRuns) -> list[Any] | None:
         """Return the original result of an append whose events are already stored at the expected versions, or None.
+
+        The result is an item of `AppendsDone.answers` without its sequence number.
 
         Raises `DuplicateIdError` where the first event that differs has the same ID, and `EventsDeletedError` where it
         is missing or erased.

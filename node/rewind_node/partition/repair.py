@@ -11,7 +11,7 @@ A leader that has compacted less than this replica could bring deleted data back
 up. A gap (a compacted range of entries) from the leader replaces all local entries in its range.
 
 The log is scanned sequentially, as readers scan it. A row with a corrupt key cannot be looked up and hides later rows
-from a scan, so the rows around it are reordered by their own contents.
+from a scan, so it and its neighbours are written back, each under the index that its entry states.
 
 A replica whose vote or membership is corrupt or missing cannot be repaired, because it might vote twice: it stays out
 of service until it is replaced under a new ID. So does one whose pages are inconsistent, unreadable, or hold a
@@ -209,11 +209,14 @@ class Repair:
         return ours is not None and ours.index == entry.index and ours.digest != entry.digest
 
     def _resolve_conflict(self, index: int, committed: Sequence[Entry]) -> None:
-        """Truncate from `index`, where another entry was committed, if no leader can ever commit the dropped entries.
+        """Give up, truncate or wait, because the local entry at `index` differs from the leader's committed one.
 
-        The entries after a corrupt one need not continue those before it, because a disk that lost a write shows old
-        entries there. But terms never decrease along a log, so an entry with a lower term than an earlier committed
-        entry was never committed. The repair waits for entries that may still be committed.
+        The repair gives up if that entry was applied, or if the local log from there on has one of `committed`.
+
+        Raft would now truncate. But after a lost disk write, the conflicting entry may be a stale one, followed by
+        valid entries that this replica has acknowledged. So the log is truncated only if all dropped entries have lower
+        terms than the last of `committed`: terms never decrease along a log, so no leader can commit them. Otherwise,
+        or if they are too many to check, the repair keeps waiting for the leader's entries.
         """
         state = self._state
         assert state is not None

@@ -49,7 +49,8 @@ class Report:
 class Reporting:
     """The unreported outcomes of one claim, and its report in flight.
 
-    `backlogs`: those that the claim was granted with.
+    A *backlog* is a range of a blocked stream's events that the member has dropped from memory, and will read again
+    (see `rewind.core.groups.window`). `backlogs` are those that the cluster had stored when it granted the claim.
     """
 
     def __init__(self, now_us: int, backlogs: list[Backlog]) -> None:
@@ -123,9 +124,11 @@ class Reporting:
     def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Report:
         """Return the next report, which is then in flight.
 
-        It has the current `backlogs` (see `rewind.core.groups.window`). Their unsettled events lie within settled
-        ranges, so the cluster must never get such a range without the backlogs. `blocked_below`: unsettled positions
-        below it are waiting, so the cluster must not blame them if this member crashes.
+        The positions of a backlog's events are reported as settled, so that the group can advance past them. Only the
+        backlog records that they are still to be delivered, so changed `backlogs` must go into the same report.
+
+        `blocked_below`: unsettled events below this position wait for a retry, or behind one. They are not in flight,
+        so the cluster must not charge them a failed attempt if this member crashes.
         """
         assert self.in_flight is None
         self.in_flight = Report(

@@ -8,6 +8,10 @@ position the feed has reached. The watermark is the lowest bound. While an event
 asked to resolve the latest timestamp received, so that one answer frees all waiting events. An idle subscription asks
 for nothing.
 
+The context's *resolver* (`rewind.core.order.resolver`) does the asking for all its ordered readers, and caches each
+partition's highest answer as a `CutRow`. It calls `Watermark.advance` after each answer, and in its next dispatch if
+the watermark has added itself to `resolver.due`. Dictionaries whose values are None serve as ordered sets.
+
 The *start cut* is a timestamp that all leaders resolve when the subscription begins; the subscription has caught up
 when it gets there. The request is repeated until it succeeds, so a partition without a leader only delays the start.
 """

@@ -11,7 +11,8 @@ of such attempts.
 
 Invariant: an append fails as "nothing was written" only if none of its attempts is in doubt. A result from the log is
 valid whatever its epoch, whereas any other refusal resolves only its own attempt. An append that expires in doubt
-raises `OutcomeUnknown`, and an *outcome probe* may take over its sequence number, see `rewind.core.in_doubt`.
+raises `OutcomeUnknown`. An *outcome probe* may then take over its sequence number, to find out in the background
+whether it was written; see `rewind.core.in_doubt`.
 
 A node may forget a session. Its appends that are not in doubt become *orphans*, and are resent in a new session.
 
@@ -171,6 +172,9 @@ class Writer:
 
         A batch's deadline is the earliest of its appends': an attempt that arrives after its append has expired must
         not be accepted, late and out of order. The other appends of such a batch are refused with it and sent again.
+
+        Two limits apply to new sequence numbers. They stay within `SESSION_WINDOW` of the lowest unsettled one. And an
+        application's retry of an append that is being probed waits for the probe's result, as do all appends behind it.
         """
         assert self.session is not None
         assert self.target is not None
@@ -248,6 +252,7 @@ class Writer:
         """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`.
 
         Each answer is `[sequence, code, ...]`. Finished outcome probes have no caller, and are kept out of `completed`.
+        So while there are probes, finished appends are collected in `ended` first, and `learn` takes the probes out.
         Of several rejections, one that names a leader is preferred.
         """
         unsettled = self.unsettled

@@ -7,7 +7,8 @@ reaches all others stops dialling seeds that lead to none of them, because those
 
 The leader of partition 0 logs its own record, and what each node reports about itself on a connection that is up now.
 Older reports are ignored, so a node that has moved twice, or back, keeps its latest address. For a node that is not in
-the map the leader uses its hello. A node's *incarnation* is its current process, as described by that hello.
+the map the leader uses its *hello*, the handshake message in which a node describes itself. A node's *incarnation* is
+its current process, as described by that hello.
 """
 
 from collections.abc import Iterator
@@ -30,11 +31,11 @@ def addresses_to_dial(state: State) -> set[str]:
     addresses = _seeds_needed(state)
     addresses |= {info.peer_address for info in known.values() if info.id != state.me.id}
     # Partition 0's leader may have joined while this node was down, and needs replies before the map names it.
-    leading = state.control.senders.values() if state.control is not None else ()
+    unlisted_senders = state.control.senders.values() if state.control is not None else ()
     addresses |= {
         incarnation.node.peer_address
         for node_id, incarnation in state.peers.incarnations.items()
-        if node_id in known or node_id in leading or state.control is None
+        if node_id in known or node_id in unlisted_senders or state.control is None
     }
     if state.me.id not in known:
         addresses |= _named_by_members(state)
@@ -67,7 +68,7 @@ def members_at(state: State, address: str) -> list[NodeInfo]:
 
 
 def _named_by_members(state: State) -> set[str]:
-    """Return the seeds that members have shared. They include nodes that joined later, one of which may lead."""
+    """Return the seeds that members have sent (see `seeds_to_share`), so that a joining node finds the leader."""
     replies = [link.seed for link in state.peers.links.values() if link.seed is not None]
     members = [seed.plan.seeds for seed in replies if seed.cluster_id == state.cluster_id]
     return {address for seeds in members for address in seeds if ADDRESS.match(address)}
@@ -111,6 +112,7 @@ def unlogged_nodes(state: State) -> list[NodeInfo]:
 
 
 def _may_have_name(state: State, info: NodeInfo) -> bool:
+    """Return whether a node's name is unused or its own, or it is a live new node and all holders are unresponsive."""
     assert state.map is not None
     known = state.map.nodes
     holders = [other.id for other in known.values() if other.name == info.name]

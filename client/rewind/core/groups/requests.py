@@ -244,7 +244,13 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
 
 
 def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
-    """Return the gap at the beginning of a backlog, if a chunk of its stream shows one."""
+    """Return the gap at the beginning of a backlog, if a chunk of its stream shows one.
+
+    Either the stream has lost its first events, by truncation or expiry, or it has expired whole (it is *forgotten*).
+    In the second case the chunk may describe a new stream of the same name, whose versions start at 1 again.
+    `backlog.exact` is added as 0 or 1. It is true if `backlog.position` is that of the backlog's first event, and false
+    if it is only a lower bound.
+    """
     # Suppose that the backlog's position has expired. Then so have all versions before the backlog, and its first
     # version too if the position is exact. A stream that still has one of them, or that ends before the backlog does,
     # cannot be the stream that the backlog was made for.

@@ -160,14 +160,16 @@ class Window(Generic[E]):
     def is_successor(self, event: Event) -> bool:
         """Return whether an event belongs to the successor of the stream that has the backlog.
 
-        It does if it comes after the backlog's beginning, but does not have a higher version. If `exact` is true, the
-        backlog's position is that of its first event, so both limits move up by one; otherwise it is a lower bound.
+        Within one stream, versions rise with positions. So an event that lies later in the log without a higher
+        version must be from a new stream. If `exact` is true, the event is compared with the backlog's first event: a
+        higher position, and at most its version. Otherwise the backlog's position is only a lower bound, and the test
+        is: at least that position, and a version below the backlog's.
         """
         backlog = self.unread[event.stream]
         return event.position >= backlog.position + backlog.exact and event.version < backlog.version + backlog.exact
 
     def extend_backlog(self, event: Event) -> None:
-        """Add an event to the backlog that its stream has, unless the backlog has skipped it because it has expired."""
+        """Extend a stream's backlog to include an event, unless `skip` has already moved the backlog past it."""
         backlog = self.unread[event.stream]
         self._newest[event.stream] = event.position, event.version
         if event.version > backlog.last_version and event.position >= backlog.position:
@@ -185,7 +187,10 @@ class Window(Generic[E]):
         self._end_backlog(last.stream)
 
     def skip(self, stream: str, gap: BacklogGap) -> None:
-        """Move the beginning of a stream's backlog past events that are missing."""
+        """Move the beginning of a stream's backlog past events that are deleted or expired.
+
+        If the whole stream has expired, the backlog covers its successor from now on, and so gets a new last version.
+        """
         last_version = self.unread[stream].last_version if gap.last_version is None else gap.last_version
         # Events of the stream's successor may have been added since the read that found the gap.
         position, version = self._newest.get(stream, (0, 0))

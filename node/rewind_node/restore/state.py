@@ -144,7 +144,8 @@ def check_split(store: Store, split: int) -> None:
 def _occupied(store: Store, contents: str) -> ForeignClusterError:
     events = "an unknown number of events"
     with suppress(DamagedError):
-        count = sum(_count_events(store, partition) for partition in store.partitions())
+        # A restore has counted its events. Positions would count those of a split partition once for each child.
+        count = read_progress(store).events or sum(_count_events(store, each) for each in store.partitions())
         events = f"{count:,} event{'' if count == 1 else 's'}"
     return ForeignClusterError(
         f"the data directory holds {contents}, with {events}, and is left as it is: restore into an empty directory"

@@ -45,10 +45,14 @@ def confirmation_lifetime_us(state: State) -> int:
 
 
 def renew_without_quorum(state: State) -> None:
-    """Renew the confirmations of partitions that have lost their quorum, where this node cannot fall behind.
+    """Renew the confirmations of partitions that have lost their quorum, so that this node stays ready.
 
-    A majority of the nodes must agree that the other voters are down, because otherwise this node could be the isolated
-    one. A cluster of two is exempt: each partition has one voter, so none can advance without its replica here.
+    Such a partition has no leader to confirm the replica here. But it commits nothing either, so a replica that was in
+    sync cannot fall behind.
+
+    A voter counts as down only if neither this node nor any node that reports to it hears from that voter. Together
+    they must be a majority of the cluster, because otherwise this node could be the isolated one.
+    A cluster of two is exempt: each partition has one voter, so none can advance without its replica here.
     """
     reports = state.peers.current_reports(state.now_us)
     # Do nothing if this node reaches no majority. The second comparison exempts clusters of one or two nodes.

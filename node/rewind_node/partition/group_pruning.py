@@ -58,7 +58,10 @@ class GroupPruner:
         return b"".join(records)
 
     def _prune_all(self) -> Iterator[bytes]:
-        """Yield `b""` after each lookup, so that the caller can pause there, and a `Prune` record for each group."""
+        """Yield `b""` after each lookup, so that the caller can pause there, and a `Prune` record for each group.
+
+        The record lists the group's failed and parked positions that have no event here, and its foreign backlogs.
+        """
         for (context, group), state in list(self._index.groups.items()):
             if not state.needs_pruning:
                 continue
@@ -72,7 +75,9 @@ class GroupPruner:
     def _foreign_backlogs(self, context: int, state: GroupState) -> list[str]:
         """Return the streams of a group's backlogs that are in other partitions.
 
-        A stream whose events have all expired keeps its backlog, by which the group learns that it has missed them.
+        A stream with events here is this partition's own. One without any may be a sibling's, or all its events may
+        have expired, so the hash slot of its name decides. An expired stream keeps its backlog, by which the group
+        learns that it has missed events.
         """
         known = self._map.contexts.get(context)
         # All streams of an ordered context have gone to the same child.

@@ -36,6 +36,7 @@ class Joining:
     def is_invited(self, bootstrap_record: BootstrapRecord, hello: PeerHello) -> bool:
         """Return whether a cluster that dials this node expects it as a member.
 
+        `hello.expected` names the members that the cluster has at this address, so an empty list is no invitation.
         A node older than 0.3.0 sends no `expected` (None), which counts as an invitation.
         """
         return hello.expected != [] or self.is_named_in(bootstrap_record)
@@ -80,7 +81,11 @@ def refusal_for(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) ->
 
 
 def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
-    """Refuse a new node that would stop at an unknown record of partition 0, and so block every replica move."""
+    """Refuse a new node that would stop at an unknown record of partition 0, and so block every replica move.
+
+    The required level is the cluster's. It is at least that of 0.3.0 if the bootstrap record uses features of that
+    version: the even initial placement of replicas (`is_even`), or the logs of an earlier cluster (`lineage`).
+    """
     if state.map is None or peer.id in state.map.nodes:
         return None
     # An older program would also misread an even placement or a lineage, which apply before any level is logged.
@@ -93,7 +98,11 @@ def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
 
 
 def _name_in_use(state: State, peer: NodeInfo, message: PeerHello) -> PeerRefused | None:
-    """Refuse a node whose name belongs to this node or to another connected one."""
+    """Refuse a node whose name belongs to this node or to another connected one.
+
+    While this node knows no leader of partition 0, its map may be outdated. It then admits nodes of its own cluster,
+    because the peer may be that leader, from which it would learn that the name has changed hands.
+    """
     if state.map is not None and state.map.level >= feature_levels.PLACES and peer.id in state.map.nodes:
         return None  # a member is always admitted, even if its name was taken, because a majority may need its vote
     is_ours = state.bootstrap_record is not None and message.cluster_id == state.cluster_id

@@ -162,6 +162,7 @@ class PeerProtocol:
             self._state.peers.send(link, message)
 
     def _hello_for(self, link: Link, rival: bytes = b"") -> PeerHello:
+        """Return the hello for a link. `rival` echoes a challenge of `clone_detection`: another process's nonce."""
         expected = [member.name for member in members_at(self._state, link.address)]
         hello: PeerHello = replace(self._introduce(PeerHello), rival=rival, expected=expected)
         return hello
@@ -265,8 +266,9 @@ class PeerProtocol:
         return self.prepared.refusal(peer, message, _record_in(message))
 
     def _refuse_uninvited(self, message: PeerHello) -> PeerRefused | None:
-        """Return the refusal for a cluster that dials this empty node only as one of its seed addresses, or None.
+        """Return the refusal for a cluster that dials this empty node but expects no member here, or None.
 
+        That happens if the cluster's seeds still list the address of a removed node, whose machine was reused.
         Raises `ProtocolError` if the hello's bootstrap record is invalid.
         """
         if message.bootstrap_record is None:
@@ -316,6 +318,12 @@ class PeerProtocol:
             self._accept_bootstrap_record(packed)
 
     def _welcome(self, link: Link, message: PeerWelcome, _frames: Iterator[bytes]) -> None:
+        """Handle a welcome: record the node at the link's address, and join its cluster if this node is empty.
+
+        The link gets no peer if the welcome is from this process or a clone of it, from another cluster, or from a
+        removed node. The same holds for a node that this prepared one ignores, and for a cluster that this empty one
+        has not chosen yet.
+        """
         state = self._state
         link.welcomes += 1
         if message.nonce == state.nonce:
@@ -355,6 +363,7 @@ class PeerProtocol:
         self.clone_detector.answered(link, message)
 
     def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
+        """Return whether this empty node joins a cluster: its bootstrap record names the node, or the seeds agree."""
         bootstrap_record = _check_bootstrap_record(packed, cluster_id)
         return self.joining.is_named_in(bootstrap_record) or self.joining.seed_answered(link.address, cluster_id)
 
@@ -374,6 +383,7 @@ class PeerProtocol:
                 state.log.warning("joining as new", met=other.name, reason=reason)
 
     def _refused(self, link: Link, message: PeerRefused, _frames: Iterator[bytes]) -> None:
+        """Handle a refusal of this node's hello, and exit if it shows that the node cannot be a member."""
         state = self._state
         if self._should_log(link.address, message):
             state.log.info("a node refused this one", address=link.address, reason=message.text)
@@ -403,6 +413,7 @@ class PeerProtocol:
             raise UsageError(reason)
 
     def _hello_required(self, link: Link, message: PeerHelloRequired, _frames: Iterator[bytes]) -> None:
+        """Send a hello: the peer does not know this connection or, with `rival`, wants proof that this process runs."""
         if message.rival:  # this repeats a hello that has not been welcomed yet, so it is not counted again
             self._state.peers.send(link, self._hello_for(link, message.rival))
         else:

@@ -39,7 +39,7 @@ MEMORY_BYTES_MAX = 512 << 20  # nodes that had served some hundred thousand call
 SHORTENED = 0.1  # the factor for these timeouts after a first finding
 POLL_S = 0.1
 TIMESTAMPS_AHEAD = "event timestamps are"
-RETENTION_PAUSED = "so retention by age is "
+RETENTION_DELAYED = "retention by age"
 FOREVER_US = 1 << 62
 
 
@@ -157,7 +157,7 @@ def _check_all_well(verdict: Verdict, world: World, time_factor: float) -> None:
 def _attention(world: World, status: Status | None) -> list[str]:
     """Return a node's attention lines, without the true ones about a wall clock that has jumped."""
     lines = status["attention"] if status else ["it does not answer"]
-    excused = [TIMESTAMPS_AHEAD] * world.wall_jumped + [RETENTION_PAUSED] * world.wall_changed
+    excused = [TIMESTAMPS_AHEAD] * world.wall_jumped + [RETENTION_DELAYED] * world.wall_changed
     return [line for line in lines if not any(text in line for text in excused)]
 
 

@@ -38,7 +38,7 @@ class World:
     note: Callable[[str], None]
     damaged: list[ChaosNode] = field(default_factory=list)
     steady: bool = True  # no monotonic clock went too fast
-    wall_changed: bool = False  # a wall clock has jumped in either direction, which pauses retention by age
+    wall_changed: bool = False  # a wall clock has jumped in either direction, which delays retention by age
     wall_jumped: bool = False  # a wall clock was ahead, which may have carried timestamps with it
     strikes: list[tuple[str, bool]] = field(
         default_factory=list

@@ -120,7 +120,11 @@ def _find_other_filter(wanted: Wanted | None, members: Iterable[Member]) -> str:
 
 
 def eligible_members(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
-    """Return the members whose filter covers all others, or all members if none does. None is an unknown filter."""
+    """Return the members whose filter covers all others, or all members if none does. None is an unknown filter.
+
+    Only these get partitions, because an event that a member filters out is skipped for the whole group. Filters can
+    differ during a rolling deployment.
+    """
     known = {each for each in wanted.values() if each is not None}
     lists = [each.types for each in known if each.types is not None]
     types = frozenset(chain.from_iterable(lists)) if len(lists) == len(known) else None
@@ -135,9 +139,6 @@ def assign(partitions: Iterable[int], members: Mapping[bytes, Sequence[int]]) ->
 
     Shares differ by at most one partition. A member keeps its partitions up to its share, and the rest go, in order, to
     the members with the fewest. The result is deterministic.
-
-    An event that a member filters out is skipped for the whole group. So if filters differ, as during a rolling
-    deployment, only the members whose filter covers all others get partitions, if there are any.
     """
     if not members:
         return {}

@@ -9,8 +9,10 @@ effect as a whole, or raises `RefusedError` and changes nothing.
 Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither it nor each other; a failed position is
 not settled; a parked position is settled; a delay belongs to a failed position that awaits redelivery, or to a replay.
 
-A backlog is a range of one stream's versions that are still unsettled although the checkpoint or a range covers them.
-That keeps the state small however many events of other streams are settled between them.
+A failed event blocks the later events of its stream. The consumer may skip those and report their positions as settled,
+so that the state stays small while other streams advance. It records them as a *backlog*: a range of the stream's
+versions that it must read again. They are still unsettled, although the checkpoint or a range covers them. A backlog's
+`position` is that of its first event if it is `exact`, and otherwise a lower bound.
 
 A *claim* makes a member the group's only consumer in this partition, its *owner*. `head` is always the newest position
 of the group's context. A *replay* is one more delivery of a parked event, at an operator's request.
@@ -156,9 +158,9 @@ class GroupState:
     def _charge_delivery(self, head: int) -> None:
         """Count an attempt against the event that may have crashed the lost owner, and park it at the limit.
 
-        Only the first attempt counted against an event is a guess. The event then awaits redelivery, and is counted
-        again only if an owner has reported delivering it. So owners that crash before they deliver anything cause no
-        event to be parked.
+        Owners do not report first deliveries, so the lowest position in flight is blamed, as a guess. The event then
+        awaits redelivery, and is blamed again only if an owner has reported redelivering it. So owners that keep
+        crashing before they deliver anything cost an event one attempt at most.
         """
         position = self._lowest_in_flight(head)
         if position is None or (position not in self.failed and len(self.failed) >= GROUP_WINDOW):

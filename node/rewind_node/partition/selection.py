@@ -3,6 +3,9 @@
 A *run* is a record batch: consecutive appends of one session, stored as columns. A *part* of it is the events of one
 append to one stream. A *row* (`EventRow`) is a run, or some of its events, as a reader receives it.
 
+An event's *number* is its index among the run's events, from 0. Its *offset* is its distance from the run's position.
+The two differ only in a `SparseRun`.
+
 A run that matches entirely is sent as it is stored. From other runs the matching events are cut out of the columns.
 `data` is never parsed, and a run without matches is not unpacked beyond its types.
 """
@@ -51,7 +54,7 @@ class LoggedRun:
         return range(max(0, first - self.position), min(count, last - self.position + 1))
 
     def offsets_of(self, numbers: Sequence[int]) -> list[int]:
-        """Return how far some of the run's events lie beyond `position`."""
+        """Return the offsets of the events with these numbers."""
         return list(numbers)
 
 
@@ -84,7 +87,7 @@ class SparseRun(LoggedRun):
         return range(bisect_left(self.offsets, first - self.position), bisect_right(self.offsets, last - self.position))
 
     def offsets_of(self, numbers: Sequence[int]) -> list[int]:
-        """Return how far some of the run's events lie beyond `position`."""
+        """Return the offsets of the events with these numbers."""
         return [self.offsets[number] for number in numbers]
 
     def count_holes(self, first: int, last: int) -> int:
@@ -123,15 +126,15 @@ class Selection:
     def pick(self, logged: LoggedRun, first: int, last: int) -> tuple[int, bytes] | None:
         """Return the count and packed row of a run's matching events within positions `first` to `last`, or None."""
         count = size_of(logged.run.counts, len(logged.run.streams))
-        offsets = self._offsets(logged, count, logged.events_within(first, last))
-        if not offsets:
+        numbers = self._matching_numbers(logged, count, logged.events_within(first, last))
+        if not numbers:
             return None
-        if len(offsets) == count:
+        if len(numbers) == count:
             return count, logged.whole
-        return len(offsets), pack_row(_partial_row(logged, count, offsets))
+        return len(numbers), pack_row(_partial_row(logged, count, numbers))
 
-    def _offsets(self, logged: LoggedRun, count: int, within: range) -> list[int] | range:
-        offsets: list[int] | range = within
+    def _matching_numbers(self, logged: LoggedRun, count: int, within: range) -> list[int] | range:
+        numbers: list[int] | range = within
         if self.prefix:
             prefix = self.prefix
             matches = [stream.startswith(prefix) for stream in logged.run.streams]
@@ -139,11 +142,11 @@ class Selection:
                 return []
             if not all(matches):
                 by_event = _per_event(matches, logged.run)
-                offsets = [offset for offset in within if by_event[offset]]
-        if self.types is not None and offsets:
+                numbers = [number for number in within if by_event[number]]
+        if self.types is not None and numbers:
             types, wanted_types = unpack_types(logged.events, count), self.types
-            offsets = [offset for offset in offsets if types[offset] in wanted_types]
-        return offsets
+            numbers = [number for number in numbers if types[number] in wanted_types]
+        return numbers
 
 
 def _per_event(values: list[Any], run: RecordBatch) -> list[Any]:
@@ -161,7 +164,7 @@ def streams_and_versions(run: RecordBatch) -> tuple[list[str], list[int]]:
     return _per_event(list(run.streams), run), [first + step for first, length in pairs for step in range(length)]
 
 
-def _partial_row(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
+def _partial_row(logged: LoggedRun, count: int, numbers: list[int] | range) -> EventRow:
     """Return the row of some of a run's events."""
     run = logged.run
     events = unpack_events(logged.events)
@@ -171,9 +174,9 @@ def _partial_row(logged: LoggedRun, count: int, offsets: list[int] | range) -> E
     return EventRow(
         logged.position,
         logged.timestamp,
-        logged.offsets_of(offsets),
-        [streams[offset] for offset in offsets],
-        [versions[offset] for offset in offsets],
+        logged.offsets_of(numbers),
+        [streams[number] for number in numbers],
+        [versions[number] for number in numbers],
         None,
-        pack_events(events.select(offsets)),
+        pack_events(events.select(numbers)),
     )

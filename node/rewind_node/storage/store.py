@@ -9,6 +9,10 @@ Its rules:
 * Large entries are stored in pieces from data format 4 on; see `log_pieces`.
 * A *gap*, which replaces a range of compacted entries, is one row under its last index. A lookup of any index that it
   covers finds it.
+* A log's *counted end* is its number of rows plus the indexes that gaps cover without a row. It must equal the last
+  index, so it reveals lost rows; see `log_end`.
+* A search cannot find a row whose key is corrupt. So repair uses the engine's `run`, `replace_run` and `delete_run`,
+  which address consecutive rows by their stored order. These are unrelated to a session's runs of appends.
 * A *tombstone* here marks a replica that is deleted or being deleted; see `dropping`.
 * A write that meets corruption halfway leaves nothing behind, because the node goes on and commits.
 * An iterator must be finished or dropped before the next write.
@@ -161,12 +165,12 @@ class Store:
         return max(log_ends(self.engine, partition))
 
     def has_lost_rows(self, partition: int, last_index: int) -> bool:
-        """Return whether a log that is readable up to `last_index`, and ends there, has a different row count."""
+        """Return whether no row follows entry `last_index`, although the counted end is another index."""
         table, last = layout.log_table(partition), U64.pack(last_index) if last_index else b""
         return counted_end(self.engine, partition) != last_index and not self.engine.run(table, last, 1)
 
     def put_covered(self, partition: int, covered: int) -> None:
-        """Store the counted number of a log's indexes that have no row, because one gap replaces several entries."""
+        """Store how many of a log's indexes have no row of their own, because a gap covers them."""
         put_covered(self.engine, partition, covered)
 
     def entry(self, partition: int, index: int) -> bytes:
@@ -484,11 +488,15 @@ class Store:
 
 
 def _in_order(first: int, rows: Sequence[Pair], end: int | None) -> list[Pair]:
-    """Return the rows keyed by their entries' indexes. An unreadable entry keeps its key if that is plausible.
+    """Return log rows, which should begin at index `first`, with corrected keys and sorted.
 
-    A row that fits nowhere still represents an entry. If the log ends with these rows and has no hole for it, it goes
-    after them, because a log must never end before an acknowledged entry. `end` is then the log's last index by its row
-    count, and otherwise None.
+    `end` is the log's counted end if these are its last rows, and otherwise None. The new keys are chosen in steps:
+
+    1. A row with a valid entry header gets the index in that header.
+    2. Any other row keeps its key, if that index is free and plausible.
+    3. The remaining rows are *unplaced*. One is dropped for each *hole*, an index that is left without a row. At the
+       log's end the others get the following indexes, because a log must never end before an acknowledged entry.
+       Elsewhere they are dropped too.
     """
     by_index: dict[int, bytes] = {}
     unreadable: list[tuple[int, bytes]] = []

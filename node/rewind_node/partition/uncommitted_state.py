@@ -57,8 +57,9 @@ class Waiters(msgspec.Struct, eq=False):
 class TailSession:
     """A session's state at the end of the log: its low-water mark, and its pending sequence numbers.
 
-    `pending.last` is the highest number seen, including the settled ones up to `last`. `owner` is the ID of the client
-    that the session was opened for, "" for any, and None until it is first needed.
+    `low` is the lowest number that the client may still retry. `pending.last` is the session's highest number in the
+    log; it starts at `last`, the highest applied one. `owner` is the ID of the client that the session was opened for,
+    "" for any, and None until it is first needed.
     """
 
     __slots__ = ("low", "owner", "pending")
@@ -97,7 +98,11 @@ class UncommittedState:
             self._restore(entry)
 
     def add_watermark(self, watermark: Watermark) -> None:
-        """Record a watermark that is in the log. Unless it is final, it must not cover an entry that is in `heads`."""
+        """Record a low watermark that is in the log, up to which a context's entries have expired.
+
+        It must not expire an entry whose versions are in `heads`, because they would stay there although their streams
+        may be forgotten. The final watermark of a deleted context may, because that context accepts no more appends.
+        """
         self.watermarks[watermark.context] = watermark
         # The slower lookup is used only once there is a watermark, because it is called for each append.
         self.applied_head = self._head_after_watermark

@@ -11,7 +11,7 @@ from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 
-CAUGHT_UP_LAG_MAX = 100  # in entries: a follower that no append waits for may lag this much until the next heartbeat
+CAUGHT_UP_LAG_MAX = 100  # in entries: a deferred follower (see `_has_log`) may lag this much until the next heartbeat
 
 
 def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
@@ -28,8 +28,9 @@ def _has_log(raft: Raft, progress: Progress) -> bool:
     """Return whether a replica lacks few entries, and few bytes: a hundred entries may hold a hundred megabytes.
 
     Appends would stall while a new voter or the target of a leadership transfer catches up. So a learner must have been
-    sent all committed entries. A voter that no append waits for is sent entries late on purpose, so it need only have
-    been sent those that have left the log's cache.
+    sent all committed entries. A voter may be *deferred*: the leader commits without it, and delays the entries for it
+    (`rewind_cluster.raft.deferred_followers`). Only entries in the log's cache are delayed, so a voter must have been
+    sent all older ones.
     """
     sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
     is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - CAUGHT_UP_LAG_MAX

@@ -8,8 +8,9 @@ whole. If this reading finds damage, the log is verified from its start, and is 
 
 A compacted entry names its *horizon*: the index of the snapshot that holds the state which compaction has removed. A
 log that ends before its horizon is *incomplete*. It lacks the state and the tombstones of its compacted entries, and a
-replica that leads with it would wait for that snapshot for ever. So only its longest complete prefix counts. That is
-what a replica had before it began to catch up, but next to nothing of a log that is damaged before its only snapshot.
+replica that leads with it would wait for that snapshot for ever. So only its longest complete prefix counts. For a
+replica that was catching up, that is the log that it had before. If a compacted log is damaged before its only
+snapshot, the prefix ends before the first compacted entry, and may be almost empty.
 """
 
 from collections.abc import Iterator

@@ -7,11 +7,15 @@ The core puts ranges in on its thread, the consumer pops events on its own, and 
 without events only extends the previous one. Each partition has a *window*, the bytes that its node may send before the
 consumer reports them as consumed, so the buffer is bounded however slow the consumer is.
 
-A consumer that stops at the first event with `caught_up` true must not wait for an event that may never come. So while
-the subscription catches up, the last buffered event is held back, because it may be the last past event. That is
-decided when another event arrives or when all past ranges have arrived, even if a filter has emptied them. Its range
-counts as consumed meanwhile, because the deciding range may need the window. If the incomplete partitions make no
-progress for a while, the event is released, so that one failing partition does not block the others.
+A *shared feed* serves several subscriptions, and sends none of them a range for events that its filter rejects. So the
+buffer reads that feed's position (`FeedProgress.published`) to advance the checkpoint past such events.
+
+`caught_up` must turn true with the last past event, because a consumer that stops on it would otherwise wait for a live
+event that may never come. But while a partition is *incomplete*, with past ranges still to arrive, nobody knows which
+event is the last: a filter may empty all of those ranges. So the last buffered event is *held back* until another event
+arrives or all partitions are complete. Its range counts as consumed meanwhile, because the next range may need the
+window. If the incomplete partitions make no progress for `HOLD_US`, the event is released, so that one failing
+partition does not block the others.
 """
 
 from abc import ABC, abstractmethod

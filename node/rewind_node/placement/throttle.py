@@ -3,6 +3,11 @@
 All of these run in *slices*: steps that are short enough for one *turn*, an iteration of the node's loop. Together they
 may take the share of a busy node's time that the setting `copy-share` gives. While none is in progress, a turn skips
 the throttle. A parameter `wait` means that the share is used up for now.
+
+A replica is copied to a learner, and both ends throttle the copy. The leader pauses its sending. The learner's node
+queues the Raft appends that arrive in a *backlog* (`rewind_node.trackers.catch_up`), and delivers them slice by slice.
+
+A backlog, the log reads, the compactor and the defragmenter are each true in a condition while they have work.
 """
 
 from rewind_cluster.client_messages import ReadLog
@@ -134,7 +139,11 @@ class RebalanceThrottle:
         return bool(due)
 
     def _receive(self, *, wait: bool) -> bool:
-        """Deliver the appends that learners have queued, and return whether that counts as a slice."""
+        """Deliver the appends that learners have queued, and return whether that counts as a slice.
+
+        A backlog is not paused if its newest append completes the copy (`ends_copy`), or if its replica has become a
+        voter. It is delivered whole for a voter, or if no client would be delayed; otherwise one slice is delivered.
+        """
         state, received = self._state, False
         for partition, backlog in list(state.backlogs.items()):
             replica = state.replicas[partition]

@@ -6,8 +6,10 @@ with an ack, a nack or a park.
 Application threads and the core's thread share this state under one lock; an event loop needs none. Claims are served
 round-robin, so that no partition starves another.
 
-An exception that ends the member parks an event only if it certainly came from that event. A batch fails as a whole, so
-its events become *suspects*, and the next owner *isolates* them: it delivers each of them alone.
+When an exception ends the member, the events that may have caused it get a degree of `Blame`. `CERTAIN` counts a failed
+attempt, and the last attempt parks the event. `LIKELY` counts an attempt too, but never the last one. `SHARED` is for a
+batch that failed as a whole, and counts none. Such events become *suspects*, and the next owner *isolates* them: it
+delivers each of them alone.
 """
 
 from collections.abc import Callable
@@ -185,9 +187,12 @@ class Deliveries:
     def is_kept(self, claim: PartitionClaim, settled_us: int) -> bool | None:
         """Return whether a settlement made at `settled_us` holds, or None if another member may have taken over.
 
-        That is in doubt after a pause of the network, the nodes or this program. An outcome that will never be known
-        counts as kept: undoing work that the group considers done would lose it, whereas an event whose settlement was
-        not kept is redelivered.
+        It holds if the claim's lease was certainly valid at that time. After a pause of the network, the nodes or this
+        program, that is unknown (None) until the leader confirms the claim, or the claim or the member ends.
+
+        After such an end, the settlement counts as kept if a report to the leader is unanswered, and so may have been
+        applied. That is the safe guess: undoing work that the group considers done would lose it, whereas an event
+        whose settlement was not kept is redelivered.
         """
         if claim.is_ours(settled_us):
             return True

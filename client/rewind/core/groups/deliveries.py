@@ -34,8 +34,10 @@ class Deliveries:
 
     `clock` returns the time. `changed` is called, with the lock held, to wake consumers. `run_in_core` schedules a
     callback on the core's thread, which passes it the time. `check` raises if the current thread must not settle
-    events. `wait_until` is called with the lock held. It returns once a condition is true, which can change when
-    `changed` is called, or earlier: an application thread must not wait forever, because it may hold a lock that the
+    events.
+
+    `wait_until` is called with the lock held, and waits for a condition, which `changed` may signal. It may give up
+    before the condition is true: an application thread must not wait forever, because it may hold a lock that the
     core's thread needs in a callback.
     """
 
@@ -213,7 +215,7 @@ class Deliveries:
         self.changed()
 
     def put(self, claim: PartitionClaim, batch: Batch) -> None:
-        """Queue a range for a claim."""
+        """Queue a batch of received events for a claim, unless the claim is lost or is stopping."""
         with self.lock:
             if not claim.lost and claim.stop_by_us is None:
                 claim.put(batch)

@@ -45,9 +45,11 @@ Steps = Iterator[int]  # Work in steps, each of which yields its cost in bytes. 
 
 
 def is_due(index: EventIndex, compacted: int) -> bool:
-    """Return whether a replica is complete, and its checkpoint has a verified snapshot beyond `compacted`.
+    """Return whether a pass can begin. `compacted` is the last index of the previous pass's snapshot.
 
-    `compacted` is the last index of the previous pass's snapshot. See `snapshots` for *complete* and *horizon*.
+    The replica must be *complete*: it has applied a snapshot that restores the state of all compacted entries in its
+    log, whose index is the *horizon* (see `snapshots`). And the newest snapshot in its index checkpoint must reach that
+    horizon, be newer than `compacted`, and be *verified*: it did not differ from the replica's own state.
 
     A pass that has failed its self-check is not repeated under the same snapshot.
     """
@@ -249,8 +251,8 @@ class Compaction:
     def _merge_positions(self, entry: Entry) -> None:
         """Merge the row of an entry that has become a gap with adjacent rows that lead to gaps too.
 
-        The merged row cannot reach past the entries walked so far: the tombstone that deleted these events has been
-        walked, and its row, which points to no gap, lies in between.
+        A merge never includes the row of an entry that the walk has yet to reach. The walk has already passed the
+        tombstone that deleted these events. Its row comes after theirs and points to no gap, so merging stops there.
         """
         store, partition, context = self._store, self._partition, entry.context
         own = self._row_at(context, entry.first_position)

@@ -241,7 +241,10 @@ def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits,
 
 
 def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
-    """Return an entry's runs, verified against its row and against each other."""
+    """Return an entry's runs, verified against its row and against each other.
+
+    Events that compaction has removed become a `RemovedRun`. Only a compacted entry has a `horizon`.
+    """
     entry = Entry.decode(data)
     if entry.horizon and entry.is_gap and entry.first_index <= row.index <= entry.index:
         return [RemovedRun(row.first_position, row.last_position, entry.timestamp)]
@@ -276,7 +279,11 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
 
 
 def _unpack_sparse(entry: Entry, offsets: Sequence[int]) -> Runs:
-    """Return the runs of a split entry with holes. Each spans the holes before it, and the last also those after it."""
+    """Return the runs of a split entry with holes. Each spans the holes before it, and the last also those after it.
+
+    `offsets` comes from the entry's trailer: each remaining event's distance from the entry's first position. In the
+    loop, `count` is the number of events seen so far, and a run spans the distances from `start` to before `stop`.
+    """
     runs: Runs = []
     count = start = 0
     for record in iterate_body(entry.body) if offsets else ():

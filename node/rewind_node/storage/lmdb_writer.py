@@ -3,6 +3,9 @@
 A change is a tuple of its name and arguments that msgpack can encode. Its effect depends only on the tables, so
 replaying the same changes from LMDB's last commit gives the same tables. That is why each change uses a new cursor:
 LMDB searches from a cursor's current position, which affects the result if keys are corrupt.
+
+A *run* here is not a record batch, but the `count` pairs that follow the key `after` in a table. They are found by
+moving a cursor, so they can be deleted even if their keys are corrupt.
 """
 
 from collections.abc import Iterable, Sequence
@@ -63,6 +66,7 @@ class LmdbWriter(LmdbReader):
         return sum(self._transaction.delete(key, db=database) for key in keys)
 
     def _delete_range(self, table: str, start: bytes, stop: bytes, count_max: int | None) -> int:
+        """Delete up to `count_max` keys in [`start`, `stop`). Corruption can unsort keys, so it checks both ends."""
         cursor = self._transaction.cursor(self._tables[table])
         count = 0
         found = cursor.set_range(start)
@@ -85,6 +89,7 @@ class LmdbWriter(LmdbReader):
         return self._delete_run(table, after, count) + self._put(table, items)
 
     def _create(self, name: str) -> int:
+        """Create a table and keep its LMDB handle, which stays valid only if this transaction is not aborted."""
         # Aborting this transaction closes the handle. The replay then stores a new one here.
         self._tables[name] = self._environment.open_db(name.encode(), txn=self._transaction)
         return 1

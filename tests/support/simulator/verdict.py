@@ -82,6 +82,8 @@ class Verdict:
         self._workload = workload
         self._terms_watched_us = SHORT_TERMS_WATCHED_US if plan.shape.short else TERMS_WATCHED_US
         self._cut_pair: set[int] = set()  # the hosts at the ends of the cut that is kept
+        is_set_back = any(host.clock.jump_us for host in world.hosts)  # Healing it is a jump too.
+        self._has_clock_jumped = is_set_back or any(fault.kind == "clock-jump" for fault in plan.faults)
         self._last_deletions: dict[int, int] = {}  # This is the newest deletion or watermark of each partition.
 
     def reach(self) -> None:
@@ -233,6 +235,8 @@ class Verdict:
             # Timestamps never go back, so a warning about those that a clock jump has left ahead is right and stays.
             if microseconds(host.node.state.clock.latest) > host.clock.wall_us(self._world.now_us) + CLOCK_AHEAD_MAX_US:
                 lines = [line for line in lines if "event timestamps are" not in line]
+            if self._has_clock_jumped:  # Retention by age then pauses for an hour, and the status says so.
+                lines = [line for line in lines if "its clock has jumped forward" not in line]
             # A group that an earlier generation has left behind has no members, so it does lag.
             own = {each.arguments["group"] for each in self._plan.operations if each.kind == "join"}
             lines = [line for line in lines if not (found := LAGGING_GROUP.search(line)) or found[1] in own]

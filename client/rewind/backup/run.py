@@ -1,7 +1,9 @@
 """A backup run: an increment of the newest chain, after a full backup if one is due, and then pruning.
 
 A *chain* is a full backup with its increments. It is *complete* once the full backup has finished. A *cut* is a time up
-to which all logs are final. Once the logs are stored up to a cut, that time is a *recovery point*.
+to which all logs are final. Once the logs are stored up to a cut, that time is a *recovery point*. A chain's
+`listed_until_us` is set only if it is complete. *Markers* are empty files in a chain's folder, which record that a
+verification has found it intact or damaged.
 
 An increment (1) lists the repository, (2) takes a cut, (3) checks that the logs continue the backup, (4) copies up to
 the cut, (5) lists again and reports the recovery point only if its chain is still the newest complete one, and (6)
@@ -274,6 +276,7 @@ class Backup:
         """Continue the current chain to a cut. Return the recovery point, or None if it must not be reported.
 
         It is None if the chain is no longer the newest complete one, lacks a file of this run, or is marked as damaged.
+        The *base* file is the chain's last file before this increment.
         """
         copier, cut = yield from self._copy_increment(cut)
         writer, base = copier.writer, copier.base
@@ -301,7 +304,10 @@ class Backup:
     # After the increment of a survey.
 
     def _finish(self, survey: _Survey, point: RecoveryPoint) -> Steps[None]:
-        """Prune, warn, report the recovery point, and schedule the next survey."""
+        """Prune, warn, report the recovery point, and schedule the next survey.
+
+        The *successor* is the chain that makes all older ones unnecessary. They are pruned only once it is verified.
+        """
         now_us, keep_us = self._now_us(survey.cut), self._policy.keep_us
         # The next survey is due after the usual interval, or earlier if a full backup or a pruning becomes due.
         due_us = [now_us + LISTING_INTERVAL_US, self._next_full_us(survey)]

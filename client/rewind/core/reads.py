@@ -127,7 +127,12 @@ class StreamRead:
         return events
 
     def _ends_at_missing_events(self, chunk: StreamChunk) -> bool:
-        """Handle the chunk of a stream that may lack events: return whether the read ends, or raise `EventsDeleted`."""
+        """Handle the chunk of a stream that may lack events: return whether the read ends, or raise `EventsDeleted`.
+
+        `chunk.first_version` is the stream's first remaining version, and `chunk.expired` the position of the last
+        expired event in the partition. A read with `after=None` starts at that version, or ends there in reverse.
+        Any other missing event is an error.
+        """
         if self._last_version is None:
             if self._reads_what_is_left:
                 self._after = chunk.first_version - 1
@@ -171,7 +176,8 @@ class ContextRead:
     """One read of a context. Call `accept` in request order, and after each call `pop` until it returns None.
 
     `seek` builds a request for a partition's start position. With it, all partitions are asked before any is read,
-    because a checkpoint has to name them all.
+    because a checkpoint has to name them all. With `skip_expired`, events that expire before they are read cause a
+    warning instead of `EventsDeleted`.
     """
 
     def __init__(

@@ -58,7 +58,8 @@ class GroupTable:
     def apply(self, index: int, payload: Sequence[Any], head: Heads, *, is_split: bool = False) -> Outcome:
         """Apply one record and return its outcome. `head` returns a context's newest position at this log index.
 
-        `is_split`: the record is inherited from a partition that was split.
+        `is_split`: the record is inherited from a partition that was split. It may name events that went to a sibling
+        partition, so the group is marked for a later `Prune`, which removes those.
         """
         operation = unpack_operation(payload)
         try:

@@ -7,7 +7,7 @@ the throttle. A parameter `wait` means that the share is used up for now.
 A replica is copied to a learner, and both ends throttle the copy. The leader pauses its sending. The learner's node
 queues the Raft appends that arrive in a *backlog* (`rewind_node.trackers.catch_up`), and delivers them slice by slice.
 
-A backlog, the log reads, the compactor and the defragmenter are each true in a condition while they have work.
+A backlog, the log reads, the compactor and the defragmenter are each truthy while they have work.
 """
 
 from rewind_cluster.client_messages import ReadLog

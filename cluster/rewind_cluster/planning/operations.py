@@ -185,7 +185,12 @@ def _drain(layout: Layout, node: str) -> list[Change]:
 
 
 def _undrain(layout: Layout, node: str) -> list[Change]:
-    """Make a drained or leaving node active again, and cancel the moves of replicas away from it."""
+    """Make a drained or leaving node active again, and cancel the moves of replicas away from it.
+
+    Of two nodes with the given name, a drained one is meant, and otherwise the leaving one. If that node's successor
+    has the same name, as when a lost disk turns up again, the two swap roles: the successor leaves instead. A retry by
+    name would then find the successor and swap them back, so a name never brings back the one that joined later.
+    """
     kept = _node(layout, node)
     if layout.states[kept.id] is not NodeState.DRAINED:
         kept = _node(layout, node, leaving=True)

@@ -151,7 +151,12 @@ class Restorer:
         self.catalog = Catalog(self.catalog.repository, self.catalog.cluster_id)
 
     def _copy(self, source: Source, until_us: int) -> None:
-        """Bring the logs to a time from one source, after removing what an earlier run has stored beyond that time."""
+        """Bring the logs to a time from one source, after removing what an earlier run has stored beyond that time.
+
+        The logs stay open between calls. They are reopened, which cuts them at the new time, if that is earlier than
+        the previous call's. Cutting is not enough if they hold entries that were compacted after the new time: they
+        then go back to the last finished run, or start empty if there was none.
+        """
         until = last_timestamp(until_us)
         record = BootstrapRecord.unpack(source.last_file.table.bootstrap_record)
         count, split = self._options.partitions_after_split(record.partitions), self._options.split
@@ -172,6 +177,10 @@ class Restorer:
         self._copy_entries(source, self._logs, until_us)
 
     def _copy_entries(self, source: Source, logs: RestoredLogs, until_us: int) -> None:
+        """Check the disk space, then append the source's entries from the end of each log up to `until_us`.
+
+        With `--split`, each partition of the backup (a *parent*) becomes several in the store (its *children*).
+        """
         until, ends, split = last_timestamp(until_us), logs.source_ends, self._options.split
         # A split reads partition 0 first, because it must know which contexts are ordered.
         passes = [ends] if split == 1 else [{CONTROL: ends.pop(CONTROL)}, ends]
@@ -187,6 +196,11 @@ class Restorer:
                 self._observer.advanced(block.entry_bytes)
 
     def _open_logs(self, partitions: Sequence[int], until: int) -> RestoredLogs:
+        """Return the logs to append to. If nothing has been restored yet, delete the directory's replicas first.
+
+        A replacement node that was started too early has such replicas: without entries, but with the old cluster's
+        Raft state.
+        """
         store = self._store
         if not self._progress.entry_bytes:  # Any replicas are empty, but may have a state of the old cluster.
             self._progress.waiting.clear()

@@ -4,6 +4,10 @@ Appends are validated against the versions, positions and sessions that result o
 overlay is built from the log when a replica becomes leader, grows with each proposed entry, and shrinks with each
 applied one. A leader never truncates its own log, so the overlay is never rolled back; it is dropped with the term. A
 `Draft` collects the records for an entry until the turn closes.
+
+A stream's *head* is its latest version. A *watermark* is a context's log start offset: its entries up to there have
+expired. A stream whose last event has expired is *forgotten*, so its version is 0 again. A session's *low-water mark*
+is unrelated; see `TailSession`.
 """
 
 from collections import defaultdict
@@ -100,8 +104,9 @@ class UncommittedState:
     def add_watermark(self, watermark: Watermark) -> None:
         """Record a low watermark that is in the log, up to which a context's entries have expired.
 
-        It must not expire an entry whose versions are in `heads`, because they would stay there although their streams
-        may be forgotten. The final watermark of a deleted context may, because that context accepts no more appends.
+        This method does not update `heads`. So the watermark must not expire an unapplied entry whose versions are
+        already there: an append to a forgotten stream would be validated against the stream's old version.
+        The final watermark of a deleted context is exempt, because that context accepts no more appends.
         """
         self.watermarks[watermark.context] = watermark
         # The slower lookup is used only once there is a watermark, because it is called for each append.

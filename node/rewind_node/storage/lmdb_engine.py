@@ -139,11 +139,11 @@ class LmdbEngine(LmdbWriter):
         return self._write("delete_range", table, start, stop, count_max)
 
     def delete_run(self, table: str, after: bytes, count: int) -> int:
-        """Delete the pairs that `run` returns, by cursor position rather than by key, and return how many."""
+        """Delete up to `count` pairs after the key `after`, by cursor position and not by key; return how many."""
         return self._write("delete_run", table, after, count)
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
-        """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
+        """Atomically replace up to `count` pairs after the key `after` with `items`; on corruption, change nothing."""
         self._write("replace_run", table, after, count, items)
 
     @contextlib.contextmanager
@@ -179,7 +179,7 @@ class LmdbEngine(LmdbWriter):
             self.commit_without_journal()
 
     def commit_without_journal(self) -> None:
-        """Commit in LMDB itself, so that a program that reads the database before the journal sees the changes."""
+        """Commit in LMDB itself, so that the changes are visible to a program that has not replayed the journal."""
         if self._failed:
             raise self._failed_before()
         self._attempt(LmdbEngine._commit)
@@ -232,7 +232,7 @@ class LmdbEngine(LmdbWriter):
         super().close()
 
     def _write(self, name: str, *arguments: Any) -> int:
-        """Make one change and remember it if it changed something."""
+        """Make one change by calling `LmdbWriter`'s method `_<name>`, and remember it if it changed something."""
         operation = getattr(LmdbEngine, f"_{name}")
         if name in DELETIONS:
             count = self._attempt(LmdbEngine._count_freed, operation, *arguments)

@@ -8,10 +8,10 @@ never waits for a consumer.
 A follower whose window is full is *detached*. Once it has room it catches up from the feed's recent history or, from
 further back, by read requests with its own filter. A subscription to one stream then reads that stream by version.
 
-A follower gets no batch for events that it does not want, yet its checkpoint must advance past them. So its receive
-buffer (the queue that the application reads from) takes the position from `SharedFeed.published`, until an empty batch
-tells it that the follower is detached. `published` rises only after all batches up to it, including those empty ones,
-are in their receive buffers. So a checkpoint never passes an undelivered event.
+A follower gets no batch for events that it does not want, yet its checkpoint must advance past them. So while it is
+attached, its receive buffer (the queue that the application reads from) takes the position from `SharedFeed.published`.
+Detaching sends the buffer an empty batch, which ends that. `published` rises only after all batches up to it, including
+the empty ones, are in their receive buffers. So a checkpoint never passes an undelivered event.
 """
 
 import logging
@@ -101,10 +101,13 @@ class Follower:
     `version`: in a subscription to one stream, the version of the last delivered event.
     `head`: the partition's newest position when the subscription began, None until that is known.
 
-    A subscription to one stream selects its events by version at first. But a stream whose events have all expired
-    starts again at version 1, so that versions can repeat. Therefore it selects by position once the stream is known to
-    have reached `version` (`has_reached_version`). If the context has expired events, it then catches up by position
-    too (`reads_by_position`), as other subscriptions always do.
+    A subscription to one stream is given a version to start after, not a position, so it selects by version at first.
+    But versions can repeat: a stream whose events have all expired starts again at version 1. Two flags switch it to
+    positions, which never repeat:
+
+    - `has_reached_version`: the stream has had `version`, so all its events beyond `through` are wanted.
+    - `reads_by_position`: catch-up reads use positions too. It is set once the first flag is and a read reports expired
+      events. Other subscriptions have it from the start.
     """
 
     __slots__ = (

@@ -319,7 +319,7 @@ class Calls:
     ) -> OrderedRead:
         positions = self._positions(None if isinstance(after, datetime) else after)
         required = {} if at_least is None else read_token(at_least, self.origin)
-        if isinstance(after, str):  # unlike a plain position, a checkpoint must exist
+        if isinstance(after, str):  # The read must reach a checkpoint's positions; a plain position may lie ahead.
             required = {
                 partition: max(position, required.get(partition, 0)) for partition, position in positions.items()
             }
@@ -350,7 +350,8 @@ class Calls:
     ) -> StartPosition:
         """Return the start position of a subscription.
 
-        Below feature level `V0_3`, an ordered one always asks for a cut, so that it fails at once and not later.
+        A cluster below feature level `V0_3` cannot give cuts. An ordered subscription that will need them asks such a
+        cluster for one at its start, so that it fails at once and not later.
         """
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
@@ -421,7 +422,7 @@ class Calls:
         group = arguments.check_group(name)
         attempts = arguments.check_max_attempts(max_attempts)
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
-        # As a checkpoint, the position is checked to exist. A group cannot start beyond the newest event.
+        # A group cannot start beyond the newest event. Only checkpoints are checked, so a position becomes one.
         if type(after) is int:
             after = make_token(self.origin, self._positions(after))
         start_position = self.subscribe(after, types, prefix, timeout)
@@ -442,7 +443,10 @@ class Calls:
         return None
 
     def _seek_retained(self, after: object) -> Seek | None:
-        """Return the search that a context with retention needs for its start or for a checkpoint."""
+        """Return the search for the start position in a context with retention, where early events may have expired.
+
+        It finds the oldest retained event if `after` is None, and how far events have expired if it is a checkpoint.
+        """
         if self.origin.context not in self._routing.expiring:
             return None
         if after is None:

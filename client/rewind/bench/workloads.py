@@ -172,7 +172,7 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
 
 
 def count_events(store: Store) -> int:
-    """Return the context's event count: the sum of each partition's newest position, since positions have no holes."""
+    """Return the sum of the newest positions: the number of events, unless deletions or a split have left holes."""
     with store.subscribe(after=NOW) as subscription:
         pairs = subscription.checkpoint.rpartition("/")[2]  # A checkpoint is CLUSTER/CONTEXT/PARTITION:POSITION,…
     return sum(int(pair.partition(":")[2]) for pair in pairs.split(",") if pair)

@@ -69,7 +69,10 @@ def draw_plan(seed: int) -> Plan:
     operations: list[Operation] = []
     for number, disaster in enumerate([*sequence, None]):
         own_shape, shift_us = disasters.shape_of(shape, number), number * disasters.SPAN_US
-        own = _draw_faults(random, own_shape) + (disasters.draw_disaster(random, shape, disaster) if disaster else [])
+        own = _draw_faults(random, own_shape)
+        for fault in disasters.draw_disaster(random, shape, disaster) if disaster else ():
+            # It must come before the final checks, whose appends the next generation would repeat.
+            own.append(replace(fault, at_us=fault.at_us - (disasters.DURATION_US - DURATION_US)))
         faults += [replace(fault, at_us=fault.at_us + shift_us) for fault in own]
         for at_us, client, kind, arguments in _draw_operations(random, own_shape):
             operations.append(Operation(len(operations) + 1, at_us + shift_us, client, kind, arguments))

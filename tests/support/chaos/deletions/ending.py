@@ -81,7 +81,7 @@ class DeletionEnding:
             for partition in {log.partition for log in logs} - {CONTROL}
         }
         digests = {partition: bytes.fromhex(log[-1].digest) for partition, log in finals.items()}
-        checker = DeletionChecker({key: self.entries._history(digest) for key, digest in digests.items()}, calls)
+        checker = DeletionChecker({key: self.entries.history(digest) for key, digest in digests.items()}, calls)
         yield from checker.check_calls(self.contexts(calls))
         yield from checker.check_watermarks(*(self._operator.contexts[name] for name in RETENTIONS))
         for source, contents in self._contents.items():

@@ -37,6 +37,7 @@ SLICE_BYTES = 256 * 1024  # This much is copied or compared at once, which takes
 ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because even an empty one takes time.
 COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
 SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and delay its journal's syncs too.
+UNMAP_BYTES = 64 << 20  # Unmapping takes 20 ms per GB that was read, which must not add up until the switch.
 SPARE_PERCENT = 10  # The new file may need this much more than the live pages, because writes are repeated in it.
 RESERVES_KEPT = 2  # The file system keeps this many disk reserves free, so that the copy never stops appends.
 TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key.
@@ -68,12 +69,14 @@ class _Draft(LmdbWriter):
         count: int = getattr(self, f"_{change[0]}")(*change[1:])
         return count
 
-    def commit(self, *, sync: bool) -> None:
-        """Write the transaction's pages to the file, and begin the next."""
+    def commit(self, *, sync: bool, unmap: bool = False) -> None:
+        """Write the transaction's pages to the file, and begin the next. `unmap` releases the pages that were read."""
         self._cursors.clear()
         self._transaction.commit()
         if sync:
             self._environment.sync(True)
+        if unmap:  # LMDB maps the file anew, even if the size is the same.
+            self._environment.set_mapsize(self._environment.info()["map_size"])
         self._begin()
 
     def finish(self) -> None:
@@ -124,7 +127,7 @@ class FileDefragmentation:
         self._copied: dict[str, bytes] = {}  # This is the last key copied of each table that was begun.
         # This is the same for the second pass. In both, `TABLE_END` marks a finished table.
         self._compared: dict[str, bytes] = {}
-        self._uncommitted_bytes = self._unsynced_bytes = self._unchecked_bytes = 0
+        self._uncommitted_bytes = self._unsynced_bytes = self._unchecked_bytes = self._mapped_bytes = 0
         self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.
         with self._abandoning_on_error():
             self._check_not_moved()
@@ -220,6 +223,10 @@ class FileDefragmentation:
         if _rows_after(draft, table, after, slice_bytes) != expected:
             raise DefragmentationError(f"table {table} differs in the new file")
         self._compared[table] = expected[1]
+        self._mapped_bytes += _cost(expected[0])
+        if self._mapped_bytes >= UNMAP_BYTES:
+            draft.commit(sync=False, unmap=True)
+            self._mapped_bytes = 0
 
     def _repeat(self, draft: _Draft, change: Change) -> None:
         kind, table = change[:2]

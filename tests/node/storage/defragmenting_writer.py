@@ -74,6 +74,7 @@ def cut_power_at(disk: Path, step: int) -> None:
 def main(disk: Path, step: int) -> None:
     """Write and defragment until the process is killed or the power is cut."""
     defrag.SLICE_BYTES, defrag.COMMIT_BYTES, defrag.SYNC_BYTES = 128 << 10, 256 << 10, 512 << 10
+    defrag.UNMAP_BYTES = 256 << 10
     store = DataDirectory.open(disk / "data").store
     store.raise_format()
     store.create_partition(PARTITION)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 
+import psutil
 import pytest
 from planted.plant import Change, Plant, planted
 
@@ -27,6 +28,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(defrag, "SLICE_BYTES", 8 << 10)
     monkeypatch.setattr(defrag, "COMMIT_BYTES", 64 << 10)
     monkeypatch.setattr(defrag, "SYNC_BYTES", 256 << 10)
+    monkeypatch.setattr(defrag, "UNMAP_BYTES", 256 << 10)
     yield
     for thread in threading.enumerate():
         if thread.name == "close-deleted-file":
@@ -212,6 +214,20 @@ def test_the_new_file_and_the_journals_deletion_are_synced_before_the_rename_and
     run.switch("a", NOTE)
 
     assert steps == [True, (["data.mdb"], True), (["data.mdb"], False)]
+
+
+def test_little_of_the_new_file_is_mapped_when_the_switch_closes_it(directory: DataDirectory):
+    """Closing takes time in proportion to the mapped pages, which for a large file would cause elections."""
+    engine, file = directory.store.engine, directory.path / "shard-0.defrag" / "data.mdb"
+    engine.append("b", [(key(number), bytes(4000)) for number in range(1000, 5000)])
+    engine.commit()
+    run = engine.defragment()
+    while not run.work():
+        pass
+
+    [mapped_bytes] = [each.rss for each in psutil.Process().memory_maps() if each.path == str(file)]
+
+    assert mapped_bytes < file.stat().st_size / 2
 
 
 @pytest.mark.parametrize("lost", ["put", "delete", "delete_range"])

@@ -100,9 +100,10 @@ def _check_event(name: str, event: Event, ceiling: int, lifetimes: Lifetimes) ->
 
 
 def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, has_policy: bool) -> Iterator[Finding]:
-    """Check a subscription. `has_policy`: whether its context ever had a retention policy."""
+    """Check a subscription. `has_policy`: whether its context has had a retention policy in this cluster."""
     name, arguments, positions = history.name, history.arguments, dict(history.starts)
-    if arguments["after"] == "oldest" and any(positions.values()) and not has_policy:
+    skipped = [lifetimes[partition][position] for partition, position in positions.items() if position]
+    if arguments["after"] == "oldest" and not has_policy and any(each.expired == each.NEVER for each in skipped):
         yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, although no event is due")
     # A subscription to one stream starts at that stream's oldest event, so it skips what has expired before that.
     may_skip = arguments["skip_expired"] or bool(arguments["stream"])

@@ -77,16 +77,27 @@ def crowd(world: World, random: Random, seconds: float) -> Course:
     """Exhaust a node's file descriptors with connections. The node must report that and keep running."""
     (node,) = world.pick(random)
     pid = node.pid
-    begun_s = time.monotonic()
+    begun_s = grown_s = time.monotonic()
+    most_open = 0
     with crowded(world, node):
         world.note(f"a crowd takes the file descriptors of {node.name}")
         while _is_unreported(world, node, pid):
-            if time.monotonic() > begun_s + REPORT_S:
+            # On a busy machine the crowd grows slowly, and the node has nothing to report until it is large enough.
+            if (now_open := _open_descriptors(pid)) > most_open:
+                most_open, grown_s = now_open, time.monotonic()
+            if time.monotonic() > grown_s + REPORT_S:
                 world.cluster.breakdowns.append(f"{node.name} keeps clients out and does not say so")
                 break
             yield POLL_S
         yield max(0.0, begun_s + seconds - time.monotonic())
     world.note(f"the crowd at {node.name} is gone")
+
+
+def _open_descriptors(pid: int | None) -> int:
+    try:
+        return sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir())
+    except OSError:
+        return 0
 
 
 def _is_unreported(world: World, node: ChaosNode, pid: int | None) -> bool:

@@ -149,7 +149,9 @@ class DataPartition(Replica):
     @property
     def group_handler(self) -> GroupRequestHandler | None:
         """The handler of consumer group requests, while this replica leads."""
-        return None if self.raft.transferring or self._pruner is not None else self._group_handler
+        # The handler outlives a step-down until `follow_role`, later in the same turn.
+        is_available = self.leading and not self.raft.transferring and self._pruner is None
+        return self._group_handler if is_available else None
 
     # Appends.
 

@@ -10,6 +10,7 @@ from rewind_cluster.group_messages import (
     ClaimGroup,
     ClaimIs,
     DeleteGroup,
+    ListGroups,
     ResetGroup,
     SettledIs,
     SettleGroup,
@@ -470,3 +471,18 @@ def test_a_settlement_of_an_unapplied_claim_counts_as_a_heartbeat():
     now_us = GROUP_LEASE_US
 
     assert desk.is_alive((CONTEXT, GROUP))
+
+
+def test_a_listing_of_groups_in_the_turn_in_which_the_leader_steps_down_is_refused(cluster, client, partition):
+    leader = cluster.await_leader(partition)
+    replica = leader.state.touch(leader.state.replicas[partition])
+    assert replica.raft.transfer(None, cluster.now_us)
+
+    request = 1000
+    while replica.raft.led_term:
+        request += 1
+        client.send(leader, ListGroups(request, partition, CONTEXT, None, client.deadline_us))
+        cluster.turns(1)
+
+    answer, _ = client.await_message(lambda message: getattr(message, "request", 0) == request)
+    assert answer.code == Code.NOT_LEADER

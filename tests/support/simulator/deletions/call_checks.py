@@ -9,6 +9,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from histories.deletion_model import View, views_of
 from histories.uncompacted import LoggedEvent, events_of, records_of
@@ -34,18 +35,25 @@ class Observation:
     fits: Callable[[View], bool]
 
 
+class Start(NamedTuple):
+    """The time at which a call began, and the commit index then."""
+
+    at_us: int
+    floor: int
+
+
 @dataclass(slots=True)
 class Write:
     """An append or a deletion. `version` is that of its last event, if it was acknowledged.
 
-    `unforced_us` is the start of the call, if it is a deletion that must wait for consumer groups.
+    `unforced` is the start of the call, if it is a deletion that must wait for consumer groups.
     """
 
     stream: str
     expected: int
     events: Events
     deletion: DeletionRequest | None
-    unforced_us: int | None
+    unforced: Start | None
     version: int | None = None
     is_refused: bool = False
 

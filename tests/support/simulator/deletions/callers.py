@@ -33,7 +33,7 @@ from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.wire import ENCODER
 from simulator.clients.client_machine import ClientMachine
-from simulator.deletions.call_checks import CallHistory, Observation, Write
+from simulator.deletions.call_checks import CallHistory, Observation, Start, Write
 from simulator.deletions.commits import Commits
 from simulator.deletions.plans import TYPES
 from simulator.host import Host
@@ -159,7 +159,7 @@ class Caller:
 
     def remove(self, operation: Operation, calls: Calls) -> None:
         """Delete, truncate or erase, in the steps that a store takes."""
-        arguments, begun_us = operation.arguments, self.world.now_us
+        arguments = operation.arguments
         stream, tombstone, back = arguments["stream"], Tombstone(arguments["tombstone"]), arguments["back"]
         version = max(1, self.shared.versions[calls.origin.context, stream] - (back or 0))
         request = {
@@ -167,6 +167,7 @@ class Caller:
             Tombstone.TRUNCATED: DeletionRequest(tombstone, version),
             Tombstone.ERASED: DeletionRequest(tombstone, 1, None if back is None else [version]),
         }[tombstone]
+        start = Start(self.world.now_us, self.shared.commits.floor(calls.partition_of(stream)))
         force = arguments["force"] or tombstone is Tombstone.ERASED
         expected = self._expected(calls, stream, arguments["expected"])
         simulated = patch.multiple(deleting, now_us=lambda: self.machine.monotonic_us, urandom=self._random.randbytes)
@@ -186,16 +187,16 @@ class Caller:
                 self.check_error(f"operation {operation.number}", calls.origin.context, error)
                 return
             is_append = isinstance(call, Append)
-            record = self._recorder(calls, call, call.parts[0], None if force else begun_us) if is_append else None
+            record = self._recorder(calls, call, call.parts[0], None if force else start) if is_append else None
             self.start(call, partial(step, record))
 
         step(None, None)
 
     def _recorder(
-        self, calls: Calls, append: Append, part: tuple[str, int, Events], unforced_us: int | None = None
+        self, calls: Calls, append: Append, part: tuple[str, int, Events], unforced: Start | None = None
     ) -> Callable[[Call], None]:
         """Record an append that begins now, and return the function that records its answer."""
-        write = Write(*part, append.deletion, unforced_us)
+        write = Write(*part, append.deletion, unforced)
         self.shared.histories[calls.origin.context, append.partition].writes.append(write)
         return partial(self._written, calls.origin.context, write, self._observer(calls, append.partition))
 

@@ -9,10 +9,11 @@ A *ceiling* is the partition's commit index when a consumer saw something. No la
 * Pages of `read_all` are checked as one subscription.
 * A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.
   The same exceptions apply.
-* A deletion that is not forced removes no event that a group has yet to settle.
+* A deletion that is not forced removes no event that a group has yet to settle. The exception is a stream that
+  expires and begins again during the call, because a deletion names events by their versions.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -177,8 +178,21 @@ class GroupChecks:
                     yield Finding(WRONG_DELIVERY, f"{self._name} got {event} before it had settled {each}")
 
     def _check_unforced_deletions(self, partition: int, writes: Sequence[Write]) -> Iterator[Finding]:
-        unforced = {write.ids[0] for write in writes if (write.unforced_us or 0) > self._history.claimed_us[partition]}
-        for tombstone in (each for each in self._lifetimes[partition].values() if each.event.id in unforced):
+        own, claimed_us = self._lifetimes[partition].values(), self._history.claimed_us[partition]
+        floors = {
+            each.ids[0]: each.unforced.floor for each in writes if each.unforced and each.unforced.at_us > claimed_us
+        }
+        for tombstone in (each for each in own if each.event.id in floors):
             for each in self._unsettled(partition, tombstone.position - 1, tombstone.logged - 1):
-                if each.removed_by == tombstone.position:
+                if each.removed_by == tombstone.position and not _reuses_version(each, own, floors[tombstone.event.id]):
                     yield Finding(GROUP_MISSES, f"{tombstone} was not forced, and {self._name} had not settled {each}")
+
+
+def _reuses_version(new: Lifetime, lifetimes: Iterable[Lifetime], after: int) -> bool:
+    """Return whether retention has forgotten an event's stream after a log index, before the event was appended."""
+    return any(
+        old.event.stream == new.event.stream
+        and old.event.version >= new.event.version
+        and after < old.expired < new.logged
+        for old in lifetimes
+    )

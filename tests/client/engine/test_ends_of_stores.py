@@ -59,7 +59,7 @@ def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any
     given_up.done_lock = threading.Lock()
     given_up.done_lock.acquire()
     engine.run_in_core(lambda _: held.wait(WAIT_MAX_S))  # so that all go in one batch
-    engine._hand_over(given_up)
+    engine._enqueue(given_up)
     waiting = [in_a_thread(lambda: store.append("s", EVENT)) for _ in range(4)]
     while engine._in_flight_limit._entered < 6:
         time.sleep(0.005)

@@ -4,7 +4,7 @@ A *ceiling* is the partition's commit index when a consumer saw something. No la
 
 * A consumer gets events as they were logged, or erased if an erasure was committed.
 * A subscription gets each event once and in order, across its restarts. It misses one only if that was deleted, or if
-  it has expired and the subscription was told so or skips expired events. It is told so only if that is true.
+  it has expired and the subscription got `EventsDeleted` or skips expired events. It gets that error only then.
 * An ordered subscription gets the events of all partitions in the order of their timestamps.
 * Pages of `read_all` are checked as one subscription.
 * A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from simulator.faults import changes
 
 from rewind_node.core.node import SYNC_DELAY_US
@@ -84,3 +85,20 @@ def test_a_node_does_not_spin_when_its_delayed_writes_were_committed_by_other_wo
     world.wait(2 * SYNC_DELAY_US)
 
     assert node.deadline_us > node.state.now_us
+
+
+@pytest.mark.parametrize("gap_us", [0, 300_000])
+def test_a_node_reconnects_to_an_address_that_it_drops_and_wants_again(bootstrapped: Any, gap_us: int) -> None:
+    """Without a gap both happen in one turn, as when a repaired replica of partition 0 applies the map again."""
+    world, (host, other, _) = bootstrapped, bootstrapped.hosts[:3]
+    peers = host.node.state.peers
+    addresses = set(peers.dialled)
+    world.until(lambda: not host.busy)
+
+    peers.set_addresses(addresses - {other.peer_address})
+    if gap_us:
+        world.wait(gap_us)
+    peers.set_addresses(addresses)
+
+    assert not peers.is_up(other.node_id)
+    world.until(lambda: peers.is_up(other.node_id), limit_us=2_000_000)

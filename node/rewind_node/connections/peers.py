@@ -163,6 +163,7 @@ class Peers:
     def __init__(self) -> None:
         self.links: dict[str, Link] = {}
         self.dialled: set[str] = set()  # the addresses to connect to: those of all links except self links
+        self.closing: dict[str, Link] = {}  # links removed in this turn; the transport disconnects them after it
         self.routes: dict[bytes, str] = {}  # routing ID → node ID
         self.incarnations: dict[str, Incarnation] = {}  # node ID → incarnation, for the nodes that have dialled us
         self.reports: dict[str, PeerReport] = {}  # node ID → latest report, for the nodes in the map
@@ -178,11 +179,15 @@ class Peers:
         """Dial these addresses and no others."""
         wanted = {*addresses, *self._bulk_addresses()}
         for address in sorted(wanted - self.links.keys()):
-            self.links[address] = Link(address)
+            # A link that was removed in this turn keeps its connection, which will not be reported as up again.
+            self.links[address] = self.closing.pop(address, None) or Link(address)
             self.dialled.add(address)
         for address in self.links.keys() - wanted:
-            self._forget(self.links.pop(address))
-            self.dialled.discard(address)
+            link = self.links.pop(address)
+            self._forget(link)
+            if address in self.dialled:
+                self.dialled.remove(address)
+                self.closing[address] = link
 
     def met_self(self, link: Link) -> None:
         """Record that a link leads to this node itself."""

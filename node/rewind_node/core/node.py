@@ -389,6 +389,7 @@ class Node:
     def end_turn(self) -> None:
         """Do deferred work, update the replicas' deadlines, and detect leader changes."""
         state = self.state
+        state.peers.closing.clear()
         touched, state.touched = state.touched, {}
         seen, deadlines = state.leaders.seen, self.replicas.deadlines
         for partition, replica in touched.items():

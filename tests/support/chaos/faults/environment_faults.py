@@ -14,18 +14,23 @@ from random import Random
 from signal import SIGSTOP
 
 from chaos.faults.kinds import Course, Kind, World
-from chaos.nodes import ChaosNode
+from chaos.nodes import DESCRIPTORS, ChaosNode
 from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.transport.descriptor_reserve import FREE_MIN, RESERVE_SHARE
 
 POLL_S = 0.1
 REPORT_S = 10.0  # for a node to report that it refuses clients; it takes a second if nothing else is wrong
 CROWD = """
-import socket, sys
+import socket, sys, time
 crowd = []
 while True:
-    crowd.append(socket.create_connection((sys.argv[1], int(sys.argv[2]))))
-    crowd[-1].recv(1)
-"""  # waits for the node's greeting, so that connections are accepted one at a time
+    try:
+        crowd.append(socket.create_connection((sys.argv[1], int(sys.argv[2]))))
+        crowd[-1].recv(1)
+    except OSError:
+        time.sleep(0.1)
+"""  # waits for the node's greeting, so that connections are accepted one at a time, and for a node that is starting
+EXHAUSTED = DESCRIPTORS - DESCRIPTORS // RESERVE_SHARE - FREE_MIN  # with more open ones, a node must refuse clients
 
 
 def end_reader(world: World, random: Random, seconds: float) -> Course:
@@ -86,7 +91,8 @@ def crowd(world: World, random: Random, seconds: float) -> Course:
             if (now_open := _open_descriptors(pid)) > most_open:
                 most_open, grown_s = now_open, time.monotonic()
             if time.monotonic() > grown_s + REPORT_S:
-                world.cluster.breakdowns.append(f"{node.name} keeps clients out and does not say so")
+                if most_open > EXHAUSTED:  # Otherwise another fault has kept the crowd away.
+                    world.cluster.breakdowns.append(f"{node.name} keeps clients out and does not say so")
                 break
             yield POLL_S
         yield max(0.0, begun_s + seconds - time.monotonic())

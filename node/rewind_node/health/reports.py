@@ -3,7 +3,7 @@
 A report is sent every second, and at once when something changes that the others' health depends on.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.clock import microseconds
@@ -162,6 +162,16 @@ def check_compactions(state: State) -> None:
     ]
     if lines or "compaction" in state.warnings:
         set_warnings(state, "compaction", lines)
+
+
+def warn_of_undeletable(state: State, partitions: Collection[int]) -> None:
+    """Warn of old replicas that a corrupt page keeps in the database. Only an operator can resolve that."""
+    lines = [
+        f"a corrupt database page holds the old replica of partition {partition}, so this node can neither get a new "
+        "one nor remove deleted data: stop it, move its data directory away, and start it empty"
+        for partition in sorted(partitions)
+    ]
+    set_warnings(state, "database", lines)
 
 
 def check_timestamps(state: State) -> None:

@@ -73,11 +73,11 @@ class ReplicaDeletion:
     """
 
     def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
+        self.undeletable: set[int] = set()  # replicas whose remaining data is behind a corrupt page
         self._state = state
         self._withdraw = withdraw
         self._scheduled: dict[int, int] = {}  # replicas out of service, and when to delete them
         self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
-        self._stuck: set[int] = set()  # replicas whose remaining data cannot be deleted
         self._poll_us = 0
 
     def resume(self) -> None:
@@ -98,7 +98,7 @@ class ReplicaDeletion:
         if partition in self._scheduled:
             self._scheduled[partition] = state.now_us
         elif partition not in state.replicas and repair is None:
-            return partition in self._stuck
+            return partition in self.undeletable
         elif self._is_obsolete(partition) or (repair is not None and repair.unrepairable):
             self._schedule(partition, state.now_us)
             # The replica is scheduled now, so the second call takes one of the first two cases.
@@ -146,7 +146,7 @@ class ReplicaDeletion:
                 return
         except DamagedError as error:
             state.log.warning("the rest of a replica cannot be deleted", partition=partition, reason=str(error))
-            self._stuck.add(partition)
+            self.undeletable.add(partition)
         del self._scheduled[partition]
 
 

@@ -8,6 +8,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import Code
 from rewind_cluster.control_records import SettingChange
+from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_node.connections.peers import Incarnation
@@ -16,6 +17,7 @@ from rewind_node.health.status import status
 from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement import leader_transfer, replica_lifecycle
 from rewind_node.placement.controller import current_situation
+from rewind_node.storage import dropping
 from rewind_node.storage.layout import RAFT, U16
 
 
@@ -335,6 +337,26 @@ def test_a_replica_that_lost_its_vote_is_recreated_under_another_id(elastic, nam
     assert damaged.state.replicas[partition].raft.replica > lost
     assert voters(elastic, partition) == {"n1", "n2", "n3"}
     assert elastic.client().read("order-1", host=damaged, fresh=False) == ["a", "b"]
+
+
+def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreated(elastic, monkeypatch):
+    def fail(*_):
+        raise DamagedError("a page is damaged")
+
+    other, damaged, _ = elastic.hosts
+    elastic.turns(1000)
+    damaged.state.store.engine.delete(RAFT, [U16.pack(1)])
+    damaged.state.store.commit()
+    damaged.crash()
+    damaged.start()
+    monkeypatch.setattr(dropping, "delete_slice", fail)
+
+    (line,) = elastic.until(lambda: [each for each in status(other.state)["attention"] if "page" in each], 60_000)
+
+    assert "n2" in line
+    assert "holds the old replica of partition 1" in line
+    assert line.endswith("move its data directory away, and start it empty")
+    assert 1 not in damaged.state.replicas
 
 
 def test_a_node_that_stays_down_is_replaced_and_exits_when_it_returns(elastic):

@@ -39,6 +39,7 @@ READ_S = 5.0  # for the log reader to finish after its node has exited
 READER = ("/bin/cat",)
 QUARANTINE = "a replica is damaged and under quarantine"
 HOPELESS = "must be replaced under a new ID"  # in the message of a replica that cannot be repaired
+UNDELETABLE = re.compile(r"a corrupt database page holds the old replica of partition (\d+)")
 DISK_EXIT_CODES = frozenset({StorageError.exit_code})
 ABORTED = frozenset({-6, -7, -11})  # SIGABRT, SIGBUS, SIGSEGV: how LMDB crashes on corrupt pages
 CORRUPTION_EXIT_CODES = DISK_EXIT_CODES | ABORTED
@@ -337,7 +338,13 @@ class Cluster:
 
     def unrepairable(self, node: ChaosNode) -> set[int]:
         """Return the partitions whose replica on a node says that it must be replaced."""
-        return unrepairable_in(self.readiness_problem(node) or "")
+        return unrepairable_in(self.readiness_problem(node) or "") | self.undeletable(node)
+
+    def undeletable(self, node: ChaosNode) -> set[int]:
+        """Return the partitions of which a node says that it cannot get a replica until its disk is replaced."""
+        status = self.status_of(node) if node.running and not (node.stopped or node.spare) else None
+        rows = [row for row in status["nodes"] if row["name"] == node.name] if status else []
+        return {int(found[1]) for row in rows for line in row["warnings"] or () if (found := UNDELETABLE.search(line))}
 
     @staticmethod
     def quarantines(node: ChaosNode) -> list[str]:

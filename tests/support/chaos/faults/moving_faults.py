@@ -47,7 +47,8 @@ def expendable(world: World, random: Random) -> ChaosNode:
 
 
 def _one_is_lost(world: World) -> bool:
-    return any(node.lost for node in world.cluster.members)
+    """Return whether the corrupted node cannot start, or tells the operator to replace its disk."""
+    return any(node.lost or world.cluster.undeletable(node) for node in world.damaged if not node.spare)
 
 
 def _until(world: World, what: str, complaint: Callable[[Status], str]) -> Generator[float, None, bool]:
@@ -220,12 +221,13 @@ def _add_and_remove(world: World, random: Random, strikes: list[Strike]) -> Cour
         return
 
     def complaint(status: Status) -> str:
+        if _one_is_lost(world):  # The moves cannot end until that one is removed.
+            return ""
         return misplaced(status, world.cluster) or ("" if _holds(status, node) else f"{node.name} has no replica")
 
-    if not _one_is_lost(world):  # else nothing moves until that one is removed
-        yield from _strike(world, random, strikes, complaint)
-        if (yield from _until(world, f"the filling of {node.name}", complaint)):
-            world.note(f"{node.name} has its share")
+    yield from _strike(world, random, strikes, complaint)
+    if (yield from _until(world, f"the filling of {node.name}", complaint)) and not _one_is_lost(world):
+        world.note(f"{node.name} has its share")
     yield from _remove_one(world, random, strikes)
 
 

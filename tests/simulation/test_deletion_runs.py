@@ -78,6 +78,17 @@ def test_the_seeds_are_clean_and_exercise_deletions() -> None:
     assert [name for name in wanted if not counts[name]] == []
 
 
+ONCE_FAILED = {
+    "a repair of partition 0 drops a link and adds it again": 2_020_538,
+    "a leader answers in the turn in which it finds corruption": 2_100_426,
+}
+
+
+@pytest.mark.parametrize("name", ONCE_FAILED)
+def test_a_seed_that_once_failed_is_clean(name: str) -> None:
+    assert not run(draw_plan(ONCE_FAILED[name])).findings
+
+
 def test_the_seeds_have_every_operation_and_some_disasters() -> None:
     plans = [draw_plan(seed) for seed in range(FIRST_SEED, FIRST_SEED + 100)]
 

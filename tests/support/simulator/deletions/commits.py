@@ -1,9 +1,13 @@
 """The commit indexes of a world's partitions. They bound the states of a log that a client can have seen."""
 
 from collections import defaultdict
+from typing import TYPE_CHECKING
 
 from simulator.host import Host
 from simulator.world import World
+
+if TYPE_CHECKING:
+    from rewind_node.partition.replica import Replica
 
 
 class Commits:
@@ -13,10 +17,14 @@ class Commits:
         self._world = world
         self._floors: defaultdict[int, int] = defaultdict(int)
         self._ceilings: defaultdict[int, int] = defaultdict(int)
+        self._replicas: defaultdict[Host, dict[int, Replica]] = defaultdict(dict)
         world.turn_listeners.append(self._observe)
 
     def _observe(self, host: Host) -> None:
-        for partition, replica in host.node.state.replicas.items():
+        # A replica is remembered, because it can commit and answer in the very turn that takes it out of service.
+        replicas = self._replicas[host]
+        replicas.update(host.node.state.replicas)
+        for partition, replica in replicas.items():
             if replica.raft.commit > self._ceilings[partition]:
                 self._ceilings[partition] = replica.raft.commit
 

@@ -13,6 +13,7 @@ Corrupt data raises `rewind_cluster.errors.DamagedError` instead: that replica i
 """
 
 import errno
+from pathlib import Path
 from typing import ClassVar
 
 FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # The error numbers that mean a full disk.
@@ -57,3 +58,12 @@ class UnknownFormatError(StorageError):
     """The data has a format that this program does not know. It is *not* corruption, and nothing was changed."""
 
     exit_code = 6
+
+
+def disk_failure(error: OSError, path: Path) -> StorageFailedError:
+    """Translate the error of a write to `path`: a full disk, or another failure."""
+    if error.errno in FULL_CODES:
+        return StorageFullError(f"the disk of {path} is full: {error.strerror}; free some space and start again")
+    return StorageFailedError(
+        f"storage in {path} failed: {error.strerror}; check the disk and the permissions, then start again"
+    )

@@ -28,7 +28,7 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
-from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError
+from rewind_node.storage.errors import RESTORE, StorageFailedError, disk_failure
 
 JOURNAL_FILE = "journal"
 # A full journal forces an LMDB commit, which stalls the node for milliseconds; a larger one would stall it noticeably.
@@ -90,7 +90,7 @@ class Journal:
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, FILE_MODE)
             os.ftruncate(self._descriptor, size_bytes)
         except OSError as error:
-            raise self._failure(error) from error
+            raise disk_failure(error, self._path) from error
         self._clear()
         sync_directory(self._path.parent)
 
@@ -122,7 +122,7 @@ class Journal:
             self._write_at(self._end, record)
             os.fdatasync(self._descriptor)
         except OSError as error:
-            raise self._failure(error) from error
+            raise disk_failure(error, self._path) from error
         self._end += len(record)
         self.records += 1
         return True
@@ -150,22 +150,13 @@ class Journal:
                 self._write_at(offset, bytes(min(PAGE_BYTES, self._size_bytes - offset)))
             os.fsync(self._descriptor)
         except OSError as error:
-            raise self._failure(error) from error
+            raise disk_failure(error, self._path) from error
         self._generation = int.from_bytes(os.urandom(RANDOM_BYTES))
         self._generations_left = TAGGED_GENERATIONS
 
     def _write_at(self, offset: int, data: bytes | bytearray) -> None:
         if os.pwrite(self._descriptor, data, offset) != len(data):
             raise OSError(errno.ENOSPC, "a write was cut short")
-
-    def _failure(self, error: OSError) -> StorageFailedError:
-        if error.errno in FULL_CODES:
-            return StorageFullError(
-                f"the disk of {self._path} is full: {error.strerror}; free some space and start again"
-            )
-        return StorageFailedError(
-            f"storage in {self._path} failed: {error.strerror}; check the disk and the permissions, then start again"
-        )
 
 
 def read_journal(directory: Path, state: JournalState) -> list[bytes]:

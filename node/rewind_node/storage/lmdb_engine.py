@@ -30,6 +30,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.defrag import FileDefragmentation, close_in_background
 from rewind_node.storage.errors import StorageError, StorageFailedError
 from rewind_node.storage.journal import (
+    FILE_MODE,
     JOURNAL_BYTES,
     JOURNAL_FILE,
     NO_JOURNAL,
@@ -42,6 +43,7 @@ from rewind_node.storage.lmdb_reader import (
     DATA_FILE,
     JOURNAL_KEY,
     JOURNAL_TABLE,
+    LOCK_FILE,
     as_storage_error,
     open_environment,
     pack_journal_state,
@@ -55,9 +57,7 @@ FREED_PAGES_MAX = 256
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
 VALUES_WRITTEN = ("append_again", "put")  # The kinds of change that can hold many or large values.
 OWN_PAGES = 3  # Pages that belong to no table of the store: LMDB's two meta pages, and that of the journal's table.
-LOCK_FILE = "lock.mdb"
 DRAFT_MAP_GROWTH = 4  # The map of a defragmentation is this many times the engine's, because it cannot grow.
-FILE_MODE = 0o600  # Only the owner may read events.
 
 
 class LmdbEngine(LmdbWriter):

@@ -5,6 +5,7 @@ not see the commits that only the journal has; `offline_reader` adds those.
 """
 
 import errno
+import os
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -16,8 +17,8 @@ import lmdb
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.storage.disk_reserve import DiskReserve
-from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError
-from rewind_node.storage.journal import JournalState
+from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError, disk_failure
+from rewind_node.storage.journal import FILE_MODE, JournalState
 from rewind_node.storage.layout import seal, unseal
 from rewind_node.storage.lmdb_pages import holds_all_pages
 from rewind_node.storage.tables import Pair
@@ -35,6 +36,8 @@ CORRUPTION_ERRORS = (
     lmdb.InvalidError,
 )
 DATA_FILE = "data.mdb"
+LOCK_FILE = "lock.mdb"
+LOCK_BYTES = 8192  # LMDB needs this much for its default number of readers.
 # The binding also includes LMDB 1.0. With its larger page header, each piece of an entry (see `log_pieces`) would take
 # two pages.
 LMDB_MAJOR = 0
@@ -239,6 +242,8 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
         raise StorageFailedError(f"{file} is empty; {RESTORE}")
     if not file.exists():
         options["lib_version"] = LMDB_MAJOR  # An existing file records its own version.
+    if options.get("lock", True):
+        _allocate_lock_file(path)
     try:
         environment = lmdb.open(str(path), max_dbs=TABLES_MAX, **options)  # type: ignore[arg-type] # each caller's are literal
     except lmdb.InvalidError as error:
@@ -248,6 +253,18 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
         raise failure if isinstance(failure, StorageFailedError) else StorageFailedError(str(failure)) from error
     _check_length(environment, path)
     return environment
+
+
+def _allocate_lock_file(path: Path) -> None:
+    """Give the lock file its disk blocks. LMDB would map it with holes, which on a full disk raises SIGBUS."""
+    try:
+        descriptor = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, FILE_MODE)
+        try:
+            os.posix_fallocate(descriptor, 0, LOCK_BYTES)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise disk_failure(error, path) from error
 
 
 def _check_length(environment: lmdb.Environment, path: Path) -> None:

@@ -13,7 +13,8 @@ from random import Random
 import pytest
 from chaos import disks
 
-from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.data_directory import SHARD, DataDirectory
+from rewind_node.storage.lmdb_reader import LOCK_FILE
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -21,6 +22,11 @@ import defragmenting_writer as writer
 
 KILLS = int(os.environ.get("DEFRAG_KILLS", "3"))
 KILLS_PER_STORE = 5  # A store that kept growing would soon be killed before each switch.
+OPEN = """
+import pathlib, sys
+from rewind_node.storage.data_directory import DataDirectory
+DataDirectory.open(pathlib.Path(sys.argv[1]))
+"""
 POWER_CUT_STEPS = 10  # These reach from the deletion of the old journal to the first commit into the new one.
 
 
@@ -75,3 +81,21 @@ def test_nothing_is_lost_when_the_power_is_cut_at_any_step_of_the_switch(disk: d
         switched = assert_nothing_is_lost(disk.path, int(lines[-1]))
         outcomes.append("old file" if not switched else "new file" if switched == int(lines[-1]) else "later commits")
     assert list(dict.fromkeys(outcomes)) == ["old file", "new file", "later commits"]
+
+
+@pytest.mark.xdist_group("mounts")
+def test_a_full_disk_is_reported_if_a_power_cut_has_left_the_lock_file_empty(disk: disks.LoopDisk):
+    """A defragmentation creates that file anew. LMDB maps it, and writing to a hole in it raised SIGBUS."""
+    path = disk.path / "node"
+    DataDirectory.open(path).close()
+    os.truncate(path / SHARD / LOCK_FILE, 0)
+    os.sync()
+    disk.fill(0)
+
+    command = [sys.executable, "-c", OPEN, str(path)]
+    opened = subprocess.run(command, capture_output=True, text=True, check=False)
+    disk.free()
+
+    assert opened.returncode == 1
+    assert "StorageFullError: the disk of" in opened.stderr
+    DataDirectory.open(path).close()

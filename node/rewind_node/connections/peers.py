@@ -234,7 +234,7 @@ class Peers:
 
     def down(self, address: str) -> str | None:
         """Record that a link dropped, and return the ID of the node whose messages it carried, if any."""
-        link = self.links.get(address)
+        link = self.links.get(address) or self.closing.get(address)
         if link is None:
             return None
         link.up = False

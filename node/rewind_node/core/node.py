@@ -205,7 +205,7 @@ class Node:
 
     def link_up(self, address: str) -> None:
         """Handle an outgoing connection that has come up."""
-        link = self.state.peers.links.get(address)
+        link = self.state.peers.links.get(address) or self.state.peers.closing.get(address)
         if link is not None:
             link.up = True
             self.peer_protocol.hello(link)

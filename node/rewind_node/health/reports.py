@@ -167,8 +167,9 @@ def check_compactions(state: State) -> None:
 def warn_of_undeletable(state: State, partitions: Collection[int]) -> None:
     """Warn of old replicas that a corrupt page keeps in the database. Only an operator can resolve that."""
     lines = [
-        f"a corrupt database page holds the old replica of partition {partition}, so this node can neither get a new "
-        "one nor remove deleted data: stop it, move its data directory away, and start it empty"
+        f"its old replica of partition {partition} cannot be deleted, because a database page is corrupt; it cannot "
+        "get that partition again, and keeps deleted data: add a node, remove this one with `rewind node remove`, and "
+        "stop it when its other partitions have moved"
         for partition in sorted(partitions)
     ]
     set_warnings(state, "database", lines)

@@ -87,7 +87,7 @@ class LmdbEngine(LmdbWriter):
 
     @classmethod
     def open(cls, path: Path, map_bytes: int = MAP_BYTES) -> "LmdbEngine":
-        """Open or create the environment in directory `path`. The caller must hold the directory's lock."""
+        """Open or create the environment in the existing directory `path`, whose lock the caller must hold."""
         environment = _open_for_writing(path, map_bytes)
         try:
             sync_directory(path)

@@ -260,11 +260,13 @@ def _allocate_lock_file(path: Path) -> None:
     try:
         descriptor = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, FILE_MODE)
         try:
-            os.posix_fallocate(descriptor, 0, LOCK_BYTES)
+            if os.fstat(descriptor).st_blocks * 512 < LOCK_BYTES:  # A full XFS may refuse even blocks that exist.
+                os.posix_fallocate(descriptor, 0, LOCK_BYTES)
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise disk_failure(error, path) from error
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # Some file systems cannot allocate in advance.
+            raise disk_failure(error, path) from error
 
 
 def _check_length(environment: lmdb.Environment, path: Path) -> None:

@@ -17,7 +17,6 @@ from rewind_node.health.status import status
 from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement import leader_transfer, replica_lifecycle
 from rewind_node.placement.controller import current_situation
-from rewind_node.storage import dropping
 from rewind_node.storage.layout import RAFT, U16
 
 
@@ -349,14 +348,21 @@ def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreat
     damaged.state.store.commit()
     damaged.crash()
     damaged.start()
-    monkeypatch.setattr(dropping, "delete_slice", fail)
+    monkeypatch.setattr(type(damaged.state.store), "drop_partition", fail)
 
     (line,) = elastic.until(lambda: [each for each in status(other.state)["attention"] if "page" in each], 60_000)
 
-    assert "n2" in line
-    assert "holds the old replica of partition 1" in line
-    assert line.endswith("move its data directory away, and start it empty")
+    assert "its old replica of partition 1 cannot be deleted" in line
+    assert line.endswith("stop it when its other partitions have moved")
     assert 1 not in damaged.state.replicas
+
+    knock(elastic, "n4")
+    operate(elastic, "node remove", node="n2")
+    elastic.until(lambda: all("n2" not in voters(elastic, partition) for partition in (2, 3)))
+    damaged.crash()
+    elastic.until(lambda: damaged.node_id in other.state.map.removed, 60_000)
+
+    assert all(voters(elastic, partition) == {"n1", "n3", "n4"} for partition in range(4))
 
 
 def test_a_node_that_stays_down_is_replaced_and_exits_when_it_returns(elastic):

@@ -91,8 +91,10 @@ def crowd(world: World, random: Random, seconds: float) -> Course:
             if (now_open := _open_descriptors(pid)) > most_open:
                 most_open, grown_s = now_open, time.monotonic()
             if time.monotonic() > grown_s + REPORT_S:
-                if most_open > EXHAUSTED:  # Otherwise another fault has kept the crowd away.
+                if most_open > EXHAUSTED:
                     world.cluster.breakdowns.append(f"{node.name} keeps clients out and does not say so")
+                else:
+                    world.note(f"missed, because {node.name} had only {most_open} descriptors open")
                 break
             yield POLL_S
         yield max(0.0, begun_s + seconds - time.monotonic())

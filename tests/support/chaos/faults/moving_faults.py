@@ -47,7 +47,7 @@ def expendable(world: World, random: Random) -> ChaosNode:
 
 
 def _one_is_lost(world: World) -> bool:
-    """Return whether the corrupted node cannot start, or tells the operator to replace its disk."""
+    """Return whether the corrupted node cannot start, or tells the operator to replace it."""
     return any(node.lost or world.cluster.undeletable(node) for node in world.damaged if not node.spare)
 
 

@@ -9,7 +9,6 @@ there. A second pass compares the two files. Nothing here writes to the old file
 
 import os
 import shutil
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ from rewind_node.storage.lmdb_reader import (
     JOURNAL_KEY,
     JOURNAL_TABLE,
     as_storage_error,
+    close_in_background,
     open_environment,
     pack_journal_state,
 )
@@ -46,11 +46,6 @@ TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key.
 def draft_path(shard: Path) -> Path:
     """Return the folder of the new file that will replace the one in `shard`."""
     return shard.with_name(shard.name + DRAFT_SUFFIX)
-
-
-def close_in_background(environment: lmdb.Environment) -> None:
-    """Close a deleted file in a thread, because freeing its blocks takes 0.1 s per GB."""
-    threading.Thread(target=environment.close, name="close-deleted-file").start()
 
 
 def check_room(path: Path, needed_bytes: int) -> None:

@@ -27,7 +27,7 @@ from typing import Any
 import lmdb
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.defrag import FileDefragmentation, close_in_background
+from rewind_node.storage.defrag import FileDefragmentation
 from rewind_node.storage.errors import StorageError, StorageFailedError
 from rewind_node.storage.journal import (
     FILE_MODE,
@@ -45,6 +45,7 @@ from rewind_node.storage.lmdb_reader import (
     JOURNAL_TABLE,
     LOCK_FILE,
     as_storage_error,
+    close_in_background,
     open_environment,
     pack_journal_state,
 )

@@ -6,6 +6,7 @@ not see the commits that only the journal has; `offline_reader` adds those.
 
 import errno
 import os
+import threading
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -46,6 +47,7 @@ JOURNAL_KEY = b"state"
 JOURNAL_STATE = Struct(">QI")
 # LMDB reports a write that a full disk cut short as EIO. With less free space than this, EIO means a full disk.
 FULL_BYTES = 1 << 20
+CLOSING_THREAD = "close-deleted-file"
 
 
 class TableHandles(dict[str, Any]):
@@ -243,6 +245,7 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
     if not file.exists():
         options["lib_version"] = LMDB_MAJOR  # An existing file records its own version.
     if options.get("lock", True):
+        _wait_until_closed()
         _allocate_lock_file(path)
     try:
         environment = lmdb.open(str(path), max_dbs=TABLES_MAX, **options)  # type: ignore[arg-type] # each caller's are literal
@@ -253,6 +256,18 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
         raise failure if isinstance(failure, StorageFailedError) else StorageFailedError(str(failure)) from error
     _check_length(environment, path)
     return environment
+
+
+def close_in_background(environment: lmdb.Environment) -> None:
+    """Close a deleted file in a thread, because freeing its blocks takes 0.1 s per GB."""
+    threading.Thread(target=environment.close, name=CLOSING_THREAD).start()
+
+
+def _wait_until_closed() -> None:
+    """Wait for `close_in_background`: a new file can get a freed inode number that the binding still counts as open."""
+    for thread in threading.enumerate():
+        if thread.name == CLOSING_THREAD:
+            thread.join()
 
 
 def _allocate_lock_file(path: Path) -> None:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -15,6 +16,7 @@ from rewind_node.storage import defrag, lmdb_engine
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.disk_reserve import DiskReserve
 from rewind_node.storage.errors import DefragmentationError, NoRoomError, StorageFailedError
+from rewind_node.storage.lmdb_reader import CLOSING_THREAD, close_in_background
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.tables import Defragmentation, Tables
 
@@ -31,7 +33,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(defrag, "UNMAP_BYTES", 256 << 10)
     yield
     for thread in threading.enumerate():
-        if thread.name == "close-deleted-file":
+        if thread.name == CLOSING_THREAD:
             thread.join()
 
 
@@ -268,6 +270,20 @@ def test_a_repair_abandons_the_run_and_the_next_run_succeeds(directory: DataDire
         run.work()
     finish(engine.defragment())
     assert files_with_word(directory.path) == []
+
+
+def test_a_run_begins_only_when_the_last_deleted_file_is_closed(directory: DataDirectory):
+    class SlowFile:
+        is_closed = False
+
+        def close(self):
+            time.sleep(0.1)
+            self.is_closed = True
+
+    close_in_background(slow := SlowFile())
+    directory.store.engine.defragment().abandon()
+
+    assert slow.is_closed
 
 
 def test_rows_behind_a_corrupt_key_are_not_lost_silently(tmp_path: Path):

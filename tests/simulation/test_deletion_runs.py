@@ -81,6 +81,7 @@ def test_the_seeds_are_clean_and_exercise_deletions() -> None:
 ONCE_FAILED = {
     "a repair of partition 0 drops a link and adds it again": 2_020_538,
     "a leader answers in the turn in which it finds corruption": 2_100_426,
+    "a recovery loses the deletion of a context in partition 0 only": 2_102_554,
 }
 
 

@@ -180,7 +180,7 @@ class Peers:
         wanted = {*addresses, *self._bulk_addresses()}
         for address in sorted(wanted - self.links.keys()):
             # A link that was removed in this turn keeps its connection, which will not be reported as up again.
-            self.links[address] = self.closing.pop(address, None) or Link(address)
+            self.links[address] = self.closing.pop(address, Link(address))
             self.dialled.add(address)
         for address in self.links.keys() - wanted:
             link = self.links.pop(address)

@@ -85,7 +85,7 @@ def test_nothing_is_lost_when_the_power_is_cut_at_any_step_of_the_switch(disk: d
 
 @pytest.mark.xdist_group("mounts")
 def test_a_full_disk_is_reported_if_a_power_cut_has_left_the_lock_file_empty(disk: disks.LoopDisk):
-    """A defragmentation creates that file anew. LMDB maps it, and writing to a hole in it raised SIGBUS."""
+    """A defragmentation recreates that file. LMDB maps it, and a write to an unallocated block raises SIGBUS."""
     path = disk.path / "node"
     DataDirectory.open(path).close()
     os.truncate(path / SHARD / LOCK_FILE, 0)

@@ -109,13 +109,15 @@ class Defragmenter:
         """Record the timestamp up to which each log is compacted, before the next compaction removes that entry."""
         for partition, replica in self._state.replicas.items():
             if replica.compacted and self._compacted_times.get(partition, ())[:2] != (replica, replica.compacted):
-                with suppress(DamagedError):  # The background scrub of the log finds the damage too.
-                    self._compacted_times[partition] = replica, replica.compacted, self._read_timestamp(replica)
+                self._state.touch(replica).guard(self._track_compaction, replica)
 
-    def _read_timestamp(self, replica: Replica) -> int:
-        """Return the timestamp of the snapshot at `compacted`, or 0 if a gap has replaced it."""
+    def _track_compaction(self, replica: Replica) -> None:
+        """Record the timestamp of the snapshot at `compacted`, or 0 if a gap has replaced it.
+
+        Raises `DamagedError`. No run would count for this replica then, so its repair cannot wait for the scrub.
+        """
         entry = Entry.decode(self._state.store.entry(replica.partition, replica.compacted))
-        return 0 if entry.is_gap else entry.timestamp
+        self._compacted_times[replica.partition] = replica, replica.compacted, 0 if entry.is_gap else entry.timestamp
 
     def poll(self, files: Collection[FilesReport], *, is_compacting: bool) -> None:
         """Start a run if one is due. `files` are this node's reports for the partitions whose deletions wait."""

@@ -228,8 +228,11 @@ class Verdict:
     def _unwell(self) -> Iterator[str]:
         """Yield the members that are not ready or report a problem."""
         cluster_map = newest_map(self._world)
+        if cluster_map is None:
+            yield "partition 0 has no leader"
+            return
         for host in self._world.hosts:
-            if host.node is None or cluster_map is None or host.node_id not in cluster_map.nodes:
+            if host.node is None or host.node_id not in cluster_map.nodes:
                 continue
             lines = attention(host)
             # Timestamps never go back, so a warning about those that a clock jump has left ahead is right and stays.

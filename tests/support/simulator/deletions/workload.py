@@ -24,7 +24,6 @@ from simulator.deletions.consumer_checks import GroupChecks, GroupHistory, Subsc
 from simulator.deletions.consumers import Consumer, Follower, Member, Scanner
 from simulator.deletions.plans import KINDS, STREAMS
 from simulator.disasters.logs import Logs, committed_logs
-from simulator.faults.elastic import newest_map
 from simulator.findings import SURPRISE, Finding
 from simulator.host import Host
 from simulator.leaderships import Leaderships
@@ -145,14 +144,14 @@ class DeletionWorkload(Workload):
     def check_own_contexts(self, logs: list[StoredLog]) -> tuple[list[Finding], list[StoredLog]]:
         """Check the contexts with deletions. Return the findings, and the logs without those contexts' records."""
         committed = committed_logs(self._world)
-        contexts = self._contexts(committed[CONTROL])
+        contexts, dropped = self._contexts(committed[CONTROL])
         findings = [Finding(SURPRISE, text) for text in self._shared.surprises]
         for context, policies in contexts.items():
-            findings += self._check_context(context, policies, committed)
+            findings += self._check_context(context, policies, committed, is_dropped=context in dropped)
         return findings, [_without(log, set(contexts)) for log in logs]
 
-    def _contexts(self, control_log: Sequence[Entry]) -> dict[int, list[Retention]]:
-        """Return the numbers that the context has had, with the policies that may act in this cluster."""
+    def _contexts(self, control_log: Sequence[Entry]) -> tuple[dict[int, list[Retention]], set[int]]:
+        """Return the context's numbers, each with the policies that may act in this cluster, and the deleted ones."""
         record = self._world.bootstrap_record
         cluster_map = ClusterMap(record)
         # A recovery ends all policies, because it may have lost a change of them.
@@ -165,13 +164,14 @@ class DeletionWorkload(Workload):
                 if context.name == CONTEXT or context.name.startswith("recovered-"):
                     policies, policy = contexts.setdefault(number, []), cluster_map.retentions.get(number)
                     policies += [policy] if policy and policy != before.get(number) and entry.index > first else []
-        return contexts
+        return contexts, set(cluster_map.deleted_at)
 
-    def _check_context(self, context: int, policies: list[Retention], committed: Logs) -> Iterator[Finding]:
+    def _check_context(
+        self, context: int, policies: list[Retention], committed: Logs, *, is_dropped: bool
+    ) -> Iterator[Finding]:
         world, tally = self._world, self._world.tally
         logs = {partition: log for partition, log in committed.items() if partition != CONTROL}
         histories = {partition: self._shared.histories[context, partition] for partition in logs}
-        is_dropped = context in newest_map(world).deleted_at
         tally["contexts deleted"] += is_dropped
         for partition, log in logs.items():
             inherited = world.bootstrap_record.fork_index(partition)

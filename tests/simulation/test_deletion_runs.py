@@ -84,6 +84,7 @@ ONCE_FAILED = {
     "a recovery loses the deletion of a context in partition 0 only": 2_102_554,
     "partition 0 loses its leader during the last checks": 2_102_831,
     "the entry up to which a log is compacted is corrupt": 2_103_216,
+    "a group's waiting events expire, and then their stream is truncated": 2_105_252,
 }
 
 

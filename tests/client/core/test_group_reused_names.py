@@ -13,7 +13,7 @@ import pytest
 from rewind.core.feed import Batch
 from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
 from rewind.core.groups.requests import _backlog_gap
-from rewind.core.groups.window import BacklogGap
+from rewind.core.groups.window import BacklogGap, Missing
 from rewind.core.request_types import StreamChunk
 from rewind.core.rows import Filter
 from rewind.events import Event
@@ -110,3 +110,11 @@ def test_each_event_that_is_left_is_delivered_once_and_in_order(first_seed: int)
         for stream in STREAMS:
             positions = [event.position for event in run.delivered if event.stream == stream]
             assert positions == sorted(set(positions)), seed
+
+
+@pytest.mark.parametrize(("expired", "cause"), [(15, Missing.DELETED), (16, Missing.EXPIRED)])
+def test_a_truncation_does_not_hide_that_a_backlog_has_expired(expired: int, cause: Missing) -> None:
+    backlog = Backlog("a", 3, 4, position=16, exact=True)
+    chunk = StreamChunk([], 40, False, version=15, first_version=13, truncated=13, expired=expired)
+
+    assert _backlog_gap(backlog, chunk) == BacklogGap(cause, 13, expired + 1)

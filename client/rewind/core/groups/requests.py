@@ -261,7 +261,9 @@ def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
         return BacklogGap(Missing.EXPIRED, chunk.first_version, chunk.expired + 1, chunk.version)
     if backlog.version >= chunk.first_version:
         return None
-    cause = Missing.DELETED if chunk.first_version == chunk.truncated else Missing.EXPIRED
+    # Events that are both expired and truncated may have expired first, which the group must not miss silently.
+    has_expired = backlog.position <= chunk.expired or chunk.first_version != chunk.truncated
+    cause = Missing.EXPIRED if has_expired else Missing.DELETED
     return BacklogGap(cause, chunk.first_version, max(backlog.position, chunk.expired + 1))
 
 

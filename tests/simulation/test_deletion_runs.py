@@ -85,6 +85,7 @@ ONCE_FAILED = {
     "partition 0 loses its leader during the last checks": 2_102_831,
     "the entry up to which a log is compacted is corrupt": 2_103_216,
     "a group's waiting events expire, and then their stream is truncated": 2_105_252,
+    "the disk fails in the switch of a defragmentation, which is durable": 2_105_916,
 }
 
 

@@ -52,6 +52,10 @@ class _Defragmentation(MemoryDefragmentation):
         self._written_before = len(engine.written)
 
     def switch(self, table: str, items: Sequence[Pair]) -> None:
-        super().switch(table, items)
-        self._remembering.written[: self._written_before] = self._copied
-        self._remembering.defragmentations += 1
+        try:
+            super().switch(table, items)
+        finally:
+            # A commit that fails may be durable. One rename both publishes `items` and drops the old file.
+            if all(self._remembering.get(table, key) == value for key, value in items):
+                self._remembering.written[: self._written_before] = self._copied
+                self._remembering.defragmentations += 1

@@ -86,6 +86,7 @@ ONCE_FAILED = {
     "the entry up to which a log is compacted is corrupt": 2_103_216,
     "a group's waiting events expire, and then their stream is truncated": 2_105_252,
     "the disk fails in the switch of a defragmentation, which is durable": 2_105_916,
+    "clients use a context whose deletion a recovery has lost in partition 0": 2_108_982,
 }
 
 

@@ -12,7 +12,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from histories.uncompacted import deleted_by, records_of
+from histories.uncompacted import deleted_by
 
 from rewind.core.requests import Request
 from rewind.engine.old_tokens import OldTokens
@@ -20,10 +20,8 @@ from rewind.errors import StaleCheckpoint
 from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.clock import microseconds
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.deletion.records import unpack_watermark
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.names import CONTROL
-from rewind_cluster.records import RecordKind
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.recovery.preparation import prepare_recovery
 from rewind_node.storage.prepared import Recovery, stored_bootstrap_record
@@ -31,6 +29,7 @@ from simulator.disasters.logs import (
     Logs,
     committed_logs,
     common_length,
+    deleted_before_recovery,
     last_position,
     log_until,
     open_store,
@@ -77,7 +76,7 @@ class ForkChecks:
             yield from self._check_fork_point(partition)
             yield from self._check_new_entries(partition)
         yield from self._check_context_numbers()
-        refused = self._contexts_whose_deletion_was_lost()
+        refused = deleted_before_recovery(self._record, self._inherited)
         for old in self._past:
             for context in self._map.contexts:
                 if context not in refused:
@@ -126,14 +125,6 @@ class ForkChecks:
             context = self._map.contexts.get(number)
             if context is None or not context.name.startswith("recovered-"):
                 yield Finding(CONTEXT_REUSED, f"the inherited events of context {number} now belong to {context}")
-
-    def _contexts_whose_deletion_was_lost(self) -> set[int]:
-        """Return the contexts that a data partition has deleted. A recovery may have kept them in partition 0."""
-        if not self._record.lineage.source.recovered:
-            return set()
-        entries = (entry for partition, log in self._inherited.items() if partition != CONTROL for entry in log)
-        records = (record for entry in entries for record in records_of(entry, RecordKind.WATERMARK))
-        return {mark.context for mark in (unpack_watermark(record.payload) for record in records) if mark.deleted_at}
 
     # Old checkpoints.
 

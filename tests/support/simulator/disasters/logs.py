@@ -5,10 +5,13 @@ from contextlib import suppress
 
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.repository import MemoryRepository
+from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.names import CONTROL
 from rewind_node.exits import UsageError
+from rewind_node.partition.entry_compaction import watermarks_of
 from rewind_node.recovery.log_report import held_partitions
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
@@ -57,6 +60,14 @@ def committed_logs(world: World) -> Logs:
         replicas = [replica for host in world.hosts if (replica := world.replica(host, partition))]
         logs[partition] = max((read_log(world, each.store, partition)[: each.applied] for each in replicas), key=len)
     return logs
+
+
+def deleted_before_recovery(record: BootstrapRecord, logs: Logs) -> set[int]:
+    """Return the contexts that a data partition had deleted before a recovery. Partition 0 may still list them."""
+    if record.lineage is None or not record.lineage.source.recovered:
+        return set()
+    inherited = (log[: record.fork_index(partition)] for partition, log in logs.items() if partition != CONTROL)
+    return {mark.context for log in inherited for entry in log for mark in watermarks_of(entry) if mark.deleted_at}
 
 
 def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:

@@ -87,6 +87,7 @@ ONCE_FAILED = {
     "a group's waiting events expire, and then their stream is truncated": 2_105_252,
     "the disk fails in the switch of a defragmentation, which is durable": 2_105_916,
     "clients use a context whose deletion a recovery has lost in partition 0": 2_108_982,
+    "partition 0 hands over its leadership as the last backup ends": 2_119_465,
 }
 
 

@@ -6,17 +6,18 @@ from histories.gone_before import NOT_GONE, find_remains, gone_events
 
 from rewind_cluster.backups.layout import unpack_header
 from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.names import CONTROL
 from simulator.disasters.backup_checks import chains_of
 from simulator.disasters.logs import Logs, restored_store
-from simulator.faults.elastic import newest_map
 from simulator.findings import Finding
 from simulator.world import World
 
 
-def check_chains(world: World, files: Mapping[str, bytes], committed: Logs) -> Iterator[Finding]:
+def check_chains(
+    world: World, cluster_map: ClusterMap, files: Mapping[str, bytes], committed: Logs
+) -> Iterator[Finding]:
     """Restore each chain that should lack some events, because its files are encrypted, and search the logs."""
-    cluster_map = newest_map(world)
     logs = {partition: log for partition, log in committed.items() if partition != CONTROL}
     for chain in chains_of(files, cluster_map.cluster_id):
         if chain.until_us is None:

@@ -34,7 +34,7 @@ from simulator.disasters.plans import (
 )
 from simulator.disasters.procedures import OldCluster, Operator
 from simulator.disasters.remains import Remains
-from simulator.faults.elastic import newest_map
+from simulator.faults.elastic import await_map
 from simulator.findings import HALF_COPIED, TWO_HISTORIES, TWO_LEADERS, Finding, of_exception
 from simulator.host import Host
 from simulator.plan import Plan
@@ -193,10 +193,11 @@ class Generation:
         if deletions.waits_until_gone(world.seed, world.shape):
             backups.programs[0].start({"full": True, "keep_ms": None, "full_every_ms": 1_000_000})
         yield from backup_checks.check_last_run(backups, is_rolled_back=is_rolled_back)
+        cluster_map = await_map(world)
         committed = committed_logs(world)
         yield from backup_checks.check_backups(backups, history, committed)
         if not is_rolled_back:  # After a rollback, chains may belong to either history.
-            yield from check_chains(world, backups.repository.files, committed)
+            yield from check_chains(world, cluster_map, backups.repository.files, committed)
         if origin:
             yield from self._check_old_backup(committed)
         if origin and not is_rolled_back:
@@ -206,7 +207,6 @@ class Generation:
                 yield from checks.check_return(
                     next(iter(origin.lost.values())), is_prepared=PREPARED_RETURN in origin.circumstances
                 )
-        cluster_map = newest_map(world)
         first = (node.id for node in cluster_map.bootstrap_record.nodes)
         active = {node for node in first if cluster_map.state(node) is NodeState.ACTIVE}
         self.past.append(OldCluster(cluster_map.cluster_id, committed, self._commits, active, backups.repository.files))

@@ -316,6 +316,14 @@ def newest_map(world: World) -> ClusterMap | None:
     return leader.node.state.map if leader is not None and leader.node is not None else None
 
 
+def await_map(world: World) -> ClusterMap:
+    """Return `newest_map` in a healthy cluster, after waiting for a leadership transfer that may be in progress."""
+    world.run_while(lambda: newest_map(world) is None, world.now_us + 10_000_000)
+    cluster_map = newest_map(world)
+    assert cluster_map is not None, "partition 0 has no leader"
+    return cluster_map
+
+
 def active_nodes(world: World) -> list[str]:
     """Return the nodes that are to stay, as the leader of partition 0 knows them."""
     cluster_map = newest_map(world)

@@ -22,7 +22,8 @@ from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_lifecycle import highest_id
 from rewind_node.state import State
 from rewind_node.storage import layout
-from rewind_node.storage.errors import DefragmentationError, NoRoomError
+from rewind_node.storage.damaged_keys import corrupt_partitions
+from rewind_node.storage.errors import CorruptKeyError, DefragmentationError, NoRoomError
 
 if TYPE_CHECKING:
     from rewind_node.storage.tables import Defragmentation
@@ -199,3 +200,6 @@ class Defragmenter:
         if not (lacks_room and self.lacks_room):
             self._state.log.warning("the database is not defragmented now; trying again later", reason=str(error))
         self._run, self._failed_us, self.lacks_room = None, self._state.now_us, lacks_room
+        if isinstance(error, CorruptKeyError):  # Every run would fail there, and nothing else may ever read that row.
+            for partition in sorted(corrupt_partitions(error.table, error.rows, self._state.replicas)):
+                self._state.touch(self._state.replicas[partition]).quarantine(str(error))

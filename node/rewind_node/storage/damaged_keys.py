@@ -8,11 +8,11 @@ Where neighbouring rows are out of order, the corrupt ones are those whose value
 most tables). No search finds them by key, so they are deleted by cursor position, and the search is repeated.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import pairwise
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.layout import U16, has_valid_checksum, partition_range
+from rewind_node.storage.layout import INDEX_TABLES, PIECES, U16, has_valid_checksum, log_table, partition_range
 from rewind_node.storage.tables import Pair, Tables
 
 KeyCheck = Callable[[bytes, bytes], bool]  # Returns whether a value belongs to a key.
@@ -59,6 +59,18 @@ def check_adjacent_rows(engine: Tables, table: str, key: bytes) -> None:
         is_own = row[0][: U16.size] == key[: U16.size] or _is_misfiled(row, key)
         if is_own or rows.index(row) in _out_of_order(rows, has_valid_checksum):
             raise DamagedError(f"the row {row[0].hex()} of table {table} fails its checksum, and may hide others")
+
+
+def corrupt_partitions(table: str, rows: Sequence[Pair], partitions: Collection[int]) -> set[int]:
+    """Return those of `partitions` that need a repair, because these adjacent rows of a table are out of order."""
+    if table not in (*INDEX_TABLES, PIECES):
+        return {partition for partition in partitions if table == log_table(partition)}
+    found: set[int] = set()
+    for row in rows:
+        if not has_valid_checksum(*row):  # A piece has no checksum of its own, so both rows count.
+            misfiled = {partition for partition in partitions if _is_misfiled(row, U16.pack(partition))}
+            found |= misfiled or {partition for partition in partitions if row[0].startswith(U16.pack(partition))}
+    return found
 
 
 def _is_misfiled(row: Pair, key: bytes) -> bool:

@@ -11,6 +11,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 import lmdb
@@ -18,7 +19,13 @@ import lmdb
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.util.formatting import format_bytes
 from rewind_node.storage.disk_reserve import DiskReserve
-from rewind_node.storage.errors import AppendOrderError, DefragmentationError, NoRoomError, StorageFailedError
+from rewind_node.storage.errors import (
+    AppendOrderError,
+    CorruptKeyError,
+    DefragmentationError,
+    NoRoomError,
+    StorageFailedError,
+)
 from rewind_node.storage.journal import FILE_MODE, NO_JOURNAL
 from rewind_node.storage.lmdb_reader import (
     DATA_FILE,
@@ -208,7 +215,9 @@ class FileDefragmentation:
     def _copy(self, draft: _Draft, table: str, slice_bytes: int) -> None:
         if table not in self._copied:
             draft.apply(("create", table))
-        rows, self._copied[table] = _rows_after(self._source, table, self._copied.get(table, b""), slice_bytes)
+        after = self._copied.get(table, b"")
+        rows, self._copied[table] = _rows_after(self._source, table, after, slice_bytes)
+        _check_order(self._source, table, after, rows)
         draft.apply(("append", table, rows))
         self._count_written(draft, _cost(rows))
 
@@ -264,6 +273,19 @@ class FileDefragmentation:
 
 def _cost(rows: Sequence[Pair]) -> int:
     return sum(len(value) + ROW_COST_BYTES for _, value in rows)
+
+
+def _check_order(source: TablesReader, table: str, after: bytes, rows: Sequence[Pair]) -> None:
+    """Raise `CorruptKeyError` unless the keys ascend in a slice that follows `after`, and across both its ends.
+
+    A corrupt key beyond an end may have misdirected the slice's scan, or stopped it early. The slice's last key may be
+    corrupt itself, so that end is found by the key before it.
+    """
+    ends = [after, *(key for key, _ in rows[-2:])]
+    for adjacent in (rows, *(source.around(table, key, 3) for key in ends)):
+        for one, other in pairwise(adjacent):
+            if one[0] >= other[0]:
+                raise CorruptKeyError(table, (one, other))
 
 
 def _rows_after(reader: TablesReader, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:

@@ -3,6 +3,7 @@
     StorageError
     ├── AppendOrderError         an append that does not continue its table; nothing was written
     ├── DefragmentationError     a defragmentation was abandoned; the database is unchanged
+    │   ├── CorruptKeyError      the same because a table's keys are out of order
     │   └── NoRoomError          the same because the disk has no room for a second copy
     ├── StorageFailedError       the disk or the file system failed; the process exits without replying
     │   └── StorageFullError     the same because the disk is full
@@ -34,6 +35,15 @@ class AppendOrderError(StorageError):
 
 class DefragmentationError(StorageError):
     """A defragmentation was abandoned, and its new file deleted. It is *not* fatal: the database is unchanged."""
+
+
+class CorruptKeyError(DefragmentationError):
+    """The two adjacent `rows` of `table` are out of order, so one of them has a corrupt key."""
+
+    def __init__(self, table: str, rows: tuple[tuple[bytes, bytes], tuple[bytes, bytes]]) -> None:
+        super().__init__(f"the keys {rows[0][0].hex()} and {rows[1][0].hex()} of table {table} are out of order")
+        self.table = table
+        self.rows = rows
 
 
 class NoRoomError(DefragmentationError):

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
+from rewind_node.storage import defrag, layout
+from rewind_node.storage.damaged_keys import corrupt_partitions
+from rewind_node.storage.errors import CorruptKeyError
 from rewind_node.storage.layout import U16
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, Store
@@ -111,6 +113,43 @@ def test_rows_of_other_partitions_outlive_the_dropping_of_one_whatever_a_key_say
     others = [pair for pair in rows_of(layout.POSITIONS, *PARTITIONS, count=FEW_ROWS) if pair != damaged]
     sound = [pair for pair in others if not pair[0].startswith(U16.pack(dropped))]
     assert [pair for pair in rows if pair in others] == sound
+
+
+def defragment(store: Store) -> set[int]:
+    """Defragment, or return the partitions that must be repaired first."""
+    store.commit()
+    run = store.engine.defragment()
+    try:
+        while not run.work():
+            pass
+    except CorruptKeyError as error:
+        return corrupt_partitions(error.table, error.rows, PARTITIONS)
+    run.switch(layout.NODE, [])
+    return set()
+
+
+@pytest.mark.parametrize("slice_bytes", [1, 200, 5000])
+@pytest.mark.parametrize("bit", [0, 8, 9, 47, 104])
+@pytest.mark.parametrize("row", [2, 45, 75, ROWS - 1])
+def test_a_defragmentation_names_the_partition_of_a_corrupt_key_and_succeeds_after_its_repair(
+    filled: Path, monkeypatch: pytest.MonkeyPatch, row: int, bit: int, slice_bytes: int
+) -> None:
+    monkeypatch.setattr(defrag, "SLICE_BYTES", slice_bytes)
+    store = with_flips(filled, layout.POSITIONS, (2, row, bit))
+
+    assert defragment(store) == {2}
+    drop(store, 2)
+    assert defragment(store) == set()
+
+    assert left(store, layout.POSITIONS) == rows_of(layout.POSITIONS, 1, 3)
+    store.engine.close()
+
+
+@pytest.mark.parametrize(("table", "expected"), [("log:3", {3}), ("log:4", set()), ("pieces", {2}), ("node", set())])
+def test_the_partition_of_rows_without_a_checksum_is_known_by_table_or_key(table: str, expected: set[int]) -> None:
+    rows = [(U16.pack(2) + b"b", b"value"), (U16.pack(2) + b"a", b"value")]
+
+    assert corrupt_partitions(table, rows, PARTITIONS) == expected
 
 
 def test_several_corrupt_keys_beside_each_other_keep_no_row_of_a_dropped_index(filled: Path) -> None:

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import tarfile
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -18,6 +18,8 @@ from rewind import NewEvent
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
+from rewind_node.storage import layout
+from rewind_node.storage.lmdb_engine import LmdbEngine
 
 pytestmark = pytest.mark.processes
 
@@ -181,6 +183,28 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
                 for stream, number in (("erased", 4), ("kept", 1), ("truncated", 4))
             ],
         ]
+
+
+def test_a_corrupt_index_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_disk(make_cluster):
+    cluster = make_cluster(nodes=1, partitions=1, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
+    with rewind.connect(cluster.serve().url, timeout=60) as store:
+        for number in range(60):
+            store.append(f"stream-{number}", NewEvent("Public", b"stays"))
+    cluster.stop()
+    file = cluster.nodes[0].directory / "shard-0" / "data.mdb"
+    with closing(LmdbEngine.open(file.parent)) as engine:
+        key, value = engine.run(layout.POSITIONS, b"", 31)[-1]
+    file.write_bytes(file.read_bytes().replace(key + value, key[:-1] + bytes([key[-1] ^ 0x10]) + value))
+
+    with rewind.connect(cluster.serve().url, timeout=60) as store:
+        assert run(cluster, "settings", "defrag-every", "1s").code == 0
+        store.append("erased", NewEvent("Secret", WORD))
+        store.erase("erased", versions=[1])
+
+        assert run(cluster, "deletions", "--wait").code == 0
+
+        assert files_with_word(cluster) == []
+        assert sum(event.type == "Public" for event in store.read_all()) == 60
 
 
 def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_has_room(make_cluster, mount):

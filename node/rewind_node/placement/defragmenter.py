@@ -24,6 +24,7 @@ from rewind_node.state import State
 from rewind_node.storage import layout
 from rewind_node.storage.damaged_keys import corrupt_partitions
 from rewind_node.storage.errors import CorruptKeyError, DefragmentationError, NoRoomError
+from rewind_node.storage.log_pieces import restore_piece_key
 
 if TYPE_CHECKING:
     from rewind_node.storage.tables import Defragmentation
@@ -200,6 +201,15 @@ class Defragmenter:
         if not (lacks_room and self.lacks_room):
             self._state.log.warning("the database is not defragmented now; trying again later", reason=str(error))
         self._run, self._failed_us, self.lacks_room = None, self._state.now_us, lacks_room
-        if isinstance(error, CorruptKeyError):  # Every run would fail there, and nothing else may ever read that row.
-            for partition in sorted(corrupt_partitions(error.table, error.rows, self._state.replicas)):
-                self._state.touch(self._state.replicas[partition]).quarantine(str(error))
+        if isinstance(error, CorruptKeyError):
+            self._repair(error)
+
+    def _repair(self, error: CorruptKeyError) -> None:
+        """Correct a corrupt key, or start its replica's repair. No reader may ever need it, but each run would fail."""
+        state = self._state
+        if error.table == layout.PIECES:
+            with suppress(DamagedError):  # The failure has been logged, and the scrub reports an unreadable page.
+                for row in error.rows:
+                    restore_piece_key(state.store.engine, row)
+        for partition in sorted(corrupt_partitions(error.table, error.rows, state.replicas)):
+            state.touch(state.replicas[partition]).quarantine(str(error))

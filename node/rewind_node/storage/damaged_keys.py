@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import pairwise
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.layout import INDEX_TABLES, PIECES, U16, has_valid_checksum, log_table, partition_range
+from rewind_node.storage.layout import INDEX_TABLES, U16, has_valid_checksum, log_table, partition_range
 from rewind_node.storage.tables import Pair, Tables
 
 KeyCheck = Callable[[bytes, bytes], bool]  # Returns whether a value belongs to a key.
@@ -63,11 +63,11 @@ def check_adjacent_rows(engine: Tables, table: str, key: bytes) -> None:
 
 def corrupt_partitions(table: str, rows: Sequence[Pair], partitions: Collection[int]) -> set[int]:
     """Return those of `partitions` that need a repair, because these adjacent rows of a table are out of order."""
-    if table not in (*INDEX_TABLES, PIECES):
+    if table not in INDEX_TABLES:
         return {partition for partition in partitions if table == log_table(partition)}
     found: set[int] = set()
     for row in rows:
-        if not has_valid_checksum(*row):  # A piece has no checksum of its own, so both rows count.
+        if not has_valid_checksum(*row):
             misfiled = {partition for partition in partitions if _is_misfiled(row, U16.pack(partition))}
             found |= misfiled or {partition for partition in partitions if row[0].startswith(U16.pack(partition))}
     return found

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from struct import Struct
 
 from rewind_cluster.entry import HEADER, HEADER_BYTES, Entry
-from rewind_node.storage.damaged_keys import delete_out_of_order
+from rewind_node.storage.damaged_keys import NEIGHBOURS, delete_out_of_order
 from rewind_node.storage.layout import PIECES, partition_range
 from rewind_node.storage.log_end import index_of
 from rewind_node.storage.tables import Pair, Tables, TablesReader
@@ -69,6 +69,22 @@ def delete_pieces(engine: Tables, partition: int, first: int, last: int) -> None
 def delete_pieces_from(engine: Tables, partition: int, index: int) -> None:
     """Delete the pieces of an entry and of all later entries."""
     engine.delete_range(PIECES, KEY.pack(partition, index, 0), partition_range(partition)[1])
+
+
+def restore_piece_key(engine: Tables, row: Pair) -> None:
+    """Replace a piece's corrupt key with the copy in its value, if that fits between the neighbouring rows.
+
+    The repair of a replica would not do this: pieces are read by position, so their entry is usually still intact.
+    """
+    key = row[1][-KEY.size :]
+    rows = engine.around(PIECES, key, NEIGHBOURS)
+    if is_piece(*row) or row not in rows:
+        return
+    offset = rows.index(row)
+    before = rows[offset - 1][0] if offset else b""
+    fits = before < key and all(key < following for following, _ in rows[offset + 1 : offset + 2])
+    if fits and engine.run(PIECES, before, 1) == [row]:
+        engine.replace_run(PIECES, before, 1, [(key, row[1])])
 
 
 def is_piece(key: bytes, value: bytes) -> bool:

@@ -145,8 +145,8 @@ def test_a_defragmentation_names_the_partition_of_a_corrupt_key_and_succeeds_aft
     store.engine.close()
 
 
-@pytest.mark.parametrize(("table", "expected"), [("log:3", {3}), ("log:4", set()), ("pieces", {2}), ("node", set())])
-def test_the_partition_of_rows_without_a_checksum_is_known_by_table_or_key(table: str, expected: set[int]) -> None:
+@pytest.mark.parametrize(("table", "expected"), [("log:3", {3}), ("log:4", set()), ("pieces", set()), ("node", set())])
+def test_outside_the_indexes_only_a_corrupt_key_of_a_log_needs_a_repair(table: str, expected: set[int]) -> None:
     rows = [(U16.pack(2) + b"b", b"value"), (U16.pack(2) + b"a", b"value")]
 
     assert corrupt_partitions(table, rows, PARTITIONS) == expected

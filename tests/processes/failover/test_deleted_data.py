@@ -18,7 +18,6 @@ from rewind import NewEvent
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
-from rewind_node.storage import layout
 from rewind_node.storage.lmdb_engine import LmdbEngine
 
 pytestmark = pytest.mark.processes
@@ -185,23 +184,29 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
         ]
 
 
-def test_a_corrupt_index_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_disk(make_cluster):
+@pytest.mark.parametrize(("table", "byte", "bit"), [("positions", -1, 4), ("pieces", -1, 6), ("pieces", 1, 1)])
+def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_disk(make_cluster, table, byte, bit):
     cluster = make_cluster(nodes=1, partitions=1, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
     with rewind.connect(cluster.serve().url, timeout=60) as store:
         for number in range(60):
-            store.append(f"stream-{number}", NewEvent("Public", b"stays"))
+            store.append(f"stream-{number}", NewEvent("Public", bytes(14_000)))
     cluster.stop()
     file = cluster.nodes[0].directory / "shard-0" / "data.mdb"
     with closing(LmdbEngine.open(file.parent)) as engine:
-        key, value = engine.run(layout.POSITIONS, b"", 31)[-1]
-    file.write_bytes(file.read_bytes().replace(key + value, key[:-1] + bytes([key[-1] ^ 0x10]) + value))
+        key, _ = engine.run(table, b"", 32)[-1]
+    corrupt = bytearray(key)
+    corrupt[byte] ^= 1 << bit
+    # LMDB stores the key's length before it. That distinguishes it from the copy that ends a piece's value.
+    prefix, data = len(key).to_bytes(2, sys.byteorder), file.read_bytes()
+    assert prefix + key in data
+    file.write_bytes(data.replace(prefix + key, prefix + corrupt))
 
     with rewind.connect(cluster.serve().url, timeout=60) as store:
         assert run(cluster, "settings", "defrag-every", "1s").code == 0
         store.append("erased", NewEvent("Secret", WORD))
         store.erase("erased", versions=[1])
 
-        assert run(cluster, "deletions", "--wait").code == 0
+        eventually(lambda: not stages(store), "the deleted data is gone", GONE_MAX_S)
 
         assert files_with_word(cluster) == []
         assert sum(event.type == "Public" for event in store.read_all()) == 60

@@ -12,7 +12,7 @@ spec:
     spec:
       initContainers:
         - name: restore
-          image: registry.example/rewind:0.3.0
+          image: registry.example/rewind:0.4.0
           command: [rewind-node, restore, "s3://BUCKET/PREFIX", --cluster, "CLUSTER-ID", --until, "UNTIL-TIME"]
           env:
             - name: REWIND_NAME

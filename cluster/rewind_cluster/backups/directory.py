@@ -8,12 +8,23 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
 
-from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, RepositoryError
-from rewind_cluster.backups.repository import StoredFile
+from rewind_cluster.backups.errors import (
+    DamagedFileError,
+    MissingFileError,
+    RepositoryError,
+    RepositoryFullError,
+    UnreadableFileError,
+    UnreadableFolderError,
+)
+from rewind_cluster.backups.layout import MAGIC
+from rewind_cluster.backups.repository import HiddenFile, OnUnreadable, StoredFile, folder_prefix, report_unreadable
 
 TEMPORARY_PREFIX = ".writing-"  # Listings leave out names that begin with a dot.
 ABANDONED_AFTER_S = 3600  # No write of one file takes this long, so its writer was killed.
 DEPTH = 3  # A path consists of cluster, chain and file.
+FULL_ERRORS = ("ENOSPC", "EDQUOT", "EFBIG")
+# These concern one file or folder. File systems report a wrong checksum or a corrupt inode with the last two.
+UNREADABLE_ERRORS = ("EIO", "EACCES", "EPERM", "ELOOP", "ENODATA", "EBADMSG", "EUCLEAN")
 
 
 class DirectoryRepository:
@@ -25,11 +36,26 @@ class DirectoryRepository:
         self._cleaned: set[Path] = set()  # These folders were searched for abandoned temporary files already.
         self._check_root()
 
-    def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
+    def list_files(
+        self, folder: str = "", after: str = "", on_unreadable: OnUnreadable | None = None
+    ) -> list[StoredFile]:
         """Return the files below a folder, sorted by path."""
         self._check_root()
-        with self._errors(f"list {folder}"):
-            return sorted(self._walk(folder.removesuffix("/") + "/" if folder else "", after))
+        files, folders = self._children(folder_prefix(folder), after)
+        for subfolder in folders:  # The list grows meanwhile.
+            try:
+                more_files, more_folders = self._children(subfolder, after)
+            except UnreadableFolderError as error:
+                report_unreadable(error, on_unreadable)
+            else:
+                files += more_files
+                folders += more_folders
+        return sorted(files)
+
+    def hidden_files(self, folder: str = "") -> list[HiddenFile]:
+        """Return the temporary files below a folder, and the backup files in places that listings leave out."""
+        self._check_root()
+        return sorted(self._hidden_files(folder_prefix(folder)))
 
     def read(self, path: str, start: int, end: int) -> bytes:
         """Return a range of a file."""
@@ -38,11 +64,16 @@ class DirectoryRepository:
                 with (self._root / path).open("rb") as file:
                     file.seek(start)
                     return file.read(end - start)
-            except FileNotFoundError:
+            except (FileNotFoundError, NotADirectoryError):
                 self._check_root()
                 raise MissingFileError(path) from None
             except IsADirectoryError:
                 raise DamagedFileError(path, "is a directory") from None
+            except OSError as error:
+                if not _is_one_of(error, UNREADABLE_ERRORS):
+                    raise
+                self._children("", "")  # This raises if the whole mount has failed.
+                raise UnreadableFileError(path, error.strerror or str(error)) from error
 
     def write(self, path: str, data: bytes) -> None:
         """Write a temporary file, sync it, rename it, and sync the directories above it."""
@@ -81,21 +112,49 @@ class DirectoryRepository:
                 with suppress(OSError):
                     target.parent.rmdir()
 
-    def _walk(self, folder: str, after: str) -> Iterator[StoredFile]:
-        """Yield the files whose paths sort after `after`. A folder that sorts wholly before it is not entered."""
-        try:
-            with os.scandir(self._root / folder) as found:
-                children = [child for child in found if not child.name.startswith(".") and child.name != "lost+found"]
-        except (FileNotFoundError, NotADirectoryError):
-            return
-        for child in children:
-            path = folder + child.name
-            if child.is_dir():
-                if path.count("/") < DEPTH - 1 and f"{path}/" >= after[: len(path) + 1]:
-                    yield from self._walk(f"{path}/", after)
-            elif path > after and child.is_file():
-                with suppress(FileNotFoundError):  # Another run may have just pruned it.
-                    yield StoredFile(path, child.stat().st_size)
+    def _children(self, folder: str, after: str) -> tuple[list[StoredFile], list[str]]:
+        """Return a folder's files that sort after `after`, and its subfolders that do not sort wholly before that."""
+        files, folders = [], []
+        with self._listing(folder) as children:
+            for child in children:
+                path = folder + child.name
+                if _is_left_out(child.name):
+                    continue
+                if _may_be_folder(child):
+                    if path.count("/") < DEPTH - 1 and f"{path}/" >= after[: len(path) + 1]:
+                        folders.append(f"{path}/")
+                elif path > after and child.is_file():
+                    with suppress(FileNotFoundError):  # Another run may have just pruned it.
+                        files.append(StoredFile(path, child.stat().st_size))
+        return files, sorted(folders)
+
+    def _hidden_files(self, folder: str) -> Iterator[HiddenFile]:
+        with self._listing(folder) as children:
+            for child in children:
+                path = folder + child.name
+                parts = path.split("/")
+                is_in_listed_folder = len(parts) <= DEPTH and not any(map(_is_left_out, parts[:-1]))
+                if child.is_dir(follow_symlinks=len(parts) < DEPTH):
+                    if child.name != "lost+found":
+                        yield from self._hidden_files(f"{path}/")
+                elif child.name.startswith(TEMPORARY_PREFIX):
+                    yield HiddenFile(path, "a temporary file", is_temporary=is_in_listed_folder)
+                elif (not is_in_listed_folder or _is_left_out(child.name)) and _may_be_backup_file(child):
+                    yield HiddenFile(path, "a copy of a backup file")
+
+    @contextmanager
+    def _listing(self, folder: str) -> Iterator[list[os.DirEntry[str]]]:
+        """Yield a folder's entries, or none if it does not exist, and name the folder in any error."""
+        with self._errors(f"list {folder}"):
+            try:
+                children = []
+                with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self._root / folder) as found:
+                    children = list(found)
+                yield children
+            except OSError as error:
+                if folder and _is_one_of(error, UNREADABLE_ERRORS):
+                    raise UnreadableFolderError(self.url, folder, error.strerror or str(error)) from error
+                raise
 
     def _check_root(self) -> None:
         with self._errors("open it"):
@@ -107,7 +166,33 @@ class DirectoryRepository:
         try:
             yield
         except OSError as error:
-            raise RepositoryError(f"{self.url}: cannot {action.strip()}: {error.strerror or error}") from error
+            kind = RepositoryFullError if _is_one_of(error, FULL_ERRORS) else RepositoryError
+            raise kind(f"{self.url}: cannot {action.strip()}: {error.strerror or error}") from error
+
+
+def _is_one_of(error: OSError, names: tuple[str, ...]) -> bool:
+    return errno.errorcode.get(error.errno or 0) in names  # Not every system has each of these numbers.
+
+
+def _is_left_out(name: str) -> bool:
+    return name.startswith(".") or name == "lost+found"
+
+
+def _may_be_folder(child: os.DirEntry[str]) -> bool:
+    try:
+        return child.is_dir()
+    except OSError:  # A link whose target is out of reach must not fail the listing of its parent.
+        return True
+
+
+def _may_be_backup_file(child: os.DirEntry[str]) -> bool:
+    try:
+        if not child.is_file():
+            return False
+        with Path(child).open("rb") as file:
+            return file.read(len(MAGIC)) == MAGIC
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
 
 
 def _has_only_temporary_files(folder: Path) -> bool:

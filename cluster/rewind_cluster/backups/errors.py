@@ -2,13 +2,16 @@
 
 ClusterError
 └── BackupError
-    ├── MissingExtraError     the libraries for backups are not installed
-    ├── RepositoryError       the repository is unreachable or refuses a request
-    ├── WrongKeyError         the file is intact, but the given key does not fit it
-    ├── NewerFormatError      the file is intact, but a newer program wrote it
-    └── DamagedFileError      the file is corrupt or truncated
-        ├── RenamedFileError  the file was written under another name
-        └── MissingFileError  the file does not exist
+    ├── MissingExtraError          the libraries for backups are not installed
+    ├── RepositoryError            the repository is unreachable or refuses a request
+    │   ├── RepositoryFullError    it has no room for a file
+    │   └── UnreadableFolderError  one of its folders cannot be listed
+    ├── WrongKeyError              the file is intact, but the given key does not fit it
+    ├── NewerFormatError           the file is intact, but a newer program wrote it
+    └── DamagedFileError           the file is corrupt or truncated
+        ├── RenamedFileError       the file was written under another name
+        ├── MissingFileError       the file does not exist
+        └── UnreadableFileError    the repository answers, but does not return this file
 """
 
 from rewind_cluster.errors import ClusterError
@@ -26,6 +29,18 @@ class RepositoryError(BackupError):
     """A request to the repository failed. It is *not* damage: a later attempt may succeed."""
 
 
+class RepositoryFullError(RepositoryError):
+    """A write failed because the disk is full or a quota is used up. A smaller file may still fit."""
+
+
+class UnreadableFolderError(RepositoryError):
+    """A folder cannot be listed. `folder` is relative to the repository, and ends with a slash."""
+
+    def __init__(self, url: str, folder: str, cause: str) -> None:
+        super().__init__(f"{url}: cannot list {folder}: {cause}")
+        self.folder = folder
+
+
 class WrongKeyError(BackupError):
     """A file needs another key, or none. It is *not* damage."""
 
@@ -35,7 +50,7 @@ class NewerFormatError(BackupError):
 
 
 class DamagedFileError(BackupError):
-    """A file cannot be used, whoever reads it. `path` is relative to the repository, and `text` says what is wrong."""
+    """A file cannot be used. `path` is relative to the repository, and `text` says what is wrong."""
 
     def __init__(self, path: str, text: str) -> None:
         super().__init__(f"{path} {text}")
@@ -56,3 +71,13 @@ class MissingFileError(DamagedFileError):
 
     def __init__(self, path: str) -> None:
         super().__init__(path, "is missing")
+
+
+class UnreadableFileError(DamagedFileError):
+    """One file cannot be read, because of an I/O error, its permissions, or because it was archived.
+
+    It counts as damage, because a restore cannot use it. But its content may be intact, and become readable again.
+    """
+
+    def __init__(self, path: str, cause: str) -> None:
+        super().__init__(path, f"cannot be read: {cause}")

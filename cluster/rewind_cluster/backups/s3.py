@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from rewind_cluster.backups.errors import MissingFileError, RepositoryError
-from rewind_cluster.backups.repository import StoredFile
+from rewind_cluster.backups.errors import MissingFileError, RepositoryError, UnreadableFileError
+from rewind_cluster.backups.repository import HiddenFile, OnUnreadable, StoredFile
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig
@@ -50,11 +50,20 @@ class S3Repository:
             # Uploads get no read timeout, because a server sends nothing until it has the whole file.
             self._uploads = store(client_options=options)
 
-    def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
+    def list_files(
+        self,
+        folder: str = "",
+        after: str = "",
+        on_unreadable: OnUnreadable | None = None,  # noqa: ARG002 - a bucket has no folders
+    ) -> list[StoredFile]:
         """Return the files below a folder, sorted by path."""
         with self._errors(f"list {folder}"):
             pages = self._store.list(folder.removesuffix("/") or None, offset=after or None, chunk_size=PAGE_FILES)
             return sorted(StoredFile(row["path"], row["size"]) for page in pages for row in page)
+
+    def hidden_files(self, folder: str = "") -> list[HiddenFile]:
+        """Raise `RepositoryError`, because `obstore` cannot list versions."""
+        raise RepositoryError(f"{self.url}: cannot list the old versions in {folder or 'it'}")
 
     def read(self, path: str, start: int, end: int) -> bytes:
         """Return a range of a file."""
@@ -66,6 +75,8 @@ class S3Repository:
                     raise
                 raise MissingFileError(path) from None
             except BaseError as error:
+                if "InvalidObjectState" in str(error):
+                    raise UnreadableFileError(path, "it is archived") from error
                 # S3 refuses a range that starts beyond the end of the file.
                 if "Range" in str(error) and self._store.head(path)["size"] <= start:
                     return b""

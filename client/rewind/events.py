@@ -16,6 +16,7 @@ from rewind.tokens import Origin, make_token
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
+from rewind_cluster.deletion.requests import Tombstone
 from rewind_cluster.names import NO_STREAM as _NO_STREAM
 
 __all__ = ["ALL", "ANY", "NO_STREAM", "All", "AppendResult", "Context", "Event", "NewEvent", "time_of"]
@@ -35,6 +36,7 @@ class All(Enum):
 ALL: Final = All.ALL
 """`versions` of `erase` for every event that the stream has so far."""
 
+TOMBSTONE_TYPES: Final = frozenset(tombstone.value for tombstone in Tombstone)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -93,6 +95,11 @@ class Event(NamedTuple):
     def erased(self) -> bool:
         """Whether the event's content was erased. Its `data` is then empty, and its `id` is the nil UUID."""
         return self.packed_metadata == ERASED_METADATA and self.packed_id == ERASED_ID and not self.data
+
+    @property
+    def is_tombstone(self) -> bool:
+        """Whether the event records a deletion: its type is `$deleted`, `$truncated` or `$erased`."""
+        return self.type in TOMBSTONE_TYPES
 
     def __repr__(self) -> str:
         return (

@@ -1,15 +1,11 @@
-"""`rewind gateway` and `rewind group push`: the commands for programs in other languages.
+"""`rewind gateway`: the command that serves programs in other languages.
 
-Both import `rewind.gateway` when they run, because it builds on this package and its server needs the extra `gateway`.
+It imports `rewind.gateway` when it runs, because that builds on this package and its server needs the extra `gateway`.
 """
 
 import logging
 import os
-import signal
 import socket
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -19,20 +15,16 @@ from typing import Any
 import click
 
 from rewind.cli.bench import ExtraMissingError
-from rewind.cli.events import AFTER_FORMS, parse_after
 from rewind.cli.options import Options
-from rewind.errors import InvalidArgument, RewindError
+from rewind.cli.terminal import log_to_stderr
+from rewind.errors import RewindError
 from rewind.urls import PORT_MAX
-from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.access.tls import Certificate, read_certificate
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.group_messages import ATTEMPTS_MAX
 from rewind_cluster.names import shown
-from rewind_cluster.util.terminal import escape_text
 
 EXTRA_MODULES = ("starlette", "uvicorn")
 BACKLOG = 1024
-AT_ONCE_MAX = 256  # Each request in flight takes a thread and a connection.
 
 logger = logging.getLogger("rewind.gateway")
 
@@ -78,7 +70,7 @@ def gateway(
             f"--listen {listen} is open to other machines: give --credentials, --http-cert and --http-key; "
             "or --insecure, if a proxy or the network protects the gateway"
         )
-    with _log_to_stderr():
+    with log_to_stderr():
         certificate = _certificate(http_cert, http_key)
         listening = _listen(family, address, listen)
         host, port = listening.getsockname()[:2]
@@ -122,89 +114,3 @@ def _certificate(certificate: str | None, key: str | None) -> Certificate | None
     except InvalidArgumentError as error:
         raise click.UsageError(str(error)) from None
     return Certificate(certificate, key, log)
-
-
-@click.command()
-@click.argument("name")
-@click.argument("url")
-@click.option("--after", default="start", metavar="WHERE", help=f"Where a new group starts: {AFTER_FORMS}.")
-@click.option("--types", metavar="T,…", help="Only events of these types.")
-@click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with this.")
-@click.option(
-    "--max-attempts",
-    type=click.IntRange(1, ATTEMPTS_MAX),
-    default=5,
-    show_default=True,
-    help="How often an event may fail before it is parked.",
-)
-@click.option(
-    "--at-once", type=click.IntRange(1, AT_ONCE_MAX), default=16, show_default=True, help="Requests in flight."
-)
-@click.option("--base64", is_flag=True, help="Send all data as data_base64, even if it is JSON.")
-@click.pass_obj
-def push(
-    options: Options,
-    name: str,
-    url: str,
-    after: str,
-    types: str | None,
-    prefix: str,
-    max_attempts: int,
-    at_once: int,
-    base64: bool,
-) -> None:
-    """Post the events of the group NAME to the service at URL.
-
-    Runs as a member of the group until SIGTERM. Each event is the JSON body of one POST, at least once and in order by
-    stream. The header Authorization is taken from REWIND_PUSH_AUTHORIZATION.
-
-    An answer of 2xx acknowledges the event, and 422 parks it. 400, 413 and 500 count as failed attempts. After any
-    other answer, and while the service is down, the event is sent again without counting.
-    """
-    services, pushing = import_module("rewind.gateway.service"), import_module("rewind.gateway.push")
-    try:
-        service = services.parse_service(url, os.environ.get(services.AUTHORIZATION_VARIABLE, "").strip())
-        start = parse_after(after)
-    except InvalidArgument as error:
-        raise click.UsageError(str(error)) from None
-    wanted = None if types is None else types.split(",")
-    with _log_to_stderr(), options.store() as store, _stop_signals() as stopping:
-        join = partial(store.group, name, max_attempts=max_attempts, after=start, types=wanted, prefix=prefix)
-        pushing.push(join, service, pushing.PushOptions(max_attempts, at_once, base64), stopping)
-
-
-@contextmanager
-def _stop_signals() -> Iterator[threading.Event]:
-    """Yield an event that SIGTERM and Ctrl-C set."""
-    stopping = threading.Event()
-
-    def stop(*_: object) -> None:
-        # The interrupted thread may hold the event's lock, so another thread sets it.
-        threading.Thread(target=stopping.set).start()
-
-    before = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
-    try:
-        yield stopping
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-class _LineFormatter(logging.Formatter):
-    """A formatter that puts each record on one line without keys, because records may quote callers and services."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return escape_text(without_secrets(super().format(record)))
-
-
-@contextmanager
-def _log_to_stderr() -> Iterator[None]:
-    handler = logging.StreamHandler()
-    handler.setFormatter(_LineFormatter("%(asctime)s %(levelname)s %(message)s"))
-    for name in ("rewind.gateway", "rewind.push"):
-        logging.getLogger(name).setLevel(logging.INFO)
-    logging.root.addHandler(handler)
-    try:
-        yield
-    finally:
-        logging.root.removeHandler(handler)

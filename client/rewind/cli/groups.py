@@ -1,6 +1,12 @@
 """`rewind group`: the context's consumer groups, their progress, and their parked (dead-lettered) events."""
 
+import os
+import signal
+import threading
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from importlib import import_module
 from typing import Any
 
 import click
@@ -9,13 +15,16 @@ from rich.text import Text
 
 from rewind.blocking.store import Store
 from rewind.cli.events import AFTER_FORMS, parse_after
-from rewind.cli.gateway import push
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, event_fields, result_console, result_table
+from rewind.cli.terminal import log_to_stderr
 from rewind.engine.group_admin import PARKED_PAGE
+from rewind.errors import InvalidArgument
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
+from rewind_cluster.group_messages import ATTEMPTS_MAX
 from rewind_cluster.wire import UINT_MAX
 
+AT_ONCE_MAX = 256  # Each request in flight takes a thread and a connection.
 JSON_FIELDS = ("epoch", "checkpoint", "head", "lag", "waiting", "parked", "replaying")
 DIFFERENT_FILTERS_WARNING = (
     "The members want different events. An event that one member skips is skipped for the whole group, so partitions "
@@ -43,9 +52,6 @@ class PositionType(click.ParamType):  # type: ignore[type-arg] # not generic in 
 @click.group()
 def group() -> None:
     """Manage consumer groups."""
-
-
-group.add_command(push)
 
 
 @group.command("list")
@@ -219,3 +225,70 @@ def _print_result(options: Options, fields: dict[str, Any], text: str) -> None:
         print_json(fields)
     else:
         click.echo(text)
+
+
+@group.command()
+@click.argument("name")
+@click.argument("url")
+@click.option("--after", default="start", metavar="WHERE", help=f"Where a new group starts: {AFTER_FORMS}.")
+@click.option("--types", metavar="T,…", help="Only events of these types.")
+@click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with this.")
+@click.option(
+    "--max-attempts",
+    type=click.IntRange(1, ATTEMPTS_MAX),
+    default=5,
+    show_default=True,
+    help="How often an event may fail before it is parked.",
+)
+@click.option(
+    "--at-once", type=click.IntRange(1, AT_ONCE_MAX), default=16, show_default=True, help="Requests in flight."
+)
+@click.option("--base64", is_flag=True, help="Send all data as data_base64, even if it is JSON.")
+@click.pass_obj
+def push(
+    options: Options,
+    name: str,
+    url: str,
+    after: str,
+    types: str | None,
+    prefix: str,
+    max_attempts: int,
+    at_once: int,
+    base64: bool,
+) -> None:
+    """Post the events of the group NAME to the service at URL.
+
+    Runs as a member of the group until SIGTERM. Each event is the JSON body of one POST, at least once and in order by
+    stream. The header Authorization is taken from REWIND_PUSH_AUTHORIZATION.
+
+    An answer of 2xx acknowledges the event, and 422 parks it. 400, 413 and 500 count as failed attempts. After any
+    other answer, and while the service is down, the event is sent again without counting.
+    """
+    # These are imported late, because `rewind.gateway` builds on this package.
+    services, pushing = import_module("rewind.gateway.service"), import_module("rewind.gateway.push")
+    try:
+        service = services.parse_service(url, os.environ.get(services.AUTHORIZATION_VARIABLE, "").strip())
+        start = parse_after(after)
+    except InvalidArgument as error:
+        raise click.UsageError(str(error)) from None
+    wanted = None if types is None else types.split(",")
+    with log_to_stderr(), options.store() as store, _stop_signals() as stopping:
+        join = partial(store.group, name, max_attempts=max_attempts, after=start, types=wanted, prefix=prefix)
+        pushing.push(join, service, pushing.PushOptions(max_attempts, at_once, base64), stopping)
+
+
+@contextmanager
+def _stop_signals() -> Iterator[threading.Event]:
+    """Yield an event that SIGTERM and Ctrl-C set."""
+    stopping = threading.Event()
+
+    def stop(*_: object) -> None:
+        # The interrupted thread may hold the event's lock, so another thread sets it.
+        threading.Thread(target=stopping.set).start()
+
+    before = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        yield stopping
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -7,6 +7,7 @@ file or a pipe, and with JSON's own escapes to a terminal.
 """
 
 import io
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -19,6 +20,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.util.terminal import escape_json, escape_lines, escape_text
 
 
@@ -96,3 +98,24 @@ def _escaped(renderable: Any, escape: Callable[[str], str]) -> Any:
     if isinstance(renderable, Text) and (plain := escape(renderable.plain)) != renderable.plain:
         return renderable.blank_copy(plain)
     return renderable
+
+
+class _LineFormatter(logging.Formatter):
+    """A formatter that puts each record on one line without keys, because records may quote callers and services."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_text(without_secrets(super().format(record)))
+
+
+@contextmanager
+def log_to_stderr() -> Iterator[None]:
+    """Write the log of a long-running command to standard error."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_LineFormatter("%(asctime)s %(levelname)s %(message)s"))
+    for name in ("rewind.gateway", "rewind.push"):
+        logging.getLogger(name).setLevel(logging.INFO)
+    logging.root.addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.root.removeHandler(handler)

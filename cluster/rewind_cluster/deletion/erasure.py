@@ -12,6 +12,10 @@ from rewind_cluster.wire import ENCODER
 ERASED_KEY = "$erased"  # This is the only key of an erased event's metadata.
 ERASED_ID = bytes(ID_BYTES)
 ERASED_METADATA = ENCODER.encode({ERASED_KEY: True})
+# A copy of an event that has waited this long in a buffer is not handed out, because the event may have been erased
+# meanwhile. It is read again. The library keeps this limit. The gateway and push keep it once more for the events that
+# they have taken from the library, so their limit is twice as long.
+COPY_AGE_MAX_US = 5_000_000
 
 
 def erase(events: Events, offsets: Iterable[int]) -> Events:

@@ -120,6 +120,13 @@ def check_until(until: object) -> int:
     return until
 
 
+def check_before(before: object) -> int | None:
+    """Return the version below which to read, None for no bound."""
+    if before is not None and (type(before) is not int or not 1 <= before <= VERSION_MAX):
+        raise InvalidArgument(f"before {shown(before)} is not a version: give 1 or more")
+    return before
+
+
 def check_limit(limit: object) -> int | None:
     """Return how many events to read at most, None for all."""
     if limit is not None and (type(limit) is not int or not 0 <= limit <= VERSION_MAX):

@@ -369,6 +369,7 @@ class AsyncStore:
         consistency: Consistency = "linearizable",
         at_least: str | None = None,
         timeout: float | None = None,
+        before: int | None = None,
     ) -> AsyncEventReader:
         """Return an async iterator over a stream's events with versions above `after`; empty if there are none.
 
@@ -384,7 +385,8 @@ class AsyncStore:
         """
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
-        read = self._calls.read(stream, after, limit, reverse, consistency, old.convert("token", at_least), timeout)
+        at_least = old.convert("token", at_least)
+        read = self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout, before)
         return self._ownership.share(AsyncEventReader(self._engine, read, old))
 
     def read_all(

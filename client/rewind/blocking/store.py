@@ -347,11 +347,13 @@ class Store:
         consistency: Consistency = "linearizable",
         at_least: str | None = None,
         timeout: float | None = None,
+        before: int | None = None,
     ) -> EventReader:
         """Return an iterator over a stream's events with versions above `after`; empty if there is no such stream.
 
         `reverse`: newest first. `limit`: that many at most. `consistency="any"` reads any replica, which may lag; with
         `at_least`, a token, it has caught up that far. `timeout` applies to each chunk of about 1,000 events.
+        `before`: only versions below it. To page backwards, give the last version of the previous page.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`
         covers what it has read. It raises `EventsDeleted` at an event that was deleted or has expired; `after=None`
@@ -362,12 +364,15 @@ class Store:
         [(1, 'OrderPlaced'), (2, 'OrderPaid')]
         >>> [event.type for event in store.read("order-2", reverse=True, limit=1)]
         ['OrderPaid']
+        >>> [event.type for event in store.read("order-2", reverse=True, before=2)]
+        ['OrderPlaced']
         >>> len(list(store.read("order-2", consistency="any", at_least=result.token)))
         2
         """
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
-        read = self._calls.read(stream, after, limit, reverse, consistency, old.convert("token", at_least), timeout)
+        at_least = old.convert("token", at_least)
+        read = self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout, before)
         self._verify(old)
         return self._ownership.share(EventReader(self._engine, read))
 

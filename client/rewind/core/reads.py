@@ -46,7 +46,7 @@ class StreamRead:
     """One read of a stream. `next_request` and `accept` alternate until `next_request` returns None.
 
     With `after` None it reads the events that are neither deleted nor expired. Otherwise it raises `EventsDeleted` at
-    a missing event.
+    a missing event. It reads only the versions below `before`, in either direction.
     """
 
     def __init__(
@@ -60,6 +60,7 @@ class StreamRead:
         after: int | None,
         limit: int | None,
         reverse: bool,
+        before: int | None = None,
     ) -> None:
         self._origin = origin
         self._partition = partition
@@ -67,12 +68,13 @@ class StreamRead:
         self._consistency = consistency
         self._timeout_us = timeout_us
         self._after = after or 0
+        self._highest = None if before is None else before - 1
         self._reads_what_is_left = after is None
         self._remaining = limit
         self._reverse = reverse
         self._last_version: int | None = None  # the version of the last event returned
         self._last_position = 0
-        self._ended = limit == 0
+        self._ended = limit == 0 or self._is_empty_range
         self._seen_position = consistency.at_least
 
     @property
@@ -80,13 +82,17 @@ class StreamRead:
         """A consistency token for `at_least` that covers everything this read has seen so far."""
         return make_token(self._origin, {self._partition: self._seen_position})
 
+    @property
+    def _is_empty_range(self) -> bool:
+        return self._highest is not None and self._highest <= self._after
+
     def next_request(self) -> Request | None:
         """Return the request for the next chunk, or None at the end."""
         if self._ended:
             return None
         start: int | None
         if self._reverse:
-            start = None if self._last_version is None else self._last_version - 1
+            start = self._highest if self._last_version is None else self._last_version - 1
         else:
             start = self._after if self._last_version is None else self._last_version
         return read_chunk(
@@ -106,7 +112,7 @@ class StreamRead:
         if (chunk.first_version > 1 or chunk.expired) and self._ends_at_missing_events(chunk):
             self._ended = True
             return []
-        low, high = self._after, UINT_MAX  # the requested range is low < version <= high
+        low, high = self._after, self._highest or UINT_MAX  # the requested range is low < version <= high
         if self._last_version is not None:
             low, high = (low, self._last_version - 1) if self._reverse else (self._last_version, high)
         events = [event for event in chunk.events if low < event.version <= high][: self._remaining]
@@ -122,7 +128,7 @@ class StreamRead:
         if self._remaining is not None:
             self._remaining -= len(events)
         self._seen_position = max(self._seen_position, chunk.position)
-        final_version = self._after + 1 if self._reverse else None
+        final_version = self._after + 1 if self._reverse else self._highest
         self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == final_version
         return events
 
@@ -136,7 +142,9 @@ class StreamRead:
         if self._last_version is None:
             if self._reads_what_is_left:
                 self._after = chunk.first_version - 1
-            is_missing = not self._reverse and self._after + 1 < chunk.first_version
+                return self._is_empty_range
+            first = self._highest if self._reverse else self._after + 1
+            is_missing = first is not None and first < chunk.first_version
         else:
             # If the last event returned has expired, the chunk may be from a new stream that reuses the name.
             upcoming = self._last_version + (-1 if self._reverse else 1)

@@ -233,6 +233,7 @@ class Calls:
         consistency: str,
         at_least: str | None,
         timeout: float | None,
+        before: int | None = None,
     ) -> StreamRead:
         """Return a read of a stream."""
         name = arguments.check_stream(stream)
@@ -246,6 +247,7 @@ class Calls:
             after=None if after is None else arguments.check_after(after),
             limit=arguments.check_limit(limit),
             reverse=arguments.check_flag("reverse", reverse),
+            before=arguments.check_before(before),
         )
 
     def read_all(

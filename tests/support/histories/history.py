@@ -147,6 +147,7 @@ class ReadDone:
     seen: int = 0
     events: tuple[SeenEvent, ...] = ()
     version: int | None = None
+    before: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

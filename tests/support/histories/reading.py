@@ -115,6 +115,8 @@ def _head_seen(read: ReadDone) -> tuple[int, bool] | None:
     if read.version is not None:
         return read.version, True
     count = len(read.events)
+    if any(event.version + 1 == read.before for event in read.events):
+        return None
     if read.reverse and count:
         return read.events[0].version, True
     if count == read.limit:
@@ -129,8 +131,10 @@ def _range_problem(read: ReadDone) -> tuple[Kind, str] | None:
         return None
     if read.limit is not None and len(versions) > read.limit:
         return Kind.WRONG_RANGE, f"{len(versions)} events came where {read.limit} were asked for"
-    if min(versions) <= read.after:
-        return Kind.WRONG_RANGE, f"version {min(versions)} came where only those after {read.after} were asked for"
+    for version in (min(versions), max(versions)):
+        if version <= read.after or (read.before is not None and version >= read.before):
+            asked = f"after {read.after}" + (f" and before {read.before}" if read.before else "")
+            return Kind.WRONG_RANGE, f"version {version} came where only those {asked} were asked for"
     first = versions[0] if read.reverse else read.after + 1
     step = -1 if read.reverse else 1
     wanted = list(range(first, first + step * len(versions), step))

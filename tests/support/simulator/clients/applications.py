@@ -324,7 +324,8 @@ class Application:
         at_least = self.at_least(operation, calls.origin.context, partition)
         token = make_token(calls.origin, {partition: at_least}) if at_least else None
         timeout = arguments["timeout_ms"] / 1000
-        read = calls.read(stream, after, limit, reverse, arguments["consistency"], token, timeout)
+        before = max(after + 2, self.believed(arguments["context"], stream)) if arguments.get("bounded") else None
+        read = calls.read(stream, after, limit, reverse, arguments["consistency"], token, timeout, before)
         request = read.next_request()
         assert request is not None
         tag = self.recorder.begin_read(
@@ -334,6 +335,7 @@ class Application:
             after=after,
             limit=limit,
             reverse=reverse,
+            before=before,
             at_least=at_least,
         )
 

@@ -223,7 +223,8 @@ def _read(random: Random) -> dict[str, Any]:
     return _version(random) | {
         "after": random.choice((0, 0, -1, -3, -10)),
         "limit": random.choice((None, None, 1, 2, 5)),
-        "reverse": random.random() < 0.25,
+        "reverse": (draw := random.random()) < 0.25,
+        "bounded": 0.15 < draw < 0.3,  # The read ends or, in reverse, begins below the last version known.
     }
 
 

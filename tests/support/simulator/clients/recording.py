@@ -67,6 +67,7 @@ class OpenRead:
     reverse: bool = False
     fresh: bool = True
     at_least: int = 0
+    before: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,11 +194,14 @@ class Recorder:
         limit: int | None = None,
         reverse: bool = False,
         at_least: int = 0,
+        before: int | None = None,
     ) -> Tag:
         """Record that a read or version request is passed to the core, or sent directly."""
         fresh = operation.arguments.get("consistency", "linearizable") == "linearizable"
         now_us = self._world.now_us
-        return self._begin(OpenRead(operation, context, partition, now_us, after, limit, reverse, fresh, at_least))
+        return self._begin(
+            OpenRead(operation, context, partition, now_us, after, limit, reverse, fresh, at_least, before)
+        )
 
     def end_version(self, tag: Tag, version: int) -> None:
         """Record the reply to a version request."""
@@ -243,6 +247,7 @@ class Recorder:
             seen,
             events,
             version,
+            opened.before,
         )
         self._records.reads.append(done)
         self._end(tag, "ok")

@@ -1,4 +1,4 @@
-"""The process of `rewind-node restore`: arguments, data directory, signals, exit codes, and the loop of a standby.
+"""The process of `rewind-node restore`: arguments, data directory, signals and exit codes.
 
 A *standby* is a restore with `--follow`. It keeps running, and applies each new *recovery point*: a time up to which
 the backup has every event.
@@ -9,38 +9,42 @@ import re
 import signal
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from threading import Thread
 
 import msgspec
 
-from rewind_cluster.backups.errors import BackupError, MissingExtraError, NewerFormatError, WrongKeyError
+from rewind_cluster.backups.errors import (
+    BackupError,
+    MissingExtraError,
+    NewerFormatError,
+    RepositoryError,
+    WrongKeyError,
+)
 from rewind_cluster.backups.keys import BackupKey, read_backup_keys
+from rewind_cluster.backups.repository import Repository
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.names import PARTITIONS_MAX, shown
+from rewind_cluster.names import CONTROL, PARTITIONS_MAX, shown
 from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
-from rewind_node.restore.logs import revert_to_finished
+from rewind_node.restore.logs import revert_to_finished, stored_entries
 from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.output import Output
 from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore
+from rewind_node.restore.undone import contexts_with_retention
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.errors import UnknownFormatError
 from rewind_node.storage.prepared import put_prepared, read_prepared, stored_bootstrap_record
 from rewind_node.storage.store import Store
 
-if TYPE_CHECKING:
-    from rewind_node.restore.restorer import Restorer
-
 READER_THREADS = 4
-POLL_INTERVAL_S = 0.5
-RETRY_INTERVAL_S = 5.0
-RELOAD_INTERVAL_S = 3600.0  # A standby lists the whole repository this often, and so forgets pruned backups.
+ANSWER_TIMEOUT_S = 10.0  # A switch to a standby waits this long for a repository, which may be lost with its site.
 TERMINATED = 128 + signal.SIGTERM  # A shell reports a terminated program with this code.
 _PARTITION_LIST = re.compile(r"\d{1,4}(,\d{1,4})*", re.ASCII)
 
@@ -83,8 +87,9 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
         closing(DataDirectory.open(node.data_dir)) as directory,
     ):
         if done := _already_done(directory.store, options, until_us):
-            _store_retention_choice(directory.store, arguments)
-            output.print_result(done)
+            if done.restored and not options.force:
+                done = _reviewed(directory.store, done, arguments, options, output)
+            _conclude(directory.store, done, arguments, output)
         else:
             _restore(directory, arguments, options, until_us, output)
 
@@ -95,6 +100,7 @@ def _restore(
     options = replace(options, keys=_read_keys(arguments.backup_key))
     repository = open_repository(arguments.url)
     from rewind_node.restore.restorer import Restorer  # noqa: PLC0415 - only now is the extra known to be installed
+    from rewind_node.restore.standby import Standby  # noqa: PLC0415
 
     def room_bytes() -> int:
         return directory.reserve.free_bytes() - directory.reserve.reserve_bytes()
@@ -103,38 +109,72 @@ def _restore(
     try:
         restorer = Restorer(directory.store, repository, options, output, room_bytes, executor)
         restored = restorer.restore(until_us)
-        _store_retention_choice(directory.store, arguments)
-        output.print_result(restored)
+        _conclude(directory.store, restored, arguments, output)
         if arguments.follow:
-            _follow(restorer, arguments.backup_key, output)
+            standby = Standby(restorer, restored, lambda: _read_keys(arguments.backup_key), output, time.monotonic)
+            while True:
+                time.sleep(standby.step())
     finally:
         executor.shutdown(wait=False, cancel_futures=True)
 
 
-def _store_retention_choice(store: Store, arguments: Arguments) -> None:
-    if arguments.no_retention and (prepared := read_prepared(store)) is not None:
-        put_prepared(store, msgspec.structs.replace(prepared, no_retention=True))
+def _conclude(store: Store, restored: Restored, arguments: Arguments, output: Output) -> None:
+    """Store `--no-retention`, and print the result with what the operator must know before starting the nodes."""
+    if (prepared := read_prepared(store)) is None:
+        output.print_result(restored)
+        return
+    if arguments.no_retention:
+        put_prepared(store, prepared := msgspec.structs.replace(prepared, no_retention=True))
         store.commit()
+    is_recovery, expiring = prepared.recovery is not None, []
+    if not is_recovery and not prepared.no_retention:
+        expiring = contexts_with_retention(chain.from_iterable(stored_entries(store, CONTROL, 1)))
+    output.print_result(restored, expiring, is_recovery=is_recovery)
 
 
-def _follow(restorer: "Restorer", key_file: Path | None, output: Output) -> NoReturn:
-    """Apply each new recovery point. A standby outlasts outages, pruned chains and a new secret in its key file."""
-    reload_at_s = time.monotonic() + RELOAD_INTERVAL_S
-    while True:
-        time.sleep(POLL_INTERVAL_S)
-        output.restart_clock()
+def _reviewed(store: Store, done: Restored, arguments: Arguments, options: RestoreOptions, output: Output) -> Restored:
+    """Compare a finished restore with the repository, if that can be read. This is the switch to a standby.
+
+    Raises `UsageError` if a descendant of the cluster has a newer backup.
+    """
+    try:
+        repository = _open_promptly(arguments.url)
+        from rewind_node.restore.listing import Listing  # noqa: PLC0415 - only now is the extra known to be installed
+        from rewind_node.restore.restorer import Restorer  # noqa: PLC0415
+
+        listing = Listing(repository)
+        listing.check_descendants(done.source_cluster, done.until_us, output.warned)
+        for unreadable in listing.unreadable:
+            output.warned(f"a newer backup may exist: {unreadable}")
+        if all(each.cluster_id != done.source_cluster for each in listing.chains):
+            output.warned(f"a newer backup may exist elsewhere: {repository.url} has none of this cluster")
+            return done
+        options = replace(options, keys=_read_keys(arguments.backup_key))
+        return Restorer(store, repository, options, output, listing=listing).review(done)
+    except (BackupError, InvalidArgumentError) as error:
+        output.warned(f"the directory is restored, but a newer backup may exist: {error}")
+        return done
+
+
+def _open_promptly(url: str) -> Repository:
+    """Return a repository that answers, without waiting for all retries or for a mount that hangs."""
+    opened: Future[Repository] = Future()
+
+    def try_to_open() -> None:
         try:
-            if time.monotonic() >= reload_at_s:
-                restorer.reload(_read_keys(key_file))
-                reload_at_s = time.monotonic() + RELOAD_INTERVAL_S
-            if restored := restorer.advance():
-                output.print_result(restored)
-        except NewerFormatError:
-            raise
-        except (BackupError, InvalidArgumentError, UsageError) as error:
-            output.warned(f"{error}; trying again in {RETRY_INTERVAL_S:.0f} s")
-            time.sleep(RETRY_INTERVAL_S)
-            reload_at_s = 0
+            repository = open_repository(url)
+            from rewind_node.restore.catalog import check_reachable  # noqa: PLC0415 - it needs the extra
+
+            check_reachable(repository)
+            opened.set_result(repository)
+        except Exception as error:  # noqa: BLE001 - the waiting thread raises it
+            opened.set_exception(error)
+
+    Thread(target=try_to_open, daemon=True).start()  # The process would wait for an executor's thread when it exits.
+    try:
+        return opened.result(ANSWER_TIMEOUT_S)
+    except TimeoutError:
+        raise RepositoryError(f"the repository has not answered within {ANSWER_TIMEOUT_S:.0f} s") from None
 
 
 def _already_done(store: Store, options: RestoreOptions, until_us: int | None) -> Restored | None:

@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import click
 import msgspec
@@ -10,7 +10,7 @@ import structlog
 
 from rewind_cluster.util.formatting import format_age, format_bytes, listed, partition_list, ranges, shown_time
 from rewind_cluster.util.terminal import escape_lines
-from rewind_node.restore.state import Restored
+from rewind_node.restore.state import Restored, UndoneDeletion
 
 PROGRESS_INTERVAL_S = 5.0
 
@@ -59,13 +59,19 @@ class Output:
         """Count the next result's seconds from now."""
         self._began_s = time.monotonic()
 
-    def print_result(self, restored: Restored) -> None:
-        """Print a finished restore. One without partitions had nothing to do."""
+    def print_result(self, restored: Restored, expiring: Sequence[str] = (), *, is_recovery: bool = False) -> None:
+        """Print a finished restore. One without partitions had nothing to do.
+
+        `expiring` names the contexts whose retention goes on. With `is_recovery`, `recover` has prepared the directory.
+        """
         self._has_result = True
         seconds = round(time.monotonic() - self._began_s, 3)
-        click.echo(_as_json(restored, seconds) if self._as_json else escape_lines(self._as_text(restored, seconds)))
+        if self._as_json:
+            click.echo(_as_json(restored, seconds, expiring))
+        else:
+            click.echo(escape_lines(self._as_text(restored, seconds, expiring, is_recovery=is_recovery)))
 
-    def _as_text(self, restored: Restored, seconds: float) -> str:
+    def _as_text(self, restored: Restored, seconds: float, expiring: Sequence[str], *, is_recovery: bool) -> str:
         what = f"cluster {restored.source_cluster} up to {shown_time(restored.until_us)}"
         if not restored.restored:
             return f"Nothing to do: this node's cluster descends from the restore of {what}."
@@ -73,17 +79,42 @@ class Output:
             f"{restored.events:,} event{'' if restored.events == 1 else 's'} ({format_bytes(restored.entry_bytes)})"
         )
         lines = [f"Restored {what}: {contents} in {partition_list(list(restored.restored))}, in {seconds:.1f} s."]
-        for kind, names in (("users", restored.undone.users), ("tokens", restored.undone.tokens)):
-            if names:
-                lines.append(f"These {kind} have access again that was revoked later: {listed(list(names))}.")
-        if restored.undone.deletions:
-            lines.append(f"Later deletions and erasures that are undone: {restored.undone.deletions}. Repeat them.")
+        lines += _undone_lines(restored)
+        if expiring:
+            lines.append(
+                f"These contexts have retention: {listed(list(expiring))}. Their events that are due expire as soon as "
+                "the nodes start. To keep them, repeat this command with --no-retention."
+            )
         if not self._follows:
-            lines.append("Next: restore the other seeds to the same time, then start all nodes.")
+            first = (
+                "leave the other seeds as `recover` has prepared them"
+                if is_recovery
+                else "restore the other seeds to the same time"
+            )
+            lines.append(f"Next: {first}, then start all nodes.")
         return "\n".join(lines)
 
 
-def _as_json(restored: Restored, seconds: float) -> str:
+def _undone_lines(restored: Restored) -> Iterator[str]:
+    for kind, names in (("users", restored.undone.users), ("tokens", restored.undone.tokens)):
+        if names:
+            yield f"These {kind} have access again that was revoked later: {listed(list(names))}."
+    if restored.undone.deletions:
+        yield f"Later deletions and erasures that are undone: {restored.undone.deletions}. Repeat them."
+        yield from (f"  {deletion.time}  {_described(deletion)}" for deletion in restored.deletions)
+        if unlisted := restored.undone.deletions - len(restored.deletions):
+            yield f"  {unlisted:,} of them are not listed. A restore to the newest time has their tombstones."
+
+
+def _described(deletion: UndoneDeletion) -> str:
+    if not deletion.stream:
+        return f"delete context {deletion.context}"
+    versions = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in deletion.versions)
+    return f"{deletion.kind} stream {deletion.stream!r} of context {deletion.context}, versions {versions}"
+
+
+def _as_json(restored: Restored, seconds: float, expiring: Sequence[str]) -> str:
+    notes = {"undone_deletions": msgspec.to_builtins(restored.deletions), "contexts_with_retention": expiring}
     return json.dumps(
         {
             "source_cluster": restored.source_cluster,
@@ -94,5 +125,6 @@ def _as_json(restored: Restored, seconds: float) -> str:
             "bytes": restored.entry_bytes,
             "undone": msgspec.structs.asdict(restored.undone),
             "seconds": seconds,
+            **{key: value for key, value in notes.items() if value},
         }
     )

@@ -1,8 +1,9 @@
 """The restorer, which fills a store from a repository. It has no clock, thread or file of its own.
 
 A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has every event. The
-restorer tries the chains that cover the requested time, until one can be read. A *run* is one execution of a restore.
-It commits its `Progress` as it goes, so a later run continues an interrupted or a finished one.
+restorer tries the chains that cover the requested time, until one can be read. If none can, it lists the repository
+again, because a backup may have replaced them meanwhile. A *run* is one execution of a restore. It commits its
+`Progress` as it goes, so a later run continues an interrupted or a finished one.
 
 Each log ends with its last entry of kind `RECORDS` that begins at or before the requested time; `logs` explains why. So
 all seeds that are restored to one time have equal logs, whichever chain they use and however far the backup has got.
@@ -17,9 +18,17 @@ from dataclasses import replace
 from itertools import chain as chained
 from typing import Protocol
 
+from msgspec import structs
+
 from rewind_cluster import feature_levels
 from rewind_cluster.backups.chains import Chain
-from rewind_cluster.backups.errors import BackupError, DamagedFileError, NewerFormatError, WrongKeyError
+from rewind_cluster.backups.errors import (
+    BackupError,
+    DamagedFileError,
+    NewerFormatError,
+    RepositoryError,
+    WrongKeyError,
+)
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.backups.names import FileName
@@ -31,14 +40,14 @@ from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_node.exits import UsageError
-from rewind_node.restore.catalog import Catalog
+from rewind_node.restore.catalog import DAMAGED_FILES_MAX, Catalog, check_reachable
+from rewind_node.restore.listing import Listing
 from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, stored_entries, truncate_to_finished
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.source import Source
 from rewind_node.restore.state import (
     Progress,
     Restored,
-    Undone,
     check_directory,
     check_split,
     commit_progress,
@@ -50,6 +59,8 @@ from rewind_node.restore.undone import UndoneChanges, changes_in
 from rewind_node.storage.errors import StorageFullError
 from rewind_node.storage.prepared import Restore
 from rewind_node.storage.store import Store
+
+LISTINGS_MAX = 10  # A restore gives up if its chains are replaced this often while it reads them.
 
 
 class Observer(Protocol):
@@ -87,7 +98,7 @@ class Restorer:
 
     `room_bytes` returns how much the store may still grow. The threads of `executor` read ahead. After a
     `BackupError` the restorer can be used again. After any other error, uncommitted writes must be discarded; a new
-    restorer then resumes at the last commit.
+    restorer then resumes at the last commit. A caller that has just listed the repository passes that `listing`.
     """
 
     def __init__(
@@ -98,10 +109,12 @@ class Restorer:
         observer: Observer | None = None,
         room_bytes: Callable[[], int] | None = None,
         executor: Executor | None = None,
+        *,
+        listing: Listing | None = None,
     ) -> None:
         check_directory(store, options.cluster_id, None)
         check_split(store, options.split)
-        self.catalog = Catalog(repository, options.cluster_id)
+        self.catalog = Catalog(listing or Listing(repository), options.cluster_id)
         self._store = store
         self._options = options
         self._observer = observer or SilentObserver()
@@ -116,11 +129,39 @@ class Restorer:
 
         Raises `UsageError`, `ForeignClusterError`, `StorageError` or `BackupError`.
         """
-        until_us = self.catalog.choose_time(until_us)
-        check_directory(self._store, self.catalog.cluster_id, until_us)
-        if not self._options.force and self._row is None:
-            self.catalog.check_descendants()
-        failures: list[BackupError] = []
+        time_us = self.catalog.choose_time(until_us)
+        check_directory(self._store, self.catalog.cluster_id, time_us)
+        if self._row is None:
+            for unreadable in self.catalog.listing.unreadable:
+                self._observer.warned(f"{unreadable}; going on without that folder")
+            if not self._options.force:
+                listing = self.catalog.listing
+                listing.check_descendants(self.catalog.cluster_id, self.catalog.newest_us, self._observer.warned)
+        for _ in range(LISTINGS_MAX):
+            failures: list[BackupError] = []
+            if self._copy_from_any_chain(time_us, failures):
+                return self._finish(time_us)
+            failures += self.catalog.listed_damage(time_us)
+            tried = self.catalog.points_covering(time_us)
+            has_changed = self._list_again() or len(self.catalog.points_covering(time_us)) > len(tried)
+            if not has_changed or self.catalog.newest_us < time_us:
+                raise self._failure(failures)
+            self._observer.warned(f"{failures[0]}; the repository has changed meanwhile, so it was listed again")
+            # A chain that was started after an erasure may not cover the time that was the newest before.
+            time_us = self.catalog.choose_time(until_us)
+        raise UnusableBackupError(
+            f"{self.catalog.repository.url}: its chains are pruned faster than they can be restored: stop the backups "
+            "or give them a longer --keep, then run this again to resume"
+        )
+
+    def _list_again(self) -> bool:
+        """List the repository again, and return whether the previous listing was outdated by more than new files."""
+        earlier = self.catalog
+        self.reload(self._options.keys)
+        return self.catalog.contradicts(earlier)
+
+    def _copy_from_any_chain(self, until_us: int, failures: list[BackupError]) -> bool:
+        """Try the chains that cover a time, and return whether one has served. The others' errors go to `failures`."""
         compacted_until: list[int] = []
         for chain, point in self.catalog.points_covering(until_us):
             if failures:
@@ -134,21 +175,24 @@ class Restorer:
                 self._copy(source, until_us)
             except (DamagedFileError, WrongKeyError, NewerFormatError) as error:
                 failures.append(error)
+            except RepositoryError as error:  # Some services fail like this for one object that they have lost.
+                check_reachable(self.catalog.repository)
+                failures.append(error)
             else:
-                return self._finish(until_us)
+                return True
         if compacted_until and not failures:
             raise self._compacted_error(until_us, min(compacted_until))
-        raise self._failure(failures, until_us)
+        return False
 
     def advance(self) -> Restored | None:
         """Restore to the newest recovery point, as a standby does, or return None if there is no new one."""
         self.catalog.list_newer_files()
         return self.restore() if self.catalog.newest_us > self._progress.finished_us else None
 
-    def reload(self, keys: Sequence[BackupKey]) -> None:
+    def reload(self, keys: Sequence[BackupKey], listing: Listing | None = None) -> None:
         """Take new keys, and list the whole repository again, so that deleted and replaced files are noticed."""
         self._options = replace(self._options, keys=keys)
-        self.catalog = Catalog(self.catalog.repository, self.catalog.cluster_id)
+        self.catalog = Catalog(listing or Listing(self.catalog.repository), self.catalog.cluster_id)
 
     def _copy(self, source: Source, until_us: int) -> None:
         """Bring the logs to a time from one source, after removing what an earlier run has stored beyond that time.
@@ -226,42 +270,64 @@ class Restorer:
         assert self._logs is not None
         if not self._progress.entry_bytes:
             raise UsageError(f"no backup covers {shown_time(until_us)}: cluster {self.catalog.cluster_id} began later")
-        self._progress.undone = self._find_undone(until_us)
+        changes = self._find_undone(until_us)
+        self._progress.undone = changes.result()
         self._progress.finished_us = until_us
         self._progress.finished_partitions = tuple(self._logs.partitions)
         self._logs.finish()
         self._commit(finished=True)
         restored = finished_restore(self._store)
         assert restored is not None
-        return restored
+        return structs.replace(restored, deletions=changes.deletions())
 
-    def _find_undone(self, until_us: int) -> Undone:
+    def review(self, restored: Restored) -> Restored:
+        """Return an earlier run's result with what it undoes by now, because the backup may have grown since."""
+        if self.catalog.newest_us <= restored.until_us:
+            return restored
+        self._observer.warned(
+            f"the directory is behind the backup, which is newer, up to {shown_time(self.catalog.newest_us)}: to get "
+            "the later events, give that time with --until"
+        )
+        changes = self._find_undone(restored.until_us)
+        return structs.replace(restored, undone=changes.result(), deletions=changes.deletions())
+
+    def _find_undone(self, until_us: int) -> UndoneChanges:
         """Return the revocations and deletions after `until_us`, from as much of the later backup as is intact."""
-        newest_us = compared_us = self.catalog.newest_us
-        if until_us == newest_us:
-            return Undone()
-        changes = UndoneChanges(chained.from_iterable(stored_entries(self._store, CONTROL, 1)))
-        deletions = 0
+        changes, problem = UndoneChanges(()), None
+        if until_us < self.catalog.newest_us:
+            changes = UndoneChanges(chained.from_iterable(stored_entries(self._store, CONTROL, 1)))
+            problem = self._add_later_changes(changes, until_us)
+            if problem and self._list_again():
+                problem = self._add_later_changes(changes, until_us)
+        if cause := problem or self.catalog.unreadable_newer_chain:
+            self._observer.warned(
+                f"more users may have been revoked after that time, and more events deleted, than are listed: {cause}"
+            )
+        return changes
+
+    def _add_later_changes(self, changes: UndoneChanges, until_us: int) -> ClusterError | None:
+        """Read the backup after `until_us`. Return None, or the error that has kept it from being read to its end."""
+        newest_us = self.catalog.newest_us
         problems: list[ClusterError] = [*self.catalog.listed_damage(newest_us)]
         unusable: set[str] = set()
         # Each failure rules out a file, and the newest recovery point that does not need it is tried next.
-        while (found := self.catalog.last_intact(unusable)) and (compared_us := found[1].time_us) > until_us:
+        while (found := self.catalog.last_without(unusable)) and found[1].time_us > until_us:
             chain, point = found
             try:
                 source = self._source(chain, point)
-                self._compare(changes, source, last_timestamp(compared_us))
-                deletions = source.count_deletions(last_timestamp(until_us))
-                break
-            except DamagedFileError as error:
+                self._compare(changes, source, last_timestamp(point.time_us))
+                changes.set_stream_deletions(source.deletions(last_timestamp(until_us)))
+            except (BackupError, ProtocolError) as error:
+                if isinstance(error, RepositoryError):
+                    check_reachable(self.catalog.repository)
                 problems.append(error)
-                unusable.add(error.path)
-            except (WrongKeyError, NewerFormatError, ProtocolError) as error:
-                problems.append(error)
-                # These errors name no file, so the chain's first file is ruled out, and with it the whole chain.
-                unusable.add(chain.path_to(point)[0].path)
-        if found is None or compared_us < newest_us:
-            self._observer.warned(f"more users may have been revoked after that time than are listed: {problems[0]}")
-        return changes.result(deletions)
+                if isinstance(error, DamagedFileError) and len(unusable) < DAMAGED_FILES_MAX:
+                    unusable.add(error.path)
+                else:  # The chain's first file is ruled out, and with it the whole chain.
+                    unusable.add(chain.path_to(point)[0].path)
+            else:
+                return None if point.time_us == newest_us else problems[0]
+        return next(iter(problems), None)
 
     def _compare(self, changes: UndoneChanges, source: Source, later: int) -> None:
         """Pass the entries of partition 0 between the restored log's end and the timestamp `later` to `changes`."""
@@ -290,24 +356,19 @@ class Restorer:
 
     def _compacted_error(self, until_us: int, since_us: int) -> UsageError:
         """Return the error for a time that lies before a compaction, but after the last backup before that."""
-        points = (file.time_us for chain in self.catalog.chains for file in chain.reachable)
-        earlier_us = max((time_us for time_us in points if time_us < until_us), default=0)
+        earlier_us = self.catalog.point_before(until_us)
         nearest = " or ".join(shown_time(time_us) for time_us in (earlier_us, since_us) if time_us)
         return UsageError(
             f"no backup covers {shown_time(until_us)}, because the logs were compacted before they were backed up: "
             f"the nearest that --until can have is {nearest}"
         )
 
-    def _failure(self, failures: Sequence[BackupError], until_us: int) -> BackupError:
-        """Return the error to report. A wrong key or a newer format precedes damage: fixing those loses no data."""
+    def _failure(self, failures: Sequence[BackupError]) -> BackupError:
+        """Return the error to report. Damage comes last, because fixing any other error loses no data."""
         if other := next((error for error in failures if not isinstance(error, DamagedFileError)), None):
             return other
-        damage = [error for error in failures if isinstance(error, DamagedFileError)]
-        damage += self.catalog.listed_damage(until_us)
-        remedy = "no time can be restored"
-        if found := self.catalog.last_intact({error.path for error in damage}):
-            remedy = f"the last time that can be restored is {shown_time(found[1].time_us)}, with --until"
-        return UnusableBackupError(f"{self.catalog.repository.url}: {damage[0]}; {remedy}")
+        remedy = self.catalog.remedy({error.path for error in failures if isinstance(error, DamagedFileError)})
+        return UnusableBackupError(f"{self.catalog.repository.url}: {failures[0]}; {remedy}")
 
 
 def _check_level(name: FileName, entries: Sequence[Entry]) -> None:

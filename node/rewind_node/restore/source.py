@@ -10,14 +10,15 @@ from concurrent.futures import Executor, Future
 from typing import NamedTuple, TypeVar
 
 from rewind_cluster.backups.chains import Chain
-from rewind_cluster.backups.entries import count_deletions
 from rewind_cluster.backups.errors import DamagedFileError
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import Block, LogEnd
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import BackupFile, adjacent_blocks
 from rewind_cluster.backups.repository import Repository
+from rewind_cluster.deletion.records import Deletion, unpack_deletion
 from rewind_cluster.entry import Entry
+from rewind_cluster.records import RecordKind, iterate_body
 
 FILES_AHEAD = 8  # Files are opened in parallel, because a chain has thousands and S3 takes long for each.
 RANGES_AHEAD = 3  # This many ranges of up to 8 MiB are fetched while entries are applied.
@@ -79,19 +80,21 @@ class Source:
             for block, entries in file.decode(blocks, data):
                 yield file.name, block, entries
 
-    def count_deletions(self, after: int) -> int:
-        """Return the number of deletions and erasures in streams that are stamped after a timestamp."""
-        count = 0
+    def deletions(self, after: int) -> Iterator[tuple[Entry, Deletion]]:
+        """Yield the deletions and erasures in streams that are stamped after a timestamp, each with its entry."""
         for file in self._files_backwards():
             if isinstance(file, DamagedFileError):
                 raise file
             if all(end.timestamp <= after for end in file.table.ends):
                 break
-            blocks = [block for block in file.table.blocks if block.deletions]
-            count += sum(block.deletions for block in blocks if block.first_timestamp > after)
-            for _, entries in file.read_blocks(block for block in blocks if block.first_timestamp <= after):
-                count += count_deletions([entry for entry in entries if entry.timestamp > after])
-        return count
+            for _, entries in file.read_blocks(block for block in file.table.blocks if block.deletions):
+                yield from (
+                    (entry, unpack_deletion(record.payload))
+                    for entry in entries
+                    if entry.timestamp > after and entry.event_count
+                    for record in iterate_body(entry.body)
+                    if record.kind == RecordKind.DELETION
+                )
 
     def _files_backwards(self) -> Iterator[BackupFile | DamagedFileError]:
         def open_or_error(name: FileName) -> BackupFile | DamagedFileError:

@@ -31,6 +31,19 @@ class Undone(msgspec.Struct, frozen=True):
     deletions: int = 0
 
 
+class UndoneDeletion(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A deletion after the restored time. Its `kind` is `delete_context`, `delete`, `truncate` or `erase`.
+
+    `versions` has the first and the last version of each range of events that it removed or erased.
+    """
+
+    time: str
+    kind: str
+    context: str
+    stream: str = ""
+    versions: tuple[tuple[int, int], ...] = ()
+
+
 class Progress(msgspec.Struct, array_like=True):
     """The progress of a restore. It is stored with each commit, so that a later run can resume or continue from it.
 
@@ -53,7 +66,10 @@ class Progress(msgspec.Struct, array_like=True):
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """A finished restore. `restored` lists the partitions in the directory, and `partitions` is the cluster's count."""
+    """A finished restore. `restored` lists the partitions in the directory, and `partitions` is the cluster's count.
+
+    The directory stores only the number of undone `deletions`, so their list is empty unless the repository was read.
+    """
 
     source_cluster: str
     until_us: int
@@ -62,6 +78,7 @@ class Restored(msgspec.Struct, frozen=True):
     events: int
     entry_bytes: int
     undone: Undone
+    deletions: tuple[UndoneDeletion, ...] = ()
 
 
 def last_timestamp(time_us: int) -> int:

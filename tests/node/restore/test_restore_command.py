@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -13,11 +14,11 @@ from rewind_cluster.access.users import AuditEntry, ClientFile, User, UserChange
 from rewind_cluster.backups import extra
 from rewind_cluster.backups.keys import read_backup_keys
 from rewind_cluster.backups.urls import open_repository
-from rewind_cluster.control_records import FeatureLevelChange
+from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange, Retention
 from rewind_cluster.util.formatting import shown_time
 from rewind_node import cli
 from rewind_node.keys import key_file
-from rewind_node.restore import command, logs, output
+from rewind_node.restore import command, logs, output, undone
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.disk_reserve import DiskReserve
 
@@ -283,3 +284,124 @@ def test_the_split_cannot_change_between_runs(site, first, then, text):
         assert (code, f"holds a restore {text}" in line) == (2, True), line
 
     assert site.result("--split", first, *exactly)["events"] == done["events"]
+
+
+# Standbys that are left behind.
+
+
+def follow(site, monkeypatch, seconds, actions):
+    """Run a standby for some simulated time, with an action at each of some seconds, and return its warnings."""
+    now_s = 0
+
+    def sleep(duration_s):
+        nonlocal now_s
+        if (now_s := now_s + duration_s) > seconds:
+            raise KeyboardInterrupt
+        actions.get(now_s, lambda: None)()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(command.time, "sleep", sleep)
+        patch.setattr(command.time, "monotonic", lambda: now_s)
+        return [line for line in site.restore("--follow")[2].splitlines() if "warning" in line.lower()]
+
+
+def switch_flags(site):
+    return "--cluster", site.history.cluster_id, "--until", shown_time(site.names[-1].time_us)
+
+
+@pytest.fixture
+def descendant(site, make_history):
+    return make_history(2, cluster_id="b" * 32, repository=site.history.repository, source=site.history)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_standby_whose_cluster_was_replaced_says_so_and_is_refused(site, descendant, monkeypatch, is_deleted):
+    def replace_cluster():
+        descendant.grow_backup(1)
+        if is_deleted:
+            shutil.rmtree(site.url / site.history.cluster_id)
+
+    warnings = follow(site, monkeypatch, 30, {7: replace_cluster})
+
+    assert sum(f"left behind: cluster {descendant.cluster_id}" in line for line in warnings) == 1
+    code, line = site.error(*switch_flags(site))
+    assert (code, descendant.cluster_id in line, "--force" in line) == (2, True, True)
+    site.result(*switch_flags(site), "--force")
+    site.assert_restored(site.names[-1].time_us)
+
+
+def test_a_descendant_without_a_recovery_point_is_named_but_does_not_block_the_switch(site, descendant, monkeypatch):
+    (warning,) = follow(site, monkeypatch, 30, {1: lambda: descendant.back_up(descendant.new_chain(), None)})
+
+    code, _, err = site.restore(*switch_flags(site))
+
+    assert (code, descendant.cluster_id in warning, descendant.cluster_id in err) == (0, True, True)
+
+
+def test_a_standby_warns_when_recovery_points_stop_coming(site, monkeypatch):
+    def back_up():
+        site.history.now_us += 40_000_000
+        site.history.back_up(site.chain)
+
+    (warning,) = follow(site, monkeypatch, 200, {40: back_up})
+
+    assert "no recovery point has come for 2 min" in warning
+
+
+def test_a_switch_does_not_wait_for_a_repository_that_hangs(site, monkeypatch):
+    site.result()
+    released = threading.Event()
+    monkeypatch.setattr(command, "ANSWER_TIMEOUT_S", 0)
+    monkeypatch.setattr(command, "open_repository", lambda url: released.wait() and open_repository(url))
+
+    code, out, err = site.restore(*switch_flags(site))
+    released.set()
+
+    assert (code, "Restored" in out, "a newer backup may exist" in err) == (0, True, True)
+
+
+# What the operator is told.
+
+
+@pytest.mark.parametrize("was_standby", [False, True])
+def test_the_undone_deletions_are_named(site, monkeypatch, was_standby):
+    site.history.create_context(2)
+    site.names.append(site.history.back_up(site.chain))
+    if was_standby:
+        site.result()
+    site.history.delete_stream(1, "order-1")
+    site.history.change(ContextDeletion(2))
+    newest = shown_time(site.history.back_up(site.chain).time_us)
+
+    _, out, err = site.restore(*switch_flags(site))
+
+    assert "delete stream 'order-1' of context default, versions 1" in out
+    assert f"{newest}  delete context context-2" in out
+    assert (f"newer, up to {newest}" in err) == was_standby
+    deletions = site.result(*switch_flags(site))["undone_deletions"]
+    assert [(each["kind"], each.get("stream")) for each in deletions] == [
+        ("delete", "order-1"),
+        ("delete_context", None),
+    ]
+    monkeypatch.setattr(undone, "DELETIONS_LISTED_MAX", 0)
+    assert "1 of them are not listed" in site.restore(*switch_flags(site))[1]
+
+
+def test_the_contexts_whose_events_will_expire_are_named_unless_retention_is_ended(site):
+    for number in (2, 3, 4):
+        site.history.create_context(number)
+        site.history.change(Retention(number, max_events=5))
+    site.history.change(Retention(2))
+    site.history.change(ContextDeletion(3))
+    site.history.back_up(site.chain)
+
+    assert "have retention: context-4." in site.restore()[1]
+    assert site.result()["contexts_with_retention"] == ["context-4"]
+    assert "retention" not in site.restore("--no-retention")[1]
+    assert "retention" not in site.restore()[1]
+
+
+def test_a_restore_that_is_part_of_a_recovery_does_not_ask_to_restore_the_other_seeds(site):
+    cli.execute(["recover", "--data-dir", str(site.data), "--cluster", site.history.cluster_id, "--lost", "n2"])
+
+    assert "Next: leave the other seeds" in site.restore()[1]

@@ -1,0 +1,92 @@
+"""The listing of a whole repository: which clusters it holds, and which of them have replaced another.
+
+A cluster's *descendants* were restored or recovered from it, directly or in several steps. Each has its own ID and
+folder, and names its ancestors in the header of every file.
+"""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+
+from rewind_cluster.backups.chains import Chain, chains_in
+from rewind_cluster.backups.errors import BackupError, UnreadableFolderError
+from rewind_cluster.backups.reader import read_header
+from rewind_cluster.backups.repository import Repository
+from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import listed, shown_time
+from rewind_node.exits import UsageError
+
+CLUSTERS_SHOWN_MAX = 8
+HEADERS_TRIED_MAX = 4  # An archived chain has thousands of files that all fail alike, so only its ends are tried.
+_CLUSTER_FOLDER = re.compile(r"([0-9a-f]{32})/")
+
+
+class Listing:
+    """The `chains` of all clusters, oldest first, and the errors of the folders that are `unreadable`."""
+
+    def __init__(self, repository: Repository) -> None:
+        self.repository = repository
+        self.unreadable: list[UnreadableFolderError] = []
+        files = repository.list_files(on_unreadable=self.unreadable.append)
+        self.chains = [chain for chain in chains_in(files) if chain.sizes or chain.others]
+        self._newest_us: dict[str, int] = {}
+        for chain in self.chains:
+            known_us = self._newest_us.get(chain.cluster_id, 0)
+            self._newest_us[chain.cluster_id] = max(known_us, chain.listed_until_us or 0)
+
+    def choose_cluster(self, wanted: str | None) -> str:
+        """Return the wanted cluster, or else the only one. Raises `UsageError` or `UnreadableFolderError`."""
+        url, newest_us = self.repository.url, self._newest_us
+        states = {
+            cluster: f"up to {shown_time(newest_us[cluster])}" if newest_us[cluster] else "unfinished"
+            for cluster in self._newest_first()
+        }
+        for error in self.unreadable:
+            if (match := _CLUSTER_FOLDER.match(error.folder)) and match[1] not in newest_us:
+                if match[1] == wanted or not newest_us:
+                    raise error
+                states[match[1]] = "cannot be listed"
+        if not states:
+            raise UsageError(f"{url} holds no backup: give the URL that `rewind backup run` was given")
+        if wanted in states or (wanted is None and len(states) == 1):
+            return wanted or next(iter(states))
+        found = listed([f"{cluster} ({state})" for cluster, state in states.items()][:CLUSTERS_SHOWN_MAX])
+        if wanted is None:
+            raise UsageError(f"{url} holds backups of several clusters, so --cluster is needed: {found}")
+        raise UsageError(f"{url} holds no backup of cluster {shown(wanted)}, only of {found}")
+
+    def newer_descendant(self, cluster_id: str, restored_us: int, warn: Callable[[str], None]) -> str | None:
+        """Describe the descendant whose backup is newest, if that is newer than the cluster's own and `restored_us`.
+
+        It only warns of a newer backup that cannot be restored instead, because it is unfinished or unreadable.
+        """
+        own_us = max(restored_us, self._newest_us.get(cluster_id, 0))
+        for other in self._newest_first():
+            chains, until_us = [chain for chain in self.chains if chain.cluster_id == other], self._newest_us[other]
+            if other == cluster_id or (until_us or chains[-1].start_us) <= own_us:
+                continue
+            ancestors, descends = self._ancestors(chains), f"cluster {other} descends from cluster {cluster_id}"
+            if ancestors is None:
+                warn(f"cluster {other} has a newer backup that cannot be read: check that it has not replaced this one")
+            elif cluster_id in ancestors and until_us:
+                return f"{descends} and has a newer backup, up to {shown_time(until_us)}"
+            elif cluster_id in ancestors:
+                warn(f"{descends} and may have newer events, but its first backup is unfinished")
+        return None
+
+    def check_descendants(self, cluster_id: str, restored_us: int, warn: Callable[[str], None]) -> None:
+        """Raise `UsageError` if there is a `newer_descendant`."""
+        if descendant := self.newer_descendant(cluster_id, restored_us, warn):
+            raise UsageError(f"{descendant}: restore that one into an empty directory, or give --force")
+
+    def _newest_first(self) -> list[str]:
+        return sorted(self._newest_us, key=self._newest_us.__getitem__, reverse=True)
+
+    def _ancestors(self, chains: list[Chain]) -> tuple[str, ...] | None:
+        """Return the ancestors of these chains' cluster, or None if no header can be read."""
+        for chain in reversed(chains):
+            names = sorted(chain.sizes, reverse=True)
+            for name in dict.fromkeys([*names[: HEADERS_TRIED_MAX - 1], *names[-1:]]):
+                with suppress(BackupError):
+                    return read_header(self.repository, name).ancestors
+        return None

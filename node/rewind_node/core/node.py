@@ -324,7 +324,9 @@ class Node:
         blockers = self.peer_protocol.joining.blockers() or self._bootstrapper.blockers(own, seeds)
         blockers |= self.peer_protocol.prepared.blockers()
         if not blockers and own and not self._bootstrapper.inherits_logs(seeds):
-            blockers = self._bootstrapper.policy_blockers(state.now_us - self._started_us)
+            blockers = self._bootstrapper.policy_blockers(
+                state.now_us - self._started_us, self.peer_protocol.joining.seeded_node
+            )
         if blockers != self._blockers:
             self._blockers = blockers
             state.bootstrap_blockers = list(blockers) or [NO_SEED_YET]

@@ -277,6 +277,7 @@ class PeerProtocol:
         bootstrap_record = _check_bootstrap_record(message.bootstrap_record, message.cluster_id)
         if self._state.bootstrap_record is not None or self.joining.is_invited(bootstrap_record, message):
             return None
+        self.joining.dialled_without_invitation(bootstrap_record, message)
         return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
 
     def _should_log(self, peer: str, refusal: PeerRefused) -> bool:

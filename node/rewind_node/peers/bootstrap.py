@@ -12,7 +12,8 @@ is no longer empty, which prevents a second bootstrap.
 That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
 Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
 away for longer, it creates a second cluster. The module `other_clusters` limits the harm of that, and
-`--bootstrap never` rules it out.
+`--bootstrap never` rules it out. Members dial the seeds also after they have removed all of them. A seed that then
+starts empty may be meant for their cluster or for a new one, so it waits for the operator to say which.
 
 If a seed is prepared for a recovery or a restore, the new cluster inherits the seeds' logs: see `lineage`.
 """
@@ -95,10 +96,19 @@ class Bootstrapper:
         )
         return blockers | dict.fromkeys(duplicates, True)
 
-    def policy_blockers(self, running_us: int) -> dict[str, bool]:
-        """Return why `--bootstrap` forbids a bootstrap after `running_us` of uptime, in the form of `blockers`."""
+    def policy_blockers(self, running_us: int, seeded_node: NodeInfo | None) -> dict[str, bool]:
+        """Return why `--bootstrap` forbids a bootstrap after `running_us` of uptime, in the form of `blockers`.
+
+        `seeded_node` is a member of a running cluster that comes from this node's seeds.
+        """
         if self._plan.bootstrap is Bootstrap.NEVER:
             return {NEVER_BOOTSTRAPS: False}
+        if self._plan.bootstrap is Bootstrap.AUTO and seeded_node is not None:
+            line = (
+                f"node {seeded_node.name} runs in a cluster from the same seeds: to join it, start this node with "
+                f"--seeds {seeded_node.peer_address}; for a new cluster, with --bootstrap immediate"
+            )
+            return {line: True}
         if self._plan.bootstrap is Bootstrap.AUTO and running_us < BOOTSTRAP_DELAY_US:
             return {AWAITING_MEMBERS: False}
         return {}

@@ -17,7 +17,7 @@ SEEDS_WAIT_US = 500_000  # seeds that have not answered this long after the firs
 
 REMOVED = (
     "the cluster has removed this node for ever, and other nodes have its data: to add this machine again, start it "
-    "with an empty --data-dir"
+    "with an empty --data-dir, and with running members as --seeds"
 )
 
 
@@ -25,6 +25,7 @@ class Joining:
     """The clusters that the seeds belong to, until this node has joined one."""
 
     def __init__(self, state: State) -> None:
+        self.seeded_node: NodeInfo | None = None  # a member of a cluster that comes from this node's seeds
         self._state = state
         self._clusters: dict[str, str] = {}  # seed → cluster ID
         self._first_answer_us: int | None = None
@@ -40,6 +41,13 @@ class Joining:
         A node older than 0.3.0 sends no `expected` (None), which counts as an invitation.
         """
         return hello.expected != [] or self.is_named_in(bootstrap_record)
+
+    def dialled_without_invitation(self, bootstrap_record: BootstrapRecord, hello: PeerHello) -> None:
+        """Remember a node whose seeds, or whose cluster's first nodes, are all among this node's seeds."""
+        seeds = {*self._state.plan.seeds, self._state.me.peer_address}
+        first_nodes = {node.peer_address for node in bootstrap_record.nodes}
+        if self.seeded_node is None and (seeds >= first_nodes or seeds.issuperset(hello.seeds)):
+            self.seeded_node = NodeInfo.unpack(hello.node)
 
     def seed_answered(self, seed: str, cluster_id: str) -> bool:
         """Record the cluster of a seed, and return whether that is the one to join. If not, the seed is asked again."""

@@ -49,14 +49,18 @@ def addresses_to_dial(state: State) -> set[str]:
 def _seeds_needed(state: State) -> set[str]:
     """Return the seeds to dial: all while a member is unreachable, otherwise those that lead to a member.
 
-    A sole node dials all of them, to find a clone of itself.
+    A sole node dials all of them, to find a clone of itself. All are dialled too if they could bootstrap a second
+    cluster among themselves, because they are all removed, or all nodes that bootstrapped this cluster are.
     """
     assert state.map is not None
     others = state.map.nodes.keys() - {state.me.id}
     if state.me.id not in state.map.nodes or not others or not all(map(state.peers.is_up, others)):
         return set(state.plan.seeds)
     links = (link for seed in state.plan.seeds if (link := state.peers.links.get(seed)) is not None)
-    return {link.address for link in links if link.self_link or link.last_node_id in others}
+    to_members = {link.address for link in links if link.self_link or link.last_node_id in others}
+    addresses = {node.peer_address for node in state.map.nodes.values()}
+    has_first_node = any(node.peer_address in addresses for node in state.map.bootstrap_record.nodes)
+    return to_members if to_members and has_first_node else set(state.plan.seeds)
 
 
 def members_at(state: State, address: str) -> list[NodeInfo]:

@@ -80,6 +80,28 @@ def test_a_sole_seed_with_a_new_disk_joins_the_members_that_dial_it_in_time(grow
     assert n1.state.cluster_id == others[0].state.cluster_id
 
 
+@pytest.mark.parametrize("seeds", [("host1:7071",), ("host1:7071", "host2:7071", "host3:7071")])
+def test_a_removed_sole_seed_that_starts_empty_waits_and_names_the_seeds_to_join(grown, seeds):
+    grown.add_host("n4").start()
+    n1, *others = grown.hosts
+    grown.until(lambda: len(n1.state.map.nodes) == 4 and others[-1].state.control)
+    for host in others:
+        host.crash()
+        host.start(seeds=seeds)
+    gone = n1.node_id
+    n1.wipe()
+    remove(grown, gone, others)
+    grown.turns(2100)
+
+    start_alone(grown, n1)
+
+    assert n1.state.cluster_id == ""
+    advised = n1.state.bootstrap_blockers[0].partition("--seeds ")[2].partition(";")[0]
+    n1.crash()
+    n1.start(seeds=(advised,))
+    grown.until(lambda: n1.node_id in others[0].state.map.nodes)
+
+
 def test_an_accidental_cluster_that_was_never_written_is_discarded(grown):
     bootstrap_behind_the_others(grown)
 

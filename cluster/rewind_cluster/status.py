@@ -143,7 +143,7 @@ class WaitingStatus(TypedDict):
 
     partition: int
     since: str  # in ISO 8601 and UTC
-    stage: str  # compaction, defrag, no-space, move or down
+    stage: str  # compaction, defrag, no-space, failed, move or down
     nodes: list[str]
 
 

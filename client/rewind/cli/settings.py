@@ -7,7 +7,7 @@ from rewind.cli.operations import operate
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
 
-HELP = """Show the cluster's settings, or change one.
+HELP = """Show the cluster's settings or one value, or change one.
 
 \b
 replicas       of each partition: 1, 3, 5 or 7
@@ -35,20 +35,22 @@ balance        no: cancel the rebalancing in progress
 @click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
 @pass_options
 def settings(options: Options, name: str | None, value: str | None, *, dry_run: bool) -> int:
-    """Show the settings, or change one."""
-    if name is None:
-        _show(options)
+    """Show the settings or one value, or change one."""
+    if name is None or value is None:
+        _show(options, name)
         return 0
-    if value is None:
-        raise click.UsageError(f"give a value for {name}, as in: rewind settings {name} VALUE")
     request = Operation("set", {"name": name, "value": value})
     return operate(options, request, lambda _: True, dry_run=dry_run, wait=False)
 
 
-def _show(options: Options) -> None:
+def _show(options: Options, name: str | None) -> None:
     with options.cluster() as store:
         values = store.status().get("settings", {})
+    if name is not None and name not in values:
+        raise click.UsageError(f"there is no setting {name!r}; the settings are {', '.join(values)}")
     if options.as_json:
-        print_json(values)
-        return
-    result_console().print(text_table(("SETTING", "VALUE"), values.items()))
+        print_json(values if name is None else {name: values[name]})
+    elif name is None:
+        result_console().print(text_table(("SETTING", "VALUE"), values.items()))
+    else:
+        click.echo(values[name])

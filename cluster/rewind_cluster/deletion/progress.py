@@ -16,6 +16,7 @@ class Stage(StrEnum):
 
     DOWN = "down"  # A node that may have the data does not report.
     NO_SPACE = "no-space"  # A node has no room to defragment.
+    FAILED = "failed"  # A node cannot defragment for another reason, which its warning names.
     MOVE = "move"  # The partition's replicas are moving.
     COMPACTION = "compaction"
     DEFRAG = "defrag"
@@ -58,8 +59,10 @@ class DeletionsReport(Struct, array_like=True, frozen=True):
 
     `files` covers only the partitions for which some leader has sent a `WaitingReport`.
     `lacks_room`: the node's last attempt to defragment has failed for lack of disk space.
+    `has_failed`: it cannot defragment for another reason that needs an operator.
     """
 
     waiting: tuple[WaitingReport, ...] = ()
     files: tuple[FilesReport, ...] = ()
     lacks_room: bool = False
+    has_failed: bool = False

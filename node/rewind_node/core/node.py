@@ -34,7 +34,7 @@ from rewind_node.core.key_reload import KeyReloader
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.replicas import Replicas
 from rewind_node.core.retention import RetentionEnforcer
-from rewind_node.health.reports import Reporter, check_timestamps, warn_of_undeletable
+from rewind_node.health.reports import Reporter, check_database, check_timestamps
 from rewind_node.health.status import observe
 from rewind_node.keys.keyring import Keyring
 from rewind_node.partition.data_partition import DataPartition
@@ -302,8 +302,7 @@ class Node:
             self._deletion_progress.work(is_compacting=bool(self.throttle.compactor))
             state.clocks.check_skew()
             check_timestamps(state)
-            if self.replica_deletion.undeletable:
-                warn_of_undeletable(state, self.replica_deletion.undeletable)
+            check_database(state, self.throttle.defragmenter.failure, self.replica_deletion.undeletable)
             self.peer_protocol.clone_detector.maintain()
             self._update_links()
             self.peer_protocol.repeat_hellos()

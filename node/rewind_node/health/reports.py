@@ -164,15 +164,20 @@ def check_compactions(state: State) -> None:
         set_warnings(state, "compaction", lines)
 
 
-def warn_of_undeletable(state: State, partitions: Collection[int]) -> None:
-    """Warn of old replicas that a corrupt page keeps in the database. Only an operator can resolve that."""
-    lines = [
-        f"its old replica of partition {partition} cannot be deleted, because a database page is corrupt; it cannot "
-        "get that partition again, and keeps deleted data: add a node, remove this one with `rewind node remove`, and "
-        "stop it when its other partitions have moved"
-        for partition in sorted(partitions)
+def check_database(state: State, failure: str, undeletable: Collection[int]) -> None:
+    """Warn if defragmentation fails, and of the old replicas that a corrupt page then keeps in the database."""
+    if undeletable and state.deletions.lacks_room:
+        failure = "the disk has no room for a second copy of the data"
+    lines = [f"it cannot defragment its database, and so keeps deleted data: {failure}"] if failure else []
+    lines += [
+        f"its old replica of partition {partition} cannot be deleted, because a database page is corrupt; if it cannot "
+        "be made to defragment, add a node, remove this one with `rewind node remove`, and stop it when its other "
+        "partitions have moved"
+        for partition in sorted(undeletable)
+        if failure
     ]
-    set_warnings(state, "database", lines)
+    if lines or "database" in state.warnings:
+        set_warnings(state, "database", lines)
 
 
 def check_timestamps(state: State) -> None:

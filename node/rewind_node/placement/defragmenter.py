@@ -5,6 +5,9 @@ at its start, in a `Note`, how far each log is compacted and which partitions ha
 into the new file, so one rename both removes the deleted data and publishes the note. The note names the cluster and
 the replica IDs, so it says nothing about a replica that was created later.
 
+A run also removes a replica whose deletion a corrupt page blocks, by leaving its rows out. That run is due at once,
+because the partition lacks a replica until then.
+
 A *slice* is one short step of the copy. The throttle decides when the next may run.
 """
 
@@ -19,12 +22,13 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.replica_lifecycle import highest_id
+from rewind_node.placement.replica_lifecycle import ReplicaDeletion, highest_id
 from rewind_node.state import State
 from rewind_node.storage import layout
 from rewind_node.storage.damaged_keys import corrupt_partitions
+from rewind_node.storage.dropping import remaining_ranges
 from rewind_node.storage.errors import CorruptKeyError, DefragmentationError, NoRoomError
-from rewind_node.storage.log_pieces import restore_piece_key
+from rewind_node.storage.log_pieces import KEY, restore_piece_keys
 
 if TYPE_CHECKING:
     from rewind_node.storage.tables import Defragmentation
@@ -50,9 +54,12 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 class Defragmenter:
     """The defragmentations of one node. The object is truthy while one runs, and `work` must then be called."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
         self.lacks_room = False  # This says that the last attempt failed for lack of disk space.
         self._state = state
+        self._replica_deletion = replica_deletion
+        self._omitted: set[int] = set()  # The last attempt has left out these undeletable replicas.
+        self._failures: list[str] = []  # These are the reasons of the last two attempts that have failed in a row.
         self._stored = Note()
         with suppress(DamagedError, msgspec.MsgspecError):  # Without the note, the node only defragments again.
             self._stored = msgspec.msgpack.decode(state.store.node_value(NOTE_KEY) or b"", type=Note)
@@ -66,6 +73,19 @@ class Defragmenter:
 
     def __bool__(self) -> bool:
         return self._run is not None
+
+    @property
+    def failure(self) -> str:
+        """Why this node cannot defragment without an operator, or "". Lack of room is reported apart."""
+        if self._replica_deletion.undeletable and self._every_us is None:
+            return "`defrag-every` is `never`"
+        # A first failure may have started the repair that removes its cause, or have met a cause that passes.
+        is_lasting = len(self._failures) > 1 or (self._failures and self._omitted)
+        return self._failures[-1] if is_lasting else ""
+
+    @property
+    def _every_us(self) -> int | None:
+        return self._state.map.settings.defrag_every_us if self._state.map else None
 
     @property
     def _note(self) -> Note:
@@ -123,20 +143,24 @@ class Defragmenter:
 
     def poll(self, files: Collection[FilesReport], *, is_compacting: bool) -> None:
         """Start a run if one is due. `files` are this node's reports for the partitions whose deletions wait."""
-        state = self._state
-        every_us = state.map.settings.defrag_every_us if state.map else None
+        state, every_us, undeletable = self._state, self._every_us, self._replica_deletion.undeletable
         if self._run is not None:
             return
-        # Runs begin at least `defrag-every` apart. A last run in the future means a wrong clock, and delays nothing.
-        if every_us is None or not self._would_help(files) or 0 <= state.wall_us - self._note.began_wall_us < every_us:
-            self._due_us, self._awaited, self.lacks_room = None, None, False
+        if every_us is None or not (undeletable or self._is_due(files, every_us)):
+            self._due_us, self._awaited, self.lacks_room, self._failures = None, None, False, []
             return
         if self._due_us is None:
             self._due_us = state.now_us
-        is_early = state.now_us < self._due_us + min(DELAY_US, every_us)
+        if undeletable != self._omitted:  # The replica that is new here may be what the last attempt has failed at.
+            self._failed_us = None
+        is_early = not undeletable and state.now_us < self._due_us + min(DELAY_US, every_us)
         is_retry_early = self._failed_us is not None and state.now_us < self._failed_us + min(RETRY_US, every_us)
         if not (is_early or is_retry_early or state.repairs or (is_compacting and self._awaits_compaction())):
             self._start()
+
+    def _is_due(self, files: Collection[FilesReport], every_us: int) -> bool:
+        # Runs begin at least `defrag-every` apart. A last run in the future means a wrong clock, and delays nothing.
+        return self._would_help(files) and not 0 <= self._state.wall_us - self._note.began_wall_us < every_us
 
     def _would_help(self, files: Collection[FilesReport]) -> bool:
         """Return whether a log was compacted, or a replica completely deleted, since the last run."""
@@ -166,9 +190,11 @@ class Defragmenter:
             if state.replicas.get(partition) is replica
         }
         dropped = set(layout.logged_partitions(state.store.engine.tables())).difference(self._partitions_with_rows())
-        absent = {partition: highest_id(state.store, partition) for partition in sorted(dropped)}
+        self._omitted = set(self._replica_deletion.undeletable)
+        ranges = [each for partition in self._omitted for each in remaining_ranges(state.store.engine, partition)]
+        absent = {partition: highest_id(state.store, partition) for partition in sorted(dropped | self._omitted)}
         try:
-            self._run = state.store.engine.defragment(), Note(state.cluster_id, state.wall_us, replicas, absent)
+            self._run = state.store.engine.defragment(ranges), Note(state.cluster_id, state.wall_us, replicas, absent)
         except DefragmentationError as error:
             self._fail(error)
         else:
@@ -189,6 +215,8 @@ class Defragmenter:
                 key = NOTE_KEY.encode()
                 run.switch(layout.NODE, [(key, layout.seal(key, msgspec.msgpack.encode(note)))])
                 self._stored, self._run, self._due_us, self._failed_us, self.lacks_room = note, None, None, None, False
+                self._replica_deletion.finish(sorted(self._omitted))
+                self._omitted, self._failures = set(), []
                 state.defragmentations += 1
                 state.log.info("defragmented the database")
         except DefragmentationError as error:
@@ -201,6 +229,7 @@ class Defragmenter:
         if not (lacks_room and self.lacks_room):
             self._state.log.warning("the database is not defragmented now; trying again later", reason=str(error))
         self._run, self._failed_us, self.lacks_room = None, self._state.now_us, lacks_room
+        self._failures = [] if lacks_room or self._state.repairs else [*self._failures[-1:], str(error)]
         if isinstance(error, CorruptKeyError):
             self._repair(error)
 
@@ -208,8 +237,8 @@ class Defragmenter:
         """Correct a corrupt key, or start its replica's repair. No reader may ever need it, but each run would fail."""
         state = self._state
         if error.table == layout.PIECES:
-            with suppress(DamagedError):  # The failure has been logged, and the scrub reports an unreadable page.
-                for row in error.rows:
-                    restore_piece_key(state.store.engine, row)
+            for _, value in error.rows:
+                copy = value[-KEY.size :]
+                restore_piece_keys(state.store.engine, copy, copy)
         for partition in sorted(corrupt_partitions(error.table, error.rows, state.replicas)):
             state.touch(state.replicas[partition]).quarantine(str(error))

@@ -14,6 +14,8 @@ node can have received a copy that the reports miss.
 from collections import defaultdict
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, Stage, WaitingReport
 from rewind_node.partition.data_partition import DataPartition
@@ -76,7 +78,7 @@ class DeletionProgress:
         # A map that is replayed after a restart may name an older placement than this node has acted on.
         files = files if files and is_map_current(state) else ()
         # The report is set twice, because `_lead` must see this node's new `files` before it can say what waits.
-        state.deletions = DeletionsReport((), files, self._defragmenter.lacks_room)
+        state.deletions = DeletionsReport((), files, self._defragmenter.lacks_room, bool(self._defragmenter.failure))
         reports = _reports(state)
         by_partition: defaultdict[int, dict[str, FilesReport]] = defaultdict(dict)
         for node, report in reports.items():
@@ -84,7 +86,7 @@ class DeletionProgress:
                 by_partition[row.partition][node] = row
         led = [each for each in state.replicas.values() if isinstance(each, DataPartition) and each.leading]
         rows = (self._lead(each, by_partition[each.partition], reports) for each in led if each.is_complete)
-        state.deletions = DeletionsReport(tuple(filter(None, rows)), files, self._defragmenter.lacks_room)
+        state.deletions = replace(state.deletions, waiting=tuple(filter(None, rows)))
         oldest = min((row.since for row in all_waiting(state)), default=0)
         state.metrics.deletion_waiting = max(0, state.wall_us - microseconds(oldest)) // 1_000_000 if oldest else 0
 
@@ -100,7 +102,7 @@ class DeletionProgress:
         if not obstacles:
             self._log_gone(replica, files)
         stage = next((stage for stage in Stage if stage in obstacles), Stage.DEFRAG)
-        names = sorted(map(state.name_of, obstacles.get(stage, ())))
+        names = sorted(map(state.name_of, set(obstacles.get(stage, ()))))
         return WaitingReport(replica.partition, since, stage.value, tuple(names))
 
     def _obstacles(
@@ -113,8 +115,9 @@ class DeletionProgress:
         gone_snapshot = replica.index.snapshots.pending.gone_snapshot(state.cluster_id)
         obstacles: defaultdict[Stage, list[str]] = defaultdict(list)
         members = {member.node: number for number, member in raft.membership.members.items()}
-        if state.map.converged(replica.partition).index != placement.index or members != placement.replicas:
-            obstacles[Stage.MOVE] = sorted(placement.replicas.keys() ^ state.map.replica_nodes(replica.partition))
+        converged = state.map.converged(replica.partition)
+        if converged.index != placement.index or members != placement.replicas:
+            obstacles[Stage.MOVE] = [node for node, _ in placement.replicas.items() ^ converged.replicas.items()]
         for node in state.map.nodes:
             # `wanted` is the ID of the replica that the node should have, or 0 if it should have none.
             row, wanted = files.get(node), placement.replicas.get(node, 0)
@@ -126,6 +129,9 @@ class DeletionProgress:
                 obstacles[Stage.MOVE].append(node)
             elif row.defragged <= gone_snapshot if wanted else not row.is_clean:
                 obstacles[Stage.NO_SPACE if reports[node].lacks_room else Stage.DEFRAG].append(node)
+        awaited = {node for nodes in obstacles.values() for node in nodes}
+        if failed := [node for node, report in reports.items() if report.has_failed and node in awaited]:
+            obstacles[Stage.FAILED] = failed
         return obstacles
 
     def _log_gone(self, replica: DataPartition, files: Files) -> None:

@@ -5,7 +5,7 @@ replica that started empty under an old ID would have forgotten its votes and ac
 prevent that, because it is replayed after a repair and so can be older than the disk.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import NODES_MAX
@@ -73,7 +73,7 @@ class ReplicaDeletion:
     """
 
     def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
-        self.undeletable: set[int] = set()  # replicas whose remaining data is behind a corrupt page
+        self.undeletable: set[int] = set()  # replicas with data behind a corrupt page, which a defragmentation omits
         self._state = state
         self._withdraw = withdraw
         self._scheduled: dict[int, int] = {}  # replicas out of service, and when to delete them
@@ -83,6 +83,12 @@ class ReplicaDeletion:
     def resume(self) -> None:
         """Continue the deletions that began before this node started, or when it entered its cluster."""
         self._scheduled = dict.fromkeys(self._state.store.half_dropped_partitions(), self._state.now_us)
+
+    def finish(self, partitions: Iterable[int]) -> None:
+        """Resume the deletion of replicas whose undeletable data a defragmentation has left out."""
+        for partition in partitions:
+            self.undeletable.remove(partition)
+            self._scheduled[partition] = self._state.now_us
 
     def make_way(self, partition: int) -> bool:
         """Return whether old data of a partition blocks a new replica, and delete it without delay if allowed.
@@ -145,7 +151,7 @@ class ReplicaDeletion:
             if not state.store.drop_partition(partition, SLICE_BYTES):
                 return
         except DamagedError as error:
-            state.log.warning("the rest of a replica cannot be deleted", partition=partition, reason=str(error))
+            state.log.warning("a corrupt page blocks the deletion of a replica", partition=partition, reason=str(error))
             self.undeletable.add(partition)
         del self._scheduled[partition]
 

@@ -65,7 +65,7 @@ class RebalanceThrottle:
         self.active = False
         self.deadline_us = FOREVER_US  # when the next slice is due
         self.compactor = Compactor(state)
-        self.defragmenter = Defragmenter(state)
+        self.defragmenter = Defragmenter(state, replica_deletion)
         self._state = state
         self._replica_deletion = replica_deletion
         self._log_reads = LogReads(state)

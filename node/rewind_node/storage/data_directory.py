@@ -6,7 +6,7 @@
     DATA-DIR/shard-0.defrag/    the new database during a defragmentation, see `defrag`; deleted at every start
 
 `shard-0` is renamed into place only once its database exists. A `shard-0` without a database has therefore lost it, and
-is never treated as new, because the node would forget its votes.
+is never treated as new, because the node would forget its votes. It may be a symbolic link or a mount point.
 
 The row `format` of table `node` names the layout of everything else. That row and its table are the same in every
 version, so that an older program detects newer data before it reads anything else. New data has the oldest supported
@@ -23,7 +23,7 @@ from pathlib import Path
 import structlog
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.defrag import draft_path
+from rewind_node.storage.defrag import delete_drafts
 from rewind_node.storage.disk_reserve import DiskReserve
 from rewind_node.storage.errors import RESTORE, DataDirectoryInUseError, StorageFailedError, UnknownFormatError
 from rewind_node.storage.journal import JOURNAL_FILE, sync_directory
@@ -69,11 +69,6 @@ class DataDirectoryLock:
                 os.ftruncate(self._descriptor, 0)
                 os.pwrite(self._descriptor, str(os.getpid()).encode(), 0)
 
-    def fileno(self) -> int:
-        """Return the descriptor of the lock file, while the lock is held."""
-        assert self._descriptor is not None
-        return self._descriptor
-
     def release(self) -> None:
         """Release the lock."""
         if self._descriptor is not None:
@@ -96,7 +91,8 @@ class DataDirectory:
         self.path = path
         self.store = Store(engine)
         # By descriptor, not by path, because a node keeps running if its directory is moved or deleted.
-        self.reserve = DiskReserve(lock.fileno(), engine.reusable_bytes)
+        self._shard_descriptor: int | None = os.open(path / SHARD, os.O_PATH)
+        self.reserve = DiskReserve(self._shard_descriptor, engine.reusable_bytes)
         self._lock = lock
         self._engine = engine
 
@@ -115,7 +111,7 @@ class DataDirectory:
             if not (path / SHARD).is_dir():
                 _create_shard(path)
             check_database(path / SHARD)
-            shutil.rmtree(draft_path(path / SHARD), ignore_errors=True)
+            delete_drafts(path / SHARD)
             engine = LmdbEngine.open(path / SHARD)
             init_or_check_format(engine)
             # Only after the format is written, because an older program must find the format in LMDB itself.
@@ -148,6 +144,9 @@ class DataDirectory:
     def close(self) -> None:
         """Close the store and release the lock. Uncommitted writes are lost."""
         self._engine.close()
+        if self._shard_descriptor is not None:
+            os.close(self._shard_descriptor)
+            self._shard_descriptor = None
         self._lock.release()
 
 
@@ -207,7 +206,7 @@ def _create_directory(path: Path) -> None:
 
 
 def _warn_if_remote(path: Path) -> None:
-    kind = remote_type(path)
+    kind = remote_type(path / SHARD) or remote_type(path)
     if kind:
         structlog.get_logger().warning(
             "the data directory is on a remote file system, where the database can be damaged and what is committed "
@@ -218,6 +217,8 @@ def _warn_if_remote(path: Path) -> None:
 
 
 def _create_shard(path: Path) -> None:
+    if (path / SHARD).is_symlink():
+        raise StorageFailedError(f"{path / SHARD} links to {(path / SHARD).readlink()}, which is missing; {RESTORE}")
     draft = path / DRAFT
     with _creating(path):
         shutil.rmtree(draft, ignore_errors=True)

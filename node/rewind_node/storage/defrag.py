@@ -26,7 +26,7 @@ from rewind_node.storage.errors import (
     NoRoomError,
     StorageFailedError,
 )
-from rewind_node.storage.journal import FILE_MODE, NO_JOURNAL
+from rewind_node.storage.journal import FILE_MODE, JOURNAL_FILE, NO_JOURNAL
 from rewind_node.storage.lmdb_reader import (
     DATA_FILE,
     JOURNAL_KEY,
@@ -37,9 +37,10 @@ from rewind_node.storage.lmdb_reader import (
     pack_journal_state,
 )
 from rewind_node.storage.lmdb_writer import Change, LmdbWriter
-from rewind_node.storage.tables import KEY_BYTES_MAX, Pair, TablesReader
+from rewind_node.storage.tables import TABLE_END, KeyRange, Pair, TableRange, TablesReader
 
 DRAFT_SUFFIX = ".defrag"  # The new file is in the folder `shard-0.defrag`, beside `shard-0`.
+INNER_DRAFT = "defrag"  # If `shard-0` is on another file system than its parent, it is in this folder of `shard-0`.
 SLICE_BYTES = 256 * 1024  # This much is copied or compared at once, which takes about a millisecond.
 ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because even an empty one takes time.
 COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
@@ -47,12 +48,29 @@ SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and delay its 
 UNMAP_BYTES = 64 << 20  # Unmapping takes 20 ms per GB that was read, which must not add up until the switch.
 SPARE_PERCENT = 10  # The new file may need this much more than the live pages, because writes are repeated in it.
 RESERVES_KEPT = 2  # The file system keeps this many disk reserves free, so that the copy never stops appends.
-TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key.
 
 
 def draft_path(shard: Path) -> Path:
     """Return the folder of the new file that will replace the one in `shard`."""
     return shard.with_name(shard.name + DRAFT_SUFFIX)
+
+
+def delete_drafts(shard: Path) -> None:
+    """Delete what an interrupted defragmentation has left."""
+    for path in (draft_path(shard), shard / INNER_DRAFT):
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _create_draft_folder(shard: Path) -> Path:
+    """Create a folder from which a file can be renamed into `shard`, which may be a symbolic link or a mount point.
+
+    It is beside `shard` if possible, because after a crash and a rollback 0.3.0 deletes it only there.
+    """
+    path = shard / INNER_DRAFT
+    path.mkdir(mode=0o700)
+    with suppress(OSError):  # Only an attempt tells: even a bind mount of the same file system prevents a rename.
+        path = path.rename(draft_path(shard))
+    return path
 
 
 def check_room(path: Path, needed_bytes: int) -> None:
@@ -105,7 +123,7 @@ class FileDefragmentation:
     `size_bytes` is the size of the new file.
 
     `live_bytes` is the size of the old file's pages in use, and `map_bytes` that of the new file's memory map. A
-    *slice* is the work of one call of `work`.
+    *slice* is the work of one call of `work`. The rows in `omitted` are neither read nor copied.
     """
 
     def __init__(
@@ -117,12 +135,13 @@ class FileDefragmentation:
         live_bytes: int,
         map_bytes: int,
         replace_file: Callable[[Path], None],
+        omitted: Sequence[TableRange],
     ) -> None:
         self.size_bytes = 0
         self._source = source
         self._shard = shard
         self._opened = opened
-        self._path = draft_path(shard)
+        self._omitted = sorted(omitted)
         self._replace_file = replace_file
         self._draft: _Draft | None = None
         self._error = DefragmentationError("it has ended")  # This is raised whenever there is no draft.
@@ -133,9 +152,9 @@ class FileDefragmentation:
         self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.
         with self._abandoning_on_error():
             self._check_not_moved()
-            shutil.rmtree(self._path, ignore_errors=True)
+            delete_drafts(shard)
             check_room(shard, live_bytes + live_bytes * SPARE_PERCENT // 100)
-            self._path.mkdir(mode=0o700)
+            self._path = _create_draft_folder(shard)
             # Without `meminit`, heap memory with deleted events would leak into the unused parts of pages.
             options = {"map_size": map_bytes, "mode": FILE_MODE, "sync": False, "meminit": True}
             self._draft = _Draft(open_environment(self._path, **options))
@@ -168,8 +187,10 @@ class FileDefragmentation:
         """Replace the old file with the new one, which also gets `items`."""
         with self._abandoning_on_error():
             draft = self._running_draft()
+            shortened = {name for name, _, _ in self._omitted}
             for name in self._source.tables():
-                if self._compared.get(name) != TABLE_END or draft.count(name) != self._source.count(name):
+                has_all_rows = name in shortened or draft.count(name) == self._source.count(name)
+                if self._compared.get(name) != TABLE_END or not has_all_rows:
                     raise DefragmentationError(f"table {name} has another number of rows in the new file")
             check_room(self._shard, 0)
             draft.apply(("put", table, items))
@@ -193,6 +214,9 @@ class FileDefragmentation:
         """Refuse to go on if the data directory was moved while in use, because its path may now be another node's."""
         if not os.path.samestat((self._shard / DATA_FILE).stat(), self._opened):
             raise DefragmentationError(f"{self._shard / DATA_FILE} was replaced while in use")
+        for file in (self._shard / DATA_FILE, self._shard / JOURNAL_FILE):
+            if file.is_symlink():  # The switch would replace only the link, and the deleted data would stay behind it.
+                raise DefragmentationError(f"{file} is a symbolic link: link the whole folder {self._shard} instead")
 
     def _running_draft(self) -> _Draft:
         if self._draft is None:
@@ -216,21 +240,43 @@ class FileDefragmentation:
         if table not in self._copied:
             draft.apply(("create", table))
         after = self._copied.get(table, b"")
-        rows, self._copied[table] = _rows_after(self._source, table, after, slice_bytes)
-        _check_order(self._source, table, after, rows)
+        rows, self._copied[table] = self._slice(self._source, table, after, slice_bytes)
+        if (start := self._next_range(table, after)[0]) != TABLE_END:
+            _check_order(self._source, table, start, rows)
         draft.apply(("append", table, rows))
         self._count_written(draft, _cost(rows))
 
     def _compare(self, draft: _Draft, table: str, slice_bytes: int) -> None:
         after = self._compared.get(table, b"")
-        expected = _rows_after(self._source, table, after, slice_bytes)
-        if _rows_after(draft, table, after, slice_bytes) != expected:
+        expected = self._slice(self._source, table, after, slice_bytes)
+        if self._slice(draft, table, after, slice_bytes) != expected:
             raise DefragmentationError(f"table {table} differs in the new file")
         self._compared[table] = expected[1]
         self._mapped_bytes += _cost(expected[0])
         if self._mapped_bytes >= UNMAP_BYTES:
             draft.commit(sync=False, unmap=True)
             self._mapped_bytes = 0
+
+    def _slice(self, reader: TablesReader, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:
+        """Return a slice of the rows after a key, and the key to continue after, or `TABLE_END` if no row follows."""
+        start, stop = self._next_range(table, after)
+        rows: list[Pair] = []
+        for row in reader.scan(table, start, stop) if start != TABLE_END else ():
+            if slice_bytes <= 0:
+                return rows, rows[-1][0]
+            if row[0] != after:
+                rows.append(row)
+                slice_bytes -= len(row[1]) + ROW_COST_BYTES
+        return rows, stop
+
+    def _next_range(self, table: str, key: bytes) -> KeyRange:
+        """Return the first range from `key` on in which nothing is omitted."""
+        for name, start, stop in self._omitted:
+            if name == table and key < stop:
+                if key < start:
+                    return key, start
+                key = stop
+        return key, TABLE_END
 
     def _repeat(self, draft: _Draft, change: Change) -> None:
         kind, table = change[:2]
@@ -286,15 +332,3 @@ def _check_order(source: TablesReader, table: str, after: bytes, rows: Sequence[
         for one, other in pairwise(adjacent):
             if one[0] >= other[0]:
                 raise CorruptKeyError(table, (one, other))
-
-
-def _rows_after(reader: TablesReader, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:
-    """Return a slice of the rows after a key, and its last key, or `TABLE_END` if no row follows."""
-    rows: list[Pair] = []
-    for row in reader.scan(table, after, TABLE_END):
-        if slice_bytes <= 0:
-            return rows, rows[-1][0]
-        if row[0] != after:
-            rows.append(row)
-            slice_bytes -= len(row[1]) + ROW_COST_BYTES
-    return rows, TABLE_END

@@ -6,15 +6,17 @@ the deletion resume. The tombstone also records completion, so that the log's em
 mistaken for that of a replica whose state was lost.
 """
 
+from collections.abc import Iterable
+
+from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
-from rewind_node.storage.damaged_keys import delete_out_of_order
-from rewind_node.storage.log_pieces import is_piece
-from rewind_node.storage.tables import KEY_BYTES_MAX, Tables, TablesReader
+from rewind_node.storage.damaged_keys import delete_out_of_order, restore_index_keys
+from rewind_node.storage.log_pieces import is_piece, restore_piece_keys
+from rewind_node.storage.tables import TABLE_END, Pair, TableRange, Tables, TablesReader
 
 DELETING, DELETED = b"\x00", b"\x01"  # The values of a tombstone.
 ROW_BYTES_MIN = 256  # Each row counts as at least this size, because deleting even a small one takes time.
 _TOMBSTONE_PREFIX = b"dropped:"  # A tombstone's key is this, followed by the partition.
-_TABLE_END = b"\xff" * KEY_BYTES_MAX  # This sorts after every key, even a corrupt one.
 
 
 def tombstones(reader: TablesReader) -> dict[int, bytes]:
@@ -36,35 +38,76 @@ def delete_tombstone(engine: Tables, partition: int) -> None:
 
 
 def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
-    """Delete up to `bytes_max` bytes of a partition's rows, and at least one row. Return whether all are gone."""
-    key_range = layout.partition_range(partition)
-    ranges = [(layout.log_table(partition), b"", _TABLE_END)]
-    ranges += [(table, *key_range) for table in (layout.PIECES, *layout.INDEX_TABLES) if table in engine.tables()]
-    bytes_left = bytes_max
-    for table, start, stop in ranges:
-        is_valid = is_piece if table == layout.PIECES else layout.has_valid_checksum
-        out_of_order = 1
-        while out_of_order:  # Rows that were out of order may have hidden others.
-            # A slice that has deleted nothing yet takes one row whatever its size, so that it always makes progress.
-            size = _delete_up_to(engine, table, start, stop, bytes_left, rows_min=int(bytes_left == bytes_max))
-            if size is None:
+    """Delete up to `bytes_max` bytes of a partition's rows, and at least one row. Return whether all are gone.
+
+    Raises `DamagedError` once the only rows left are in tables where a corrupt page blocks the deletion.
+    """
+    budget = _Budget(bytes_max)
+    damage = None
+    for table, start, stop in _ranges(engine, partition):
+        try:
+            if not _delete_rows(engine, table, start, stop, budget):
                 return False
-            bytes_left -= size
-            out_of_order = delete_out_of_order(engine, table, start, is_valid)
+        except DamagedError as error:
+            damage = error
+            budget = _Budget(bytes_max)  # Otherwise the rows before that page would use up every slice.
+    if damage is not None:
+        raise damage
     return True
 
 
-def _delete_up_to(engine: Tables, table: str, start: bytes, stop: bytes, bytes_max: int, rows_min: int) -> int | None:
-    """Delete the rows of a range and return their size, or None if `bytes_max` allowed only the first ones."""
-    rows = None  # None deletes the whole range.
-    size = 0
-    for count, (key, value) in enumerate(engine.scan(table, start, stop)):
-        size += max(ROW_BYTES_MIN, len(key) + len(value))
-        if count >= rows_min and size > bytes_max:
-            rows = count
-            break
-    engine.delete_range(table, start, stop, rows)
-    return size if rows is None else None
+def remaining_ranges(reader: TablesReader, partition: int) -> list[TableRange]:
+    """Return the ranges in which a partition still has rows, or a corrupt page."""
+    return [each for each in _ranges(reader, partition) if not _is_empty(reader, *each)]
+
+
+class _Budget:
+    """The bytes that a slice may delete. Its first row is allowed whatever its size, so that it makes progress."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._spent_bytes = 0
+
+    def spend(self, key: bytes, value: bytes) -> bool:
+        """Count a row, and return whether it may still be deleted."""
+        is_first = not self._spent_bytes
+        self._spent_bytes += max(ROW_BYTES_MIN, len(key) + len(value))
+        return is_first or self._spent_bytes <= self._bytes_max
+
+
+def _ranges(reader: TablesReader, partition: int) -> list[TableRange]:
+    start, stop = layout.partition_range(partition)
+    shared = [(table, start, stop) for table in (layout.PIECES, *layout.INDEX_TABLES) if table in reader.tables()]
+    return [(layout.log_table(partition), b"", TABLE_END), *shared]
+
+
+def _is_empty(reader: TablesReader, table: str, start: bytes, stop: bytes) -> bool:
+    try:
+        return next(reader.scan(table, start, stop), None) is None
+    except DamagedError:
+        return False
+
+
+def _delete_rows(engine: Tables, table: str, start: bytes, stop: bytes, budget: _Budget) -> bool:
+    """Delete the first rows of a range, as many as the budget allows, and return whether it is empty now."""
+    is_valid = is_piece if table == layout.PIECES else layout.has_valid_checksum
+    while True:
+        if table == layout.PIECES:
+            restore_piece_keys(engine, start, stop)
+        elif table in layout.INDEX_TABLES:
+            restore_index_keys(engine, table, start, stop)
+        count_max = _affordable_rows(engine.scan(table, start, stop), budget)
+        deleted = engine.delete_range(table, start, stop, count_max)
+        if count_max is not None:
+            return False
+        # A corrupt key can end a scan early. So the range is empty only when a round finds nothing to delete.
+        if not deleted and not delete_out_of_order(engine, table, start, is_valid):
+            return True
+
+
+def _affordable_rows(rows: Iterable[Pair], budget: _Budget) -> int | None:
+    """Return how many of the rows the budget allows, or None for all."""
+    return next((count for count, row in enumerate(rows) if not budget.spend(*row)), None)
 
 
 def _key(partition: int) -> bytes:

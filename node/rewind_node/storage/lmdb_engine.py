@@ -50,7 +50,7 @@ from rewind_node.storage.lmdb_reader import (
     pack_journal_state,
 )
 from rewind_node.storage.lmdb_writer import Change, LmdbWriter, pack_changes
-from rewind_node.storage.tables import Pair
+from rewind_node.storage.tables import Pair, TableRange
 
 MAP_BYTES = 1 << 30  # This costs only address space. A node with less data than half of it never remaps.
 # LMDB commits when deletions have freed more pages. One page of its free list holds 509, and other changes free some.
@@ -187,13 +187,19 @@ class LmdbEngine(LmdbWriter):
         self._changes.clear()
         self._begin_with_room()
 
-    def defragment(self) -> FileDefragmentation:
-        """Begin to copy all rows into a new file, or raise `DefragmentationError`."""
+    def defragment(self, omitted: Sequence[TableRange] = ()) -> FileDefragmentation:
+        """Begin to copy all rows but `omitted` into a new file, or raise `DefragmentationError`."""
         assert self._defragmentation is None or not self._defragmentation.is_running
         live_bytes = max(0, (self._environment.info()["last_pgno"] + 1) * self._page_bytes - self._free_page_bytes())
         map_bytes = DRAFT_MAP_GROWTH * max(self._map_bytes, MAP_BYTES)
         self._defragmentation = FileDefragmentation(
-            self, self._path, self._opened, live_bytes=live_bytes, map_bytes=map_bytes, replace_file=self._replace_file
+            self,
+            self._path,
+            self._opened,
+            live_bytes=live_bytes,
+            map_bytes=map_bytes,
+            replace_file=self._replace_file,
+            omitted=omitted,
         )
         return self._defragmentation
 

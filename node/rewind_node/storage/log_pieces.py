@@ -14,12 +14,14 @@ and one corrupt key can misdirect LMDB's binary search, which then misses valid 
 piece's value ends with a copy of its key: a row whose key differs from that copy is the corrupt one.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from struct import Struct
 
 from rewind_cluster.entry import HEADER, HEADER_BYTES, Entry
-from rewind_node.storage.damaged_keys import NEIGHBOURS, delete_out_of_order
-from rewind_node.storage.layout import PIECES, partition_range
+from rewind_cluster.errors import DamagedError
+from rewind_node.storage.damaged_keys import delete_out_of_order, restore_keys
+from rewind_node.storage.layout import PIECES, U64, log_table, partition_range
 from rewind_node.storage.log_end import index_of
 from rewind_node.storage.tables import Pair, Tables, TablesReader
 
@@ -58,33 +60,47 @@ def reassemble(reader: TablesReader, partition: int, index: int, stored: bytes) 
     return b"".join([stored, *[piece[: -KEY.size] for piece in pieces]])
 
 
-def delete_pieces(engine: Tables, partition: int, first: int, last: int) -> None:
-    """Delete the pieces of entries `first` to `last`, including rows that a corrupt key has put out of order."""
-    start, stop = KEY.pack(partition, first, 0), KEY.pack(partition, last + 1, 0)
+def put_pieces(engine: Tables, pieces: Iterable[Pair]) -> None:
+    """Write pieces one by one, so that no corrupt key can misdirect one into the middle of another entry."""
+    for key, value in pieces:
+        restore_piece_keys(engine, key, key)
+        engine.put(PIECES, [(key, value)])
+
+
+def delete_pieces(engine: Tables, partition: int, first: int, last: int | None = None) -> None:
+    """Delete the pieces of entries `first` to `last` or to the log's end, and no others, whatever a key says."""
+    start = KEY.pack(partition, first, 0)
+    stop = partition_range(partition)[1] if last is None else KEY.pack(partition, last + 1, 0)
     # Deleting a corrupt row can reveal pieces that the search has missed, so repeat until neither step finds any.
-    while engine.delete_range(PIECES, start, stop) or delete_out_of_order(engine, PIECES, start, is_piece):
-        pass
+    deleted = 1
+    while deleted:
+        restore_piece_keys(engine, start, stop)
+        deleted = engine.delete_range(PIECES, start, stop) or delete_out_of_order(engine, PIECES, start, is_piece)
 
 
-def delete_pieces_from(engine: Tables, partition: int, index: int) -> None:
-    """Delete the pieces of an entry and of all later entries."""
-    engine.delete_range(PIECES, KEY.pack(partition, index, 0), partition_range(partition)[1])
-
-
-def restore_piece_key(engine: Tables, row: Pair) -> None:
-    """Replace a piece's corrupt key with the copy in its value, if that fits between the neighbouring rows.
+def restore_piece_keys(engine: Tables, start: bytes, stop: bytes) -> None:
+    """Replace corrupt keys at both ends of a range with the copies in their values.
 
     The repair of a replica would not do this: pieces are read by position, so their entry is usually still intact.
     """
-    key = row[1][-KEY.size :]
-    rows = engine.around(PIECES, key, NEIGHBOURS)
-    if is_piece(*row) or row not in rows:
-        return
-    offset = rows.index(row)
-    before = rows[offset - 1][0] if offset else b""
-    fits = before < key and all(key < following for following, _ in rows[offset + 1 : offset + 2])
-    if fits and engine.run(PIECES, before, 1) == [row]:
-        engine.replace_run(PIECES, before, 1, [(key, row[1])])
+
+    def guess(row: Pair) -> list[bytes]:
+        key, copy = row[0], row[1][-KEY.size :]
+        is_copy_corrupt = _is_needed(engine, key) and not _is_needed(engine, copy)
+        return [] if is_copy_corrupt else [copy]
+
+    restore_keys(engine, PIECES, (start, stop), is_piece, guess)
+
+
+def _is_needed(reader: TablesReader, key: bytes) -> bool:
+    """Return whether a log has an entry with a piece of this key."""
+    if len(key) != KEY.size:
+        return False
+    partition, index, number = KEY.unpack(key)
+    with suppress(DamagedError):  # A corrupt key can name a log that does not exist.
+        stored = reader.get(log_table(partition), U64.pack(index)) or b""
+        return bool(PIECE_BYTES + number * REST_BYTES < size_of(stored))
+    return False
 
 
 def is_piece(key: bytes, value: bytes) -> bool:

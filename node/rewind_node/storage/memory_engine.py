@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.tables import KEY_BYTES_MAX, Pair, check_append
+from rewind_node.storage.tables import KEY_BYTES_MAX, Pair, TableRange, check_append
 
 
 class _Table:
@@ -37,7 +37,8 @@ class _Table:
 class MemoryDefragmentation:
     """A defragmentation with nothing to copy. It takes a slice per table, so that other work comes in between."""
 
-    def __init__(self, engine: "MemoryEngine") -> None:
+    def __init__(self, engine: "MemoryEngine", omitted: Sequence[TableRange]) -> None:
+        self._omitted = omitted
         self._engine = engine
         self._slices_left = len(engine.tables())
 
@@ -47,8 +48,10 @@ class MemoryDefragmentation:
         return self._slices_left <= 0
 
     def switch(self, table: str, items: Sequence[Pair]) -> None:
-        """Write `items` durably."""
+        """Delete the omitted rows and write `items`, durably."""
         assert not self._engine.dirty
+        for each in self._omitted:
+            self._engine.delete_range(*each)
         self._engine.put(table, items)
         self._engine.commit()
 
@@ -196,9 +199,9 @@ class MemoryEngine:
         """Commit: there is no journal."""
         self.commit()
 
-    def defragment(self) -> MemoryDefragmentation:
+    def defragment(self, omitted: Sequence[TableRange] = ()) -> MemoryDefragmentation:
         """Begin a defragmentation."""
-        return MemoryDefragmentation(self)
+        return MemoryDefragmentation(self, omitted)
 
     def crash(self) -> None:
         """Lose everything since the last commit, as a process that is killed does."""

@@ -21,6 +21,7 @@ from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
+from rewind_node.storage.damaged_keys import delete_index_range
 from rewind_node.storage.layout import StreamRow
 from rewind_node.storage.segment_catalogue import Catalogue
 from rewind_node.storage.segments import Blocks, Merge, Prune, Segment, SegmentWriter
@@ -227,7 +228,7 @@ class StreamSegments:
         end = layout.prefix_end(key)
         count = 0
         for table in (layout.STREAMS, layout.FILTERS):
-            count += self._engine.delete_range(table, key, end, DELETED_AT_ONCE - count)
+            count += delete_index_range(self._engine, table, key, end, DELETED_AT_ONCE - count)
             if count == DELETED_AT_ONCE:
                 return count
         del self._garbage[key]

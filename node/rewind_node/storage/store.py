@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from rewind_cluster.entry import Entry, read_first_index, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import dropping, layout, mark_rows
-from rewind_node.storage.damaged_keys import check_adjacent_rows, delete_misfiled, delete_out_of_order, scan_verified
+from rewind_node.storage.damaged_keys import check_adjacent_rows, delete_index_range, delete_out_of_order, scan_verified
 from rewind_node.storage.layout import (
     U16,
     U64,
@@ -44,8 +44,8 @@ from rewind_node.storage.log_end import counted_end, index_of, log_end, log_ends
 from rewind_node.storage.log_pieces import (
     PIECE_BYTES,
     delete_pieces,
-    delete_pieces_from,
     further_pieces,
+    put_pieces,
     reassemble,
     size_of,
 )
@@ -282,7 +282,7 @@ class Store:
             self.engine.delete_range(layout.log_table(partition), U64.pack(first_index), layout.NUMBERS_END)
             self._recount_after_truncation(partition, first_index - 1)
             if self._in_pieces:
-                delete_pieces_from(self.engine, partition, first_index)
+                delete_pieces(self.engine, partition, first_index)
 
     def rows_from(self, partition: int, index: int, count: int) -> list[bytes]:
         """Return up to `count` entries from `index` on, in stored order, regardless of their keys."""
@@ -297,7 +297,7 @@ class Store:
             self.engine.delete_run(table, before, self.engine.count(table))
             self._recount_after_truncation(partition, index - 1)
             if self._in_pieces:
-                delete_pieces_from(self.engine, partition, index)
+                delete_pieces(self.engine, partition, index)
 
     def replace_entry(self, partition: int, entry: Entry) -> None:
         """Replace corrupt or lost entries with a good copy. Only a gap may reach beyond the log's end."""
@@ -325,9 +325,8 @@ class Store:
             self.engine.put(table, [(U64.pack(entry.index), entry.data[:size]) for entry in entries])
             if self._in_pieces:
                 delete_pieces(self.engine, partition, first, last)
-                page_bytes = self.engine.page_value_bytes
-                pieces = [piece for entry in entries for piece in further_pieces(partition, entry, page_bytes)]
-                self.engine.put(layout.PIECES, pieces)
+                for entry in entries:
+                    put_pieces(self.engine, further_pieces(partition, entry, self.engine.page_value_bytes))
             self._set_counted_end(partition, end)
 
     # Positions
@@ -339,7 +338,7 @@ class Store:
     def delete_positions(self, partition: int, context: int, first: int, stop: int) -> None:
         """Delete a context's rows whose first position is at least `first` and below `stop`."""
         prefix = layout.CONTEXT_KEY.pack(partition, context)
-        self.engine.delete_range(layout.POSITIONS, prefix + U64.pack(first), prefix + U64.pack(stop))
+        delete_index_range(self.engine, layout.POSITIONS, prefix + U64.pack(first), prefix + U64.pack(stop))
 
     def contexts_with_positions(self, partition: int) -> list[int]:
         """Return the contexts that have a row of positions."""
@@ -431,7 +430,7 @@ class Store:
         """Delete a partition's sessions, groups and marks, which a snapshot replaces."""
         mark_rows.forget_count(self.engine, partition)
         for table in (layout.SESSIONS, layout.GROUPS, layout.MARKS):
-            self.engine.delete_range(table, *layout.partition_range(partition))
+            delete_index_range(self.engine, table, *layout.partition_range(partition))
 
     def put_snapshot_row(self, partition: int, row: SnapshotRow) -> None:
         """Store a replica's horizon and newest snapshot."""
@@ -477,9 +476,8 @@ class Store:
         for table in layout.INDEX_TABLES:
             # When the range looks empty, rows with corrupt keys may remain, and may hide others; see `damaged_keys`.
             while deleted := (
-                self.engine.delete_range(table, start, stop, count_max)
+                delete_index_range(self.engine, table, start, stop, count_max)
                 or delete_out_of_order(self.engine, table, start)
-                or delete_misfiled(self.engine, table, start)
             ):
                 count_max -= deleted
                 if count_max <= 0:

@@ -19,8 +19,11 @@ from typing import Protocol
 from rewind_node.storage.errors import AppendOrderError
 
 KEY_BYTES_MAX = 511  # LMDB's limit in its default build.
+TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key, even a corrupt one.
 
 Pair = tuple[bytes, bytes]  # A key and its value.
+KeyRange = tuple[bytes, bytes]  # The first key, and the key after the last.
+TableRange = tuple[str, bytes, bytes]  # A table, and a `KeyRange` in it.
 
 
 class TablesReader(Protocol):
@@ -145,8 +148,11 @@ class Tables(TablesReader, Protocol):
         """Commit to the database file itself, so that another version, which reads only that, sees the changes."""
         ...
 
-    def defragment(self) -> Defragmentation:
-        """Begin a defragmentation, or raise `DefragmentationError`. An earlier one must have ended."""
+    def defragment(self, omitted: Sequence[TableRange] = ()) -> Defragmentation:
+        """Begin a defragmentation, or raise `DefragmentationError`. An earlier one must have ended.
+
+        The rows in `omitted` are not read, and are gone after the switch. Nothing may be written there meanwhile.
+        """
         ...
 
 

@@ -16,6 +16,7 @@ from rewind_cluster.client_messages import ANY_VERSION, AppendBatch, Code
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.control_records import ContextDeletion, PlacementChange, SettingChange
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.ranges import DELETIONS, Cut
 from rewind_node.health.status import status
@@ -25,7 +26,8 @@ from rewind_node.partition.pending_deletions import CONTEXTS_MAX, Gone, PendingD
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import defragmenter, replica_lifecycle
 from rewind_node.placement.deletion_progress import DeletionProgress, pending_since
-from rewind_node.storage import layout
+from rewind_node.storage import dropping, layout
+from rewind_node.storage.errors import DefragmentationError
 
 KEPT = "deleted data is on a disk after gone_before"
 STEP_MS = 50
@@ -342,3 +344,38 @@ def test_a_logged_refusal_does_not_keep_the_id_of_an_erased_event(script):
     script.until_gone()
 
     assert script.holders(event_id.decode()) == script.holders(event_id.hex()) == []
+
+
+def test_a_node_whose_defragmentations_keep_failing_is_named_with_the_cause(script):
+    def fail(_omitted):
+        raise DefragmentationError("a page is damaged")
+
+    script.hosts[2].engine.defragment = fail
+    script.write("secret-a")
+    script.erase("secret-a")
+
+    script.until(lambda: script.waiting() == [("failed", ["n3"])])
+    script.until(lambda: any("a page is damaged" in line for line in status(script.hosts[0].state)["attention"]))
+    del script.hosts[2].engine.defragment
+    script.until_gone()
+    script.until(lambda: not script.hosts[2].state.warnings.get("database"))
+
+
+def test_a_replica_behind_a_corrupt_page_is_left_out_of_one_defragmentation_and_can_return(script):
+    first, second, third, fourth = script.hosts
+    delete_rows = dropping._delete_rows
+
+    def fail_in_old_file(engine, table, *arguments):
+        if table == layout.log_table(1) and not engine.defragmentations:
+            raise DamagedError("a page is damaged")
+        return delete_rows(engine, table, *arguments)
+
+    script.monkeypatch.setattr(dropping, "_delete_rows", fail_in_old_file)
+    script.write("secret-a")
+    script.move(first, second, fourth)
+    script.until(lambda: "n3" not in script.holders("secret-a"))
+    script.erase("secret-a")
+
+    script.until_gone()
+    assert third.engine.defragmentations == 1
+    script.move(first, second, third)

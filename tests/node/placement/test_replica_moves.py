@@ -17,6 +17,7 @@ from rewind_node.health.status import status
 from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement import leader_transfer, replica_lifecycle
 from rewind_node.placement.controller import current_situation
+from rewind_node.storage.errors import DefragmentationError
 from rewind_node.storage.layout import RAFT, U16
 
 
@@ -342,6 +343,9 @@ def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreat
     def fail(*_):
         raise DamagedError("a page is damaged")
 
+    def fail_to_defragment(_omitted):
+        raise DefragmentationError("table node is corrupt")
+
     other, damaged, _ = elastic.hosts
     elastic.turns(1000)
     damaged.state.store.engine.delete(RAFT, [U16.pack(1)])
@@ -349,6 +353,7 @@ def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreat
     damaged.crash()
     damaged.start()
     monkeypatch.setattr(type(damaged.state.store), "drop_partition", fail)
+    monkeypatch.setattr(damaged.state.store.engine, "defragment", fail_to_defragment)
 
     (line,) = elastic.until(lambda: [each for each in status(other.state)["attention"] if "page" in each], 60_000)
 

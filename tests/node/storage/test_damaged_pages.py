@@ -12,6 +12,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.repair import Repair
 from rewind_node.storage import layout
+from rewind_node.storage.dropping import remaining_ranges
 from rewind_node.storage.layout import U64
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.lmdb_pages import BRANCH, NODE, PAGE_HEAD, PAGE_HEADER_BYTES
@@ -162,3 +163,32 @@ def test_a_log_is_unchanged_by_a_write_that_meets_a_corrupt_page_halfway(tmp_pat
     store.engine.close()
 
     assert (after == before, last_index) == (True, len(entries))
+
+
+@pytest.mark.parametrize("slice_bytes", [3000, 1 << 20])
+@pytest.mark.parametrize("table", ["log:1", "positions"])
+def test_a_defragmentation_leaves_out_what_a_corrupt_page_keeps_from_being_deleted(
+    tmp_path, entries, table, slice_bytes
+):
+    store = Store(LmdbEngine.open(tmp_path))
+    for neighbour in (0, 2):
+        store.put_positions(neighbour, 1, POSITIONS)
+    filled(store, entries).engine.close()
+    in_log = (U64.pack(150), entries[149].data)
+    lead_astray(tmp_path, in_log if table == "log:1" else layout.pack_position(PARTITION, 1, POSITIONS[500]))
+    store = Store(LmdbEngine.open(tmp_path))
+    with pytest.raises(DamagedError):
+        any(store.drop_partition(PARTITION, slice_bytes) for _ in range(1000))
+
+    omitted = remaining_ranges(store.engine, PARTITION)
+    run = store.engine.defragment(omitted)
+    while not run.work():
+        pass
+    store.commit()
+    run.switch(layout.NODE, [])
+
+    assert [each[0] for each in omitted] == [table]
+    assert store.drop_partition(PARTITION, slice_bytes)
+    assert [list(store.position_rows(partition, 1, 0)) for partition in range(3)] == [POSITIONS, [], POSITIONS]
+    store.engine.close()
+    assert b"body of" not in (tmp_path / "data.mdb").read_bytes()

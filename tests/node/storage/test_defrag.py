@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -392,3 +393,32 @@ def test_a_failed_rename_stops_the_engine_and_loses_nothing(tmp_path: Path, monk
     opened = DataDirectory.open(tmp_path)
     assert contents(opened.store.engine, ("a",)) == {"a": {b"key": b"value"}}
     opened.close()
+
+
+def test_a_linked_shard_is_defragmented_on_its_own_file_system(directory):
+    expected, shard = contents(directory.store.engine), directory.path / "shard-0"
+    directory.close()
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as disk:
+        shard.symlink_to(shutil.move(shard, disk))
+        linked = DataDirectory.open(directory.path)
+
+        run = linked.store.engine.defragment()
+        while not run.work():
+            pass
+        run.switch("node", NOTE)
+
+        assert contents(linked.store.engine) == expected
+        assert linked.reserve.reserve_bytes() == DiskReserve(Path(disk)).reserve_bytes()
+        assert files_with_word(Path(disk)) == []
+        linked.close()
+    with pytest.raises(StorageFailedError, match="which is missing"):
+        DataDirectory.open(directory.path)
+
+
+@pytest.mark.parametrize("name", ["data.mdb", "journal"])
+def test_a_linked_file_is_not_reported_as_defragmented(directory, tmp_path, name):
+    file = directory.path / "shard-0" / name
+    file.symlink_to(file.rename(tmp_path / name))
+
+    with pytest.raises(DefragmentationError, match="link the whole folder"):
+        directory.store.engine.defragment()

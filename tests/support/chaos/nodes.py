@@ -39,7 +39,6 @@ READ_S = 5.0  # for the log reader to finish after its node has exited
 READER = ("/bin/cat",)
 QUARANTINE = "a replica is damaged and under quarantine"
 HOPELESS = "must be replaced under a new ID"  # in the message of a replica that cannot be repaired
-UNDELETABLE = re.compile(r"its old replica of partition (\d+) cannot be deleted")
 DISK_EXIT_CODES = frozenset({StorageError.exit_code})
 ABORTED = frozenset({-6, -7, -11})  # SIGABRT, SIGBUS, SIGSEGV: how LMDB crashes on corrupt pages
 CORRUPTION_EXIT_CODES = DISK_EXIT_CODES | ABORTED
@@ -64,7 +63,6 @@ class ChaosNode(LocalNode):
     started_s: float = 0.0
     failed_starts: int = 0  # in succession
     lost: str = ""  # why it is out of the run, unless it gets an empty disk
-    undeletable: frozenset[int] = frozenset()  # the partitions of which it has said so, until it gets an empty disk
     spare: bool = False  # the machine has no cluster member
     reader: "subprocess.Popen[bytes] | None" = None  # stands in for journald: `cat` into the log file
     unread: bool = False  # a fault has killed or stopped the reader, so the log file is incomplete
@@ -241,7 +239,7 @@ class Cluster:
         node.disk.empty()
         node.emptied_s = time.monotonic()
         node.spare = node.damaged = False
-        node.lost, node.undeletable = "", frozenset()
+        node.lost = ""
         node.failed_starts = 0
         if node.process is None:
             self.start(node)
@@ -339,17 +337,7 @@ class Cluster:
 
     def unrepairable(self, node: ChaosNode) -> set[int]:
         """Return the partitions whose replica on a node says that it must be replaced."""
-        return unrepairable_in(self.readiness_problem(node) or "") | self.undeletable(node)
-
-    def undeletable(self, node: ChaosNode) -> frozenset[int]:
-        """Return the partitions whose old replica a node cannot delete. They are remembered while it is down."""
-        if node.spare:
-            return frozenset()
-        status = self.status_of(node) if node.running and not node.stopped else None
-        rows = [row for row in status["nodes"] if row["name"] == node.name] if status else []
-        lines = [line for row in rows for line in row["warnings"] or ()]
-        node.undeletable |= {int(found[1]) for found in map(UNDELETABLE.search, lines) if found}
-        return node.undeletable
+        return unrepairable_in(self.readiness_problem(node) or "")
 
     @staticmethod
     def quarantines(node: ChaosNode) -> list[str]:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from rewind_node.storage.errors import NoRoomError
 from rewind_node.storage.layout import LOG_PREFIX, PIECES
 from rewind_node.storage.memory_engine import MemoryDefragmentation, MemoryEngine
-from rewind_node.storage.tables import Pair
+from rewind_node.storage.tables import Pair, TableRange
 
 
 def _holds_entries(table: str) -> bool:
@@ -37,18 +37,19 @@ class RememberingEngine(MemoryEngine):
         """Return all that a search of the files could find: the values of all tables, and earlier log entries."""
         return b"\n".join([*self.written, *(row for table in self._tables.values() for row in table.values.values())])
 
-    def defragment(self) -> MemoryDefragmentation:
+    def defragment(self, omitted: Sequence[TableRange] = ()) -> MemoryDefragmentation:
         """Begin a defragmentation."""
         if not self.has_room_to_defragment:
             raise NoRoomError("the simulated disk has no room for a second copy")
-        return _Defragmentation(self)
+        return _Defragmentation(self, omitted)
 
 
 class _Defragmentation(MemoryDefragmentation):
-    def __init__(self, engine: RememberingEngine) -> None:
-        super().__init__(engine)
+    def __init__(self, engine: RememberingEngine, omitted: Sequence[TableRange]) -> None:
+        super().__init__(engine, omitted)
         self._remembering = engine
-        self._copied = list(engine.live_entries())
+        left_out = {value for each in omitted for _, value in engine.scan(*each)}
+        self._copied = [value for value in engine.live_entries() if value not in left_out]
         self._written_before = len(engine.written)
 
     def switch(self, table: str, items: Sequence[Pair]) -> None:

@@ -10,7 +10,8 @@ const NOTICES = { // headings, by field of the status
   security: ["Security", "See deploy/SECURITY.md."],
 };
 const DELETION_STAGES = {
-  compaction: "compaction", defrag: "defragmentation", move: "a move", "no-space": "disk space", down: "a node that is down",
+  compaction: "compaction", defrag: "defragmentation", failed: "a defragmentation that fails", move: "a move",
+  "no-space": "disk space", down: "a node that is down",
 };
 const nodeName = node => visible(node.former ? `former ${node.name}` : node.name);
 const isAway = node => node.state === "down" || node.state === "unresponsive";

@@ -47,8 +47,8 @@ def expendable(world: World, random: Random) -> ChaosNode:
 
 
 def _one_is_lost(world: World) -> bool:
-    """Return whether the corrupted node cannot start, or tells the operator to replace it."""
-    return any(node.lost or world.cluster.undeletable(node) for node in world.damaged if not node.spare)
+    """Return whether the corrupted node cannot start."""
+    return any(node.lost for node in world.damaged if not node.spare)
 
 
 def _until(world: World, what: str, complaint: Callable[[Status], str]) -> Generator[float, None, bool]:

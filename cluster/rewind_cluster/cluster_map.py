@@ -87,6 +87,8 @@ class ClusterMap:
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # The highest context number ever assigned.
         self.deleted_at: dict[int, int] = {}  # The timestamp of each deleted context's deletion, by number.
+        # Inherited data partitions have deleted these contexts, and this log has not yet.
+        self.half_deleted_contexts = set(bootstrap_record.lineage.deleted_contexts if bootstrap_record.lineage else ())
         # Retention policies by context number. A lifted one is kept, with limits of 0, because events may have expired.
         self.retentions: dict[int, Retention] = {}
         self._retentions_to_end: set[int] = set()  # These contexts have an inherited policy that does not apply.
@@ -179,6 +181,7 @@ class ClusterMap:
                 del self.context_numbers[self.contexts.pop(change.number).name]
                 self.retentions.pop(change.number, None)
                 self.deleted_at[change.number] = self.timestamp
+                self.half_deleted_contexts.discard(change.number)
             case Retention():
                 self._apply_retention(index, change)
             case _:
@@ -292,6 +295,11 @@ class ClusterMap:
         lineage = self.bootstrap_record.lineage
         return range(self.last_context + 1, (lineage.last_context if lineage else 0) + 1)
 
+    @property
+    def lacks_context_records(self) -> bool:
+        """Whether a recovery has lost creations or deletions of contexts that are not logged again yet."""
+        return bool(self.unnamed_contexts or not self.contexts.keys().isdisjoint(self.half_deleted_contexts))
+
     def state(self, node_id: str) -> NodeState:
         """Return a node's administrative state."""
         if node_id in self.removed:
@@ -395,8 +403,12 @@ def _is_about_nodes(kind: int, payload: Sequence[Any]) -> bool:
 
 
 def recovered_context_records(cluster_map: ClusterMap) -> bytes:
-    """Return the records that name the next unnamed contexts `recovered-N`, so that their events are found."""
-    records = []
+    """Return the records that name the next unnamed contexts `recovered-N`, so that their events are found.
+
+    They begin with the deletions that partition 0 has lost, of the contexts that have a name by now.
+    """
+    deleted = sorted(cluster_map.half_deleted_contexts & cluster_map.contexts.keys())
+    records = [pack_record(RecordKind.CONTEXT_DELETION, (number,)) for number in deleted]
     for number in cluster_map.unnamed_contexts[:RECOVERED_CONTEXTS_MAX]:
         names = (f"recovered-{number}{f'.{attempt}' if attempt else ''}" for attempt in itertools.count())
         name = next(name for name in names if name not in cluster_map.context_numbers)

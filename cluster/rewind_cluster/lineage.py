@@ -12,7 +12,7 @@ from msgspec import Meta
 from xxhash import xxh3_128_digest
 
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.names import CONTEXT_NUMBER_MAX, CONTROL, PARTITIONS_MAX
+from rewind_cluster.names import CONTEXT_NUMBER_MAX, CONTEXTS_MAX, CONTROL, PARTITIONS_MAX
 from rewind_cluster.wire import ENCODER, Number, Text
 
 ANCESTORS_MAX = 8  # Each adds a number per partition to the bootstrap record, which every peer handshake carries.
@@ -22,6 +22,10 @@ TERM_MAX = 1 << 62  # The new cluster's terms go on from the reported ones, and 
 
 T = TypeVar("T")
 Split = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]  # This is the number of children of each data partition.
+# These never include the default context, number 1, which cannot be deleted.
+DeletedContexts = Annotated[
+    tuple[Annotated[int, Meta(ge=2, le=CONTEXT_NUMBER_MAX)], ...], Meta(max_length=CONTEXTS_MAX)
+]
 
 
 class Ancestor(msgspec.Struct, frozen=True, array_like=True):
@@ -73,6 +77,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     `reported`: the `logs_digest` of each of the bootstrap record's nodes.
     `created_us`: the first seed's wall clock at the bootstrap.
     `ends_retention`: the inherited retention policies do not apply.
+    `deleted_contexts`: the contexts that a data partition has deleted, but that partition 0 may still list.
     """
 
     ancestors: Ancestors
@@ -83,6 +88,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     reported: tuple[bytes, ...]
     created_us: Number = 0
     ends_retention: bool = False
+    deleted_contexts: DeletedContexts = ()
 
     @property
     def source(self) -> Ancestor:
@@ -156,6 +162,7 @@ class LogReport(msgspec.Struct, frozen=True, array_like=True):
     report_id: bytes = b""
     no_retention: bool = False  # The node was restored with `--no-retention`.
     split: Split = 1  # The node was restored with this `--split`. `partitions` and `ancestors` include its effect.
+    deleted_contexts: DeletedContexts = ()  # Its data logs have deleted these, and its partition 0 has not.
 
     @property
     def has_logs(self) -> bool:

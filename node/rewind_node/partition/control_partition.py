@@ -115,7 +115,7 @@ class ControlPartition(Replica):
         def fail(reason: str) -> None:
             self._outbox.send(client, Failed(message.request, Code.NOT_READY, reason, "", 0))
 
-        read = PendingRead(0, message.deadline_us, lambda: True, serve, fail)
+        read = PendingRead(0, message.deadline_us, lambda: not self.map.lacks_context_records, serve, fail)
         if not self.add_read(read, fresh=True):
             self._outbox.send(client, Failed(message.request, Code.OVERLOADED, "too many reads are waiting", "", 0))
 
@@ -131,7 +131,9 @@ class ControlPartition(Replica):
     @property
     def idle(self) -> bool:
         """Whether this replica leads with nothing unapplied or queued, so that a change is proposed in this turn."""
-        has_work = self._creating or self._nodes or self._changing or self._pending_reply or self.map.unnamed_contexts
+        has_work = (
+            self._creating or self._nodes or self._changing or self._pending_reply or self.map.lacks_context_records
+        )
         return self.leading and not self.raft.transferring and not has_work and self.applied == self.raft.log.last_index
 
     def change(self, validate: ChangeValidator, reply: Reply) -> None:
@@ -189,8 +191,8 @@ class ControlPartition(Replica):
         self._answer_existing()
         self._reply_to_change(Code.OK, "")
         # After a recovery, data partitions may hold events of contexts whose records partition 0 has lost. Those get
-        # names first, so that no new context takes one of their numbers.
-        if self.map.unnamed_contexts:
+        # names first, so that no new context takes one of their numbers. Lost deletions are logged again too.
+        if self.map.lacks_context_records:
             self._propose(recovered_context_records(self.map), wall_us)
         elif self._creating:
             self._propose_context(wall_us)

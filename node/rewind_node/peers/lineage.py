@@ -18,7 +18,7 @@ from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import NO_DIGEST
 from rewind_cluster.lineage import ANCESTORS_MAX, Ancestor, ForkPoint, Lineage, LogEnd, LogReport, OldNode, logs_digest
-from rewind_cluster.names import CONTROL
+from rewind_cluster.names import CONTEXTS_MAX, CONTROL
 from rewind_cluster.util.formatting import listed, partition_list, shown_time
 
 NO_LOGS = "no seed has any log of cluster {}: add a surviving or a restored node to --seeds"
@@ -155,8 +155,18 @@ class Seeds:
             created_us=wall_us,
             # A recovery may have lost the record that lengthened a retention.
             ends_retention=any(report.recovers or report.no_retention for report in reports),
+            deleted_contexts=self._deleted_contexts(empty, fork_points),
         )
         return replace(empty, lineage=lineage)
+
+    def _deleted_contexts(self, empty: BootstrapRecord, fork_points: Sequence[ForkPoint]) -> tuple[int, ...]:
+        """Return the contexts whose deletion the new cluster must log, unless its partition 0 has that already.
+
+        Only the holders of a best data log count. Another seed may be from a history that `--accept-loss` discards, in
+        which the same number was another context's.
+        """
+        holders = {empty.nodes[place].id for fork in fork_points[1:] if fork.index for place in fork.voters}
+        return tuple(sorted({each for node in holders for each in self._reports[node].deleted_contexts})[:CONTEXTS_MAX])
 
     def _fork_point(self, empty: BootstrapRecord, partition: int) -> ForkPoint:
         """Return the end of a partition's best log, and the first term, voters and learners in the new cluster."""

@@ -15,6 +15,7 @@ snapshot, the prefix ends before the first compacted entry, and may be almost em
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -25,12 +26,13 @@ from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.group_records import unpack_operation
 from rewind_cluster.lineage import TERMS_REPORTED_MAX, LogEnd, LogReport, OldNode
-from rewind_cluster.names import CONTROL
+from rewind_cluster.names import CONTEXTS_MAX, CONTROL
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.records import RecordKind, iterate_body
 from rewind_cluster.wire import UINT_MAX
-from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.applying import apply_to_map, unpack_control
+from rewind_node.partition.deletion_table import DeletionTable
 from rewind_node.partition.entry_compaction import watermarks_of
 from rewind_node.partition.repair import LogCheck
 from rewind_node.storage import layout
@@ -46,6 +48,7 @@ CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS, layout.DELETION
 class _Log(NamedTuple):
     end: LogEnd
     last_context: int
+    deleted_contexts: set[int]
 
 
 class _Prefix(LogStore):
@@ -87,6 +90,7 @@ def read_log_report(store: Store, prepared: Prepared) -> LogReport:
         accept_loss=recovery.accept_loss,
         no_retention=prepared.no_retention,
         split=restore.split if restore else 1,
+        deleted_contexts=_half_deleted_contexts(logs),
     )
 
 
@@ -145,18 +149,20 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
                 # A backup holds only committed entries, so all of a restored log is reported as applied.
                 applied = log.last_index if is_restored else state.applied
                 context = _last_context(store, partition, log, state.applied)
+                deleted = _deleted_contexts(store, partition, log, state.applied)
                 if max(store.snapshot_row(partition).horizon, _horizon_after(log, state.applied)) > log.last_index:
-                    return _Log(_incomplete_end(store, partition, log, state.term, applied), context)
-                return _Log(_end(partition, log, state.term, applied, voter=is_voter, damaged=False), context)
+                    return _Log(_incomplete_end(store, partition, log, state.term, applied), context, deleted)
+                return _Log(_end(partition, log, state.term, applied, voter=is_voter, damaged=False), context, deleted)
     # The log or its replica state is damaged, so only the intact prefix of the log counts, and not as a voter's.
     if intact_index is None:
         intact_index = verify_log(store, partition)
     log = RaftLog(store.log_store(partition) if intact_index is None else _Prefix(store, partition, intact_index))
     term, applied = (state.term, min(state.applied, log.last_index)) if state else (0, 0)
     context = _last_context(store, partition, log, applied)
+    deleted = _deleted_contexts(store, partition, log, applied)
     if _horizon_after(log, 0) > log.last_index:
-        return _Log(_incomplete_end(store, partition, log, term, applied), context)
-    return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context)
+        return _Log(_incomplete_end(store, partition, log, term, applied), context, deleted)
+    return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context, deleted)
 
 
 def _with_stored_index(store: Store, end: LogEnd) -> LogEnd:
@@ -223,6 +229,31 @@ def _last_context(store: Store, partition: int, log: RaftLog, indexed: int) -> i
             groups = (record for record in iterate_body(entry.body) if record.kind == RecordKind.GROUP)
             highest = max([highest, *(unpack_operation(record.payload).context for record in groups)])
     return highest
+
+
+def _deleted_contexts(store: Store, partition: int, log: RaftLog, indexed: int) -> set[int]:
+    """Return the contexts whose deletion a log proves to be committed.
+
+    In partition 0 the proof is an applied record. Elsewhere it is a final watermark, even one that is not committed,
+    because a leader logs that only after it has applied the deletion.
+    """
+    if partition == CONTROL:
+        applied = (entry for entry in _entries_after(log, 0) if entry.index <= indexed)
+        records = (record for entry in applied for record in unpack_control(entry))
+        return {payload[0] for kind, payload in records if kind == RecordKind.CONTEXT_DELETION}
+    try:
+        stored = list(DeletionTable(partition, store).watermarks.values())
+    except DamagedError:
+        stored, indexed = [], 0
+    later = (watermark for entry in _entries_after(log, indexed) for watermark in watermarks_of(entry))
+    return {watermark.context for watermark in chain(stored, later) if watermark.deleted_at}
+
+
+def _half_deleted_contexts(logs: list[_Log]) -> tuple[int, ...]:
+    """Return the contexts that a data partition has deleted, and partition 0 has not."""
+    in_data = {context for log in logs if log.end.partition != CONTROL for context in log.deleted_contexts}
+    in_control = {context for log in logs if log.end.partition == CONTROL for context in log.deleted_contexts}
+    return tuple(sorted(in_data - in_control)[:CONTEXTS_MAX])
 
 
 def _last_indexed_context(store: Store, table: str, partition: int) -> int:

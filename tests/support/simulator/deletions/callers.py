@@ -58,7 +58,6 @@ class Shared:
     versions: defaultdict[tuple[int, str], int] = field(default_factory=lambda: defaultdict(int))
     dropped: set[int] = field(default_factory=set)  # Some client has begun to delete these contexts.
     surprises: list[str] = field(default_factory=list)
-    not_found: list[tuple[int, str]] = field(default_factory=list)  # These calls missed a context that nobody dropped.
 
 
 class Caller:
@@ -130,13 +129,9 @@ class Caller:
 
     def check_error(self, what: str, context: int, error: Exception | None) -> None:
         """Record an error that no fault explains."""
-        if not isinstance(error, RewindError) or error.retriable or isinstance(error, OutcomeUnknown):
-            return
-        text = f"{what} on {self.machine.name} got {error!r}"
-        if not isinstance(error, ContextNotFound):
-            self.shared.surprises.append(text)
-        elif context not in self.shared.dropped:
-            self.shared.not_found.append((context, text))
+        is_dropped = isinstance(error, ContextNotFound) and context in self.shared.dropped
+        if isinstance(error, RewindError) and not (error.retriable or is_dropped or isinstance(error, OutcomeUnknown)):
+            self.shared.surprises.append(f"{what} on {self.machine.name} got {error!r}")
 
     def _observer(self, calls: Calls, partition: int, *, fresh: bool = True) -> Observe:
         """Return the function that records the answer to a call that begins now."""

@@ -23,7 +23,7 @@ from simulator.deletions.commits import Commits
 from simulator.deletions.consumer_checks import GroupChecks, GroupHistory, SubscriptionHistory, check_subscription
 from simulator.deletions.consumers import Consumer, Follower, Member, Scanner
 from simulator.deletions.plans import KINDS, STREAMS
-from simulator.disasters.logs import Logs, committed_logs, deleted_before_recovery
+from simulator.disasters.logs import Logs, committed_logs
 from simulator.findings import SURPRISE, Finding
 from simulator.host import Host
 from simulator.leaderships import Leaderships
@@ -146,8 +146,6 @@ class DeletionWorkload(Workload):
         committed = committed_logs(self._world)
         contexts, dropped = self._contexts(committed[CONTROL])
         findings = [Finding(SURPRISE, text) for text in self._shared.surprises]
-        refused = deleted_before_recovery(self._world.bootstrap_record, committed)
-        findings += [Finding(SURPRISE, text) for context, text in self._shared.not_found if context not in refused]
         for context, policies in contexts.items():
             findings += self._check_context(context, policies, committed, is_dropped=context in dropped)
         return findings, [_without(log, set(contexts)) for log in logs]

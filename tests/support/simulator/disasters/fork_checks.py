@@ -4,7 +4,7 @@
 * It keeps the entries up to each fork point. Those are a seed's log, and they include every entry that a leader
   committed in its own term and that any seed had. After a restore they are exactly the entries up to its time.
 * New records are stamped above all inherited entries, and above the time of the restore.
-* No new context has the number of inherited events.
+* No new context has the number of inherited events. A context that any inherited log has deleted is deleted.
 * An old checkpoint is accepted only if its positions still mean the same events. It must be accepted if a seed had
   applied those events, unless they are stamped after the snapshot time, or the last of them was deleted.
 * A lost node that returns after a recovery exits, and keeps its data.
@@ -29,7 +29,7 @@ from simulator.disasters.logs import (
     Logs,
     committed_logs,
     common_length,
-    deleted_before_recovery,
+    deleted_contexts,
     last_position,
     log_until,
     open_store,
@@ -76,11 +76,9 @@ class ForkChecks:
             yield from self._check_fork_point(partition)
             yield from self._check_new_entries(partition)
         yield from self._check_context_numbers()
-        refused = deleted_before_recovery(self._record, self._inherited)
         for old in self._past:
             for context in self._map.contexts:
-                if context not in refused:
-                    yield from self._check_checkpoints(old, context)
+                yield from self._check_checkpoints(old, context)
 
     # The logs.
 
@@ -120,7 +118,12 @@ class ForkChecks:
         for entry in self._inherited[CONTROL]:
             apply_to_map(cluster_map, entry)
         used = {entry.context for log in self._inherited.values() for entry in log if entry.event_count}
-        for number in sorted(number for number in used if number > cluster_map.last_context):
+        deleted = deleted_contexts(self._inherited)
+        for number in sorted(deleted - cluster_map.deleted_at.keys()):
+            self._world.tally["contexts whose deletion was lost"] += 1
+            if not self._map.is_deleted(number):
+                yield Finding(LOST_AT_FORK, f"context {number} is listed, although a data partition has deleted it")
+        for number in sorted(number for number in used - deleted if number > cluster_map.last_context):
             self._world.tally["contexts whose creation was lost"] += 1
             context = self._map.contexts.get(number)
             if context is None or not context.name.startswith("recovered-"):

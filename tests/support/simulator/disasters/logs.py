@@ -5,7 +5,6 @@ from contextlib import suppress
 
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.repository import MemoryRepository
-from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
@@ -62,12 +61,10 @@ def committed_logs(world: World) -> Logs:
     return logs
 
 
-def deleted_before_recovery(record: BootstrapRecord, logs: Logs) -> set[int]:
-    """Return the contexts that a data partition had deleted before a recovery. Partition 0 may still list them."""
-    if record.lineage is None or not record.lineage.source.recovered:
-        return set()
-    inherited = (log[: record.fork_index(partition)] for partition, log in logs.items() if partition != CONTROL)
-    return {mark.context for log in inherited for entry in log for mark in watermarks_of(entry) if mark.deleted_at}
+def deleted_contexts(logs: Logs) -> set[int]:
+    """Return the contexts that a data partition has deleted."""
+    entries = (entry for partition, log in logs.items() if partition != CONTROL for entry in log)
+    return {mark.context for entry in entries for mark in watermarks_of(entry) if mark.deleted_at}
 
 
 def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:

@@ -111,10 +111,10 @@ sys.exit(rewind.cli.run(["--version"]))
     assert said.stdout.startswith("rewind")
 
 
-def test_the_bare_install_needs_six_packages() -> None:
+def test_the_bare_install_needs_seven_packages() -> None:
     from importlib.metadata import requires  # noqa: PLC0415 - of what is installed, not of this checkout
 
     bare = [each for each in requires("rewind-eventstore") or () if "extra ==" not in each]
 
     names = sorted(each.partition(">=")[0] for each in bare)
-    assert names == ["click", "msgpack", "msgspec", "pyzmq", "rich", "xxhash"]
+    assert names == ["click", "h11", "msgpack", "msgspec", "pyzmq", "rich", "xxhash"]

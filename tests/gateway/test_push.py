@@ -1,93 +1,21 @@
 """`rewind group push`: which answers of a service settle an event, and what an outage or a crash does."""
 
-import json
 import socket
 import threading
+import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
-from http.server import BaseHTTPRequestHandler
 
 import pytest
 from gateways import fitting
 from keyed_cluster import command
+from pushed_services import Service, append_numbers, attempts, parked, pushing, wait_until_settled
 from real_cluster import eventually
 
 from rewind import NewEvent
-from rewind.gateway.push import PushOptions, push
-from rewind.gateway.service import parse_service
 
 RESTART_S = 0.3
-
-
-class Service:
-    """A service whose `judge` returns the status and the text for an event, or None to say nothing.
-
-    It keeps its port while it is down, because a socket that is bound and does not listen refuses connections.
-    """
-
-    def __init__(self) -> None:
-        self.judge = lambda _: (200, "")
-        self.requests = []  # These are the path, the headers and the event of each.
-        self.handled = []
-        self._lock = threading.Lock()
-        self._sockets = []
-        self._port_holder = self._bound(0)
-        self.url = f"http://127.0.0.1:{self._port_holder.getsockname()[1]}/events?from=rewind"
-
-    @staticmethod
-    def _bound(port: int) -> socket.socket:
-        bound = socket.socket()
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind(("127.0.0.1", port))
-        return bound
-
-    def start(self) -> "Service":
-        listening = self._bound(self._port_holder.getsockname()[1])
-        listening.listen()
-        self._sockets = sockets = [listening]
-        threading.Thread(target=self._accept, args=(listening, sockets), daemon=True).start()
-        return self
-
-    def _accept(self, listening: socket.socket, sockets: list[socket.socket]) -> None:
-        with listening, suppress(OSError):
-            while True:
-                connection, address = listening.accept()
-                with self._lock:
-                    if not sockets:
-                        connection.close()
-                        return
-                    sockets.append(connection)
-                threading.Thread(target=self._serve, args=(connection, address), daemon=True).start()
-
-    def _serve(self, connection: socket.socket, address: object) -> None:
-        with connection, suppress(OSError, json.JSONDecodeError):
-            Handler(connection, address, self)
-
-    def crash(self) -> None:
-        with self._lock:
-            while self._sockets:
-                with suppress(OSError):
-                    self._sockets.pop(0).shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        self.crash()
-        self._port_holder.close()
-
-
-class Handler(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    disable_nagle_algorithm = True
-
-    def do_POST(self) -> None:
-        event = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.requests.append((self.path, self.headers, event))
-        if (verdict := self.server.judge(event)) is not None:
-            status, text = verdict
-            if status < 300:
-                self.server.handled.append(event)
-            self.wfile.write(b"HTTP/1.1 %d X\r\nContent-Length: %d\r\n\r\n%b" % (status, len(text), text.encode()))
 
 
 @pytest.fixture
@@ -104,36 +32,6 @@ def make_service():
 @pytest.fixture
 def service(make_service) -> Service:
     return make_service().start()
-
-
-@contextmanager
-def pushing(store, service: Service, max_attempts: int = 3, **times: float) -> Iterator[None]:
-    options = PushOptions(max_attempts, 16, False, **{"retry_after_s": 0.01, "outage_s": 3000} | times)
-    join, stopping = partial(store.group, "mailer", max_attempts=max_attempts), threading.Event()
-    thread = threading.Thread(target=push, args=(join, parse_service(service.url, ""), options, stopping), daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        thread.join()
-
-
-def append_numbers(store, numbers, streams: int = 40) -> None:
-    for future in [store.submit(f"s{number % streams}", NewEvent("T", b"%d" % number)) for number in numbers]:
-        future.result()
-
-
-def wait_until_settled(store) -> None:
-    eventually(lambda: [(each.lag, each.waiting) for each in store.groups()] == [(0, 0)], "all events are settled")
-
-
-def parked(store):
-    return {int(each.event.data): each.reason for each in store.parked("mailer")}
-
-
-def attempts(service: Service, number: int) -> list[int]:
-    return [int(headers["Rewind-Attempt"]) for _, headers, event in service.requests if event["data"] == number]
 
 
 def test_each_status_acknowledges_parks_counts_an_attempt_or_repeats(store, service):
@@ -185,7 +83,7 @@ def test_an_outage_and_an_event_that_crashes_the_service_park_only_that_event(st
     assert {event["data"] for _, headers, event in service.requests if headers["Rewind-Attempt"] != "1"} == {poison}
 
 
-def test_silence_counts_as_an_attempt_only_when_the_event_was_alone(store, service):
+def test_only_a_repeated_timeout_counts_as_an_attempt(store, service):
     service.judge = lambda _: None
     append_numbers(store, [0])
 
@@ -221,6 +119,98 @@ def test_an_event_that_keeps_being_refused_is_reported_once(store, service, capl
         eventually(lambda: len(service.requests) > 2, "it was sent three times")
 
     assert caplog.text.count("the service answered 404: no such route") == 1
+    assert "version 1 of stream 's0'" in caplog.text
+
+
+def reset(connection: socket.socket) -> None:
+    connection.shutdown(socket.SHUT_RDWR)
+
+
+def refuse_for_an_hour(connection: socket.socket) -> None:
+    connection.sendall(b"HTTP/1.1 429 X\r\nRetry-After: 3600\r\nContent-Length: 0\r\n\r\n")
+
+
+def wait_until_waiting(store, count: int) -> None:
+    eventually(lambda: [each.waiting for each in store.groups()] == [count], f"{count} events wait")
+
+
+@pytest.mark.parametrize(
+    "verdict", [(404, ""), (503, ""), None, reset, refuse_for_an_hour], ids=["404", "503", "silent", "reset", "429"]
+)
+def test_more_failing_streams_than_slots_wait_while_the_others_continue(store, service, verdict):
+    service.judge = lambda event: verdict if event["data"] < 5 else (200, "")
+    append_numbers(store, range(5))
+
+    with pushing(store, service, max_attempts=1000, at_once=4, silence_s=0.5):
+        wait_until_waiting(store, 5)
+        append_numbers(store, range(5, 45))
+        eventually(lambda: len({event["data"] for event in service.handled}) == 35, "the others are handled")
+
+    assert {event["data"] for _, _, event in service.requests} == set(range(40))  # The rest is behind the failing ones.
+
+
+def test_requests_that_hang_stop_neither_other_streams_nor_an_isolated_event(store, service):
+    may_answer = threading.Event()
+
+    def judge(event):
+        if event["data"] < 2:
+            may_answer.wait()
+        return reset if event["data"] == 2 else (200, "")
+
+    service.judge = judge
+    append_numbers(store, range(2))
+
+    with pushing(store, service, max_attempts=1, at_once=2, spare=2, slow_s=0.1, silence_s=3000):
+        try:
+            eventually(lambda: len(service.requests) == 2, "both slots are taken")
+            append_numbers(store, range(2, 20))
+            eventually(lambda: len(service.handled) == 17 and list(parked(store)) == [2], "the others are settled")
+        finally:
+            may_answer.set()
+
+
+def test_among_slow_handlers_only_the_event_that_breaks_all_requests_is_parked(store, service):
+    connections = set()
+
+    def handle(number, connection):
+        connections.add(connection)
+        time.sleep(0.25)
+        for each in list(connections) if number == 3 else ():
+            with suppress(OSError):
+                reset(each)
+        connection.sendall(b"HTTP/1.1 204 X\r\n\r\n")
+
+    service.judge = lambda event: partial(handle, event["data"])
+    append_numbers(store, range(30))
+
+    with pushing(store, service, max_attempts=1, at_once=4, slow_s=0.1):
+        wait_until_settled(store)
+
+    assert list(parked(store)) == [3]
+
+
+def test_retry_after_outlasts_a_restart(store, service):
+    service.judge = lambda event: (404, "") if event["data"] else refuse_for_an_hour
+    append_numbers(store, [0])
+    with pushing(store, service):
+        wait_until_waiting(store, 1)
+
+    append_numbers(store, [1])
+    with pushing(store, service):
+        eventually(lambda: len(attempts(service, 1)) > 3, "an event without the header was repeated")
+
+    assert attempts(service, 0) == [1]
+
+
+def test_the_command_takes_a_timeout_for_answers(memory, context, store, service, start):
+    service.judge = lambda _: None
+    append_numbers(store, [0])
+
+    words = ("--timeout", "0.1", "--max-attempts", "1", "--skip-expired")
+    start("--servers", memory.url, "--context", context, "group", "push", "mailer", service.url, *words)
+    wait_until_settled(store)
+
+    assert parked(store) == {0: "the service timed out: no answer in 0.1 s; if it needs longer, raise --timeout"}
 
 
 def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(

@@ -58,6 +58,11 @@ class Delivery:
         return self._deliveries.park(self._held, self.attempt, check_reason(reason))
 
 
+def postpone(delivery: Delivery, delay_s: float) -> bool:
+    """Have an event redelivered after a delay, without counting an attempt. Do not use the delivery afterwards."""
+    return delivery._deliveries.postpone(delivery._held, delivery.attempt, check_retry_after(delay_s))  # noqa: SLF001
+
+
 class Group(Iterator[Delivery]):
     """A member of a consumer group, from `Store.group`: deliveries of the events of its partitions, without end.
 

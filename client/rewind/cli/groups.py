@@ -13,6 +13,7 @@ import click
 from rich.table import Table
 from rich.text import Text
 
+from rewind.arguments import check_timeout
 from rewind.blocking.store import Store
 from rewind.cli.events import AFTER_FORMS, parse_after
 from rewind.cli.options import Options, pass_options, print_json
@@ -24,6 +25,7 @@ from rewind.group_status import GroupMember, GroupPartition, GroupStatus, Parked
 from rewind_cluster.group_messages import ATTEMPTS_MAX
 from rewind_cluster.wire import UINT_MAX
 
+AT_ONCE = 16
 AT_ONCE_MAX = 256  # Each request in flight takes a thread and a connection.
 JSON_FIELDS = ("epoch", "checkpoint", "head", "lag", "waiting", "parked", "replaying")
 DIFFERENT_FILTERS_WARNING = (
@@ -241,8 +243,14 @@ def _print_result(options: Options, fields: dict[str, Any], text: str) -> None:
     help="How often an event may fail before it is parked.",
 )
 @click.option(
-    "--at-once", type=click.IntRange(1, AT_ONCE_MAX), default=16, show_default=True, help="Requests in flight."
+    "--at-once",
+    type=click.IntRange(1, AT_ONCE_MAX),
+    help=f"The most requests in flight.  [default: {AT_ONCE}, and up to {2 * AT_ONCE} while all are slow]",
 )
+@click.option(
+    "--timeout", type=float, default=30, show_default=True, metavar="S", help="Seconds to wait for an answer."
+)
+@click.option("--skip-expired", is_flag=True, help="Continue with a warning if events expire before they are posted.")
 @click.option("--base64", is_flag=True, help="Send all data as data_base64, even if it is JSON.")
 @click.pass_obj
 def push(
@@ -253,7 +261,9 @@ def push(
     types: str | None,
     prefix: str,
     max_attempts: int,
-    at_once: int,
+    at_once: int | None,
+    timeout: float,
+    skip_expired: bool,
     base64: bool,
 ) -> None:
     """Post the events of the group NAME to the service at URL.
@@ -262,19 +272,30 @@ def push(
     stream. The header Authorization is taken from REWIND_PUSH_AUTHORIZATION.
 
     An answer of 2xx acknowledges the event, and 422 parks it. 400, 413 and 500 count as failed attempts. After any
-    other answer, and while the service is down, the event is sent again without counting.
+    other answer, and while the service is down, the event is sent again without counting. Other streams continue.
     """
     # These are imported late, because `rewind.gateway` builds on this package.
     services, pushing = import_module("rewind.gateway.service"), import_module("rewind.gateway.push")
     try:
-        service = services.parse_service(url, os.environ.get(services.AUTHORIZATION_VARIABLE, "").strip())
+        service = services.parse_service(url, os.environ.get(services.AUTHORIZATION_VARIABLE, ""))
+        check_timeout(timeout)
         start = parse_after(after)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from None
     wanted = None if types is None else types.split(",")
+    spare = 0 if at_once else AT_ONCE
+    settings = pushing.PushOptions(max_attempts, at_once or AT_ONCE, base64, silence_s=timeout, spare=spare)
     with log_to_stderr(), options.store() as store, _stop_signals() as stopping:
-        join = partial(store.group, name, max_attempts=max_attempts, after=start, types=wanted, prefix=prefix)
-        pushing.push(join, service, pushing.PushOptions(max_attempts, at_once, base64), stopping)
+        join = partial(
+            store.group,
+            name,
+            max_attempts=max_attempts,
+            after=start,
+            types=wanted,
+            prefix=prefix,
+            skip_expired=skip_expired,
+        )
+        pushing.push(join, service, settings, stopping)
 
 
 @contextmanager

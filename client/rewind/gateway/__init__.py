@@ -6,6 +6,7 @@
     stores                the callers' connections to the cluster
     event_json, problems  the JSON forms of events and errors
     push, service         the member of a consumer group, and the service that it posts to
+    admission             which of that member's requests may be in flight together
 
 `openapi.json` describes the routes, and client/GATEWAY.md is the manual. This module imports nothing, because `push`
 must work without the extra `gateway`.

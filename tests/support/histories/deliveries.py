@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from histories.group_history import ACK, NACK, PARK, GroupRequestDone, MemberDone, RecordedDelivery
+from histories.group_history import ACK, NACK, PARK, POSTPONE, GroupRequestDone, MemberDone, RecordedDelivery
 from histories.group_model import GrantedClaim
 from histories.history import ScannedEvent
 from histories.violations import Kind
@@ -78,14 +78,14 @@ class ClaimDeliveries:
         last: dict[int, RecordedDelivery] = {}
         for position, epoch in self.reign.given_back.items():
             earlier = [each for each in lives[epoch].handed if each.position == position] if epoch in lives else []
-            told = [each for each in earlier if each.kept and each.attempt == self.reign.failed.get(position)]
+            told = [each for each in earlier if each.kept and each.failures == self.reign.failed.get(position)]
             last.update((position, each) for each in told if not each.replayed)
         for handed in self.handed:
             before = last.get(handed.position)
             if (
                 before is not None
                 and before.counts
-                and before.verdict == NACK
+                and before.verdict in (NACK, POSTPONE)
                 and not (before.replayed or handed.replayed)
             ):
                 slack_us = before.retry_after_us // DRIFT_SHARE + (0 if before.epoch == handed.epoch else SKEW_US)
@@ -142,8 +142,8 @@ class ClaimDeliveries:
                 continue
             known = reign.replayed | parked_again if each.replayed else reign.acked | reign.parks
             is_lost = each.verdict in (ACK, PARK) and each.position not in known
-            if each.verdict == NACK and not each.replayed and each.position not in known:
-                is_lost = (each.position, each.attempt) not in told
+            if each.verdict in (NACK, POSTPONE) and not each.replayed and each.position not in known:
+                is_lost = (each.position, each.failures) not in told
             if is_lost:
                 text = f"{each.verdict} of position {each.position} counted under epoch {reign.epoch}"
                 return Kind.LOST_SETTLEMENT, f"{text}, and the claim was released without it"

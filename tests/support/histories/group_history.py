@@ -13,6 +13,7 @@ from rewind_cluster.group_records import Claim, Replay, Reset, Settle
 ACK = "ack"
 NACK = "nack"
 PARK = "park"
+POSTPONE = "postpone"  # like a nack, but it counts no attempt
 
 
 class RecordedDelivery(NamedTuple):
@@ -34,6 +35,11 @@ class RecordedDelivery(NamedTuple):
     counts: bool = False
     retry_after_us: int = 0
     kept: bool = False
+
+    @property
+    def failures(self) -> int:
+        """The number of failed attempts that its nack or postponement reports."""
+        return self.attempt - (self.verdict == POSTPONE)
 
 
 @dataclass(frozen=True, slots=True)

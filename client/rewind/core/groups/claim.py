@@ -379,10 +379,13 @@ class PartitionClaim:
             self.reporting.settled(held.position, now_us, urgent=urgent)
         self._close(held, now_us)
 
-    def nack(self, held: HeldEvent, retry_after_us: int, now_us: int) -> None:
-        """Schedule an event for redelivery after a delay, or park it if it has failed too often."""
+    def nack(self, held: HeldEvent, retry_after_us: int, now_us: int, *, counts: bool = True) -> None:
+        """Schedule an event for redelivery after a delay, or park it if it has failed too often.
+
+        `counts`: whether this delivery was a failed attempt.
+        """
         urgent = self._record_return(held, now_us)
-        held.attempts += 1
+        held.attempts += counts
         held.suspect = False
         if held.attempts >= self._max_attempts:
             self._start_parking(held, f"given back {held.attempts} times", now_us)

@@ -122,6 +122,10 @@ class Deliveries:
         """Schedule an event for redelivery. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.nack(held, retry_after_us, now_us))
 
+    def postpone(self, held: HeldEvent, attempt: int, delay_us: int) -> bool:
+        """Schedule an event for redelivery without counting an attempt. Returns as `ack` does."""
+        return self._settle(held, attempt, lambda now_us: held.claim.nack(held, delay_us, now_us, counts=False))
+
     def park(self, held: HeldEvent, attempt: int, reason: str) -> bool:
         """Park (dead-letter) an event. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.park(held, reason, now_us))

@@ -10,7 +10,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
-from histories.group_history import ACK, NACK, MemberDone, RecordedDelivery
+from histories.group_history import ACK, NACK, POSTPONE, MemberDone, RecordedDelivery
 from histories.history import ScanDone
 from histories.recording import seen_event
 
@@ -254,7 +254,8 @@ class Life:
         long_retry_us = self._arguments.get("long_retry_ms", 0) * 1000
         fate = fate_of(name, self._arguments["fates"], attempt, replayed=held.replayed, long_retry_us=long_retry_us)
         if not self.hurried:
-            return fate
+            is_first_failure = fate.verdict == NACK and not held.attempts and not held.due_us
+            return fate._replace(verdict=POSTPONE) if is_first_failure and self._arguments.get("postpones") else fate
         return Fate(ACK if fate.verdict == DEADLY else fate.verdict, retry_after_us=HURRIED_RETRY_US)
 
     def _done(self, held: HeldEvent, place: int, fate: Fate) -> None:
@@ -273,6 +274,8 @@ class Life:
         attempt = held.attempts + 1
         if fate.verdict == ACK:
             counts = self.deliveries.ack(held, attempt)
+        elif fate.verdict == POSTPONE:
+            counts = self.deliveries.postpone(held, attempt, fate.retry_after_us)
         elif fate.verdict == NACK:
             counts = self.deliveries.nack(held, attempt, fate.retry_after_us)
         else:
@@ -283,7 +286,7 @@ class Life:
         handed = self._handed[held.claim.partition]
         now_us = self._application.world.now_us
         handed[place] = handed[place]._replace(verdict=fate.verdict, verdict_us=now_us, counts=counts)
-        if fate.verdict == NACK:
+        if fate.verdict in (NACK, POSTPONE):
             handed[place] = handed[place]._replace(
                 retry_after_us=fate.retry_after_us, kept=held.claim.reporting.keeps_waits
             )

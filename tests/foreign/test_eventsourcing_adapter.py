@@ -287,25 +287,6 @@ def test_it(number):
     assert "2 passed" in output_of(source, {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"})
 
 
-@pytest.mark.parametrize("topics", [(), ["topic"]])
-@pytest.mark.parametrize(("call", "argument"), [("truncate_stream", 2), ("erase", [1])])
-def test_deleted_events_raise_a_data_error(factory: Factories, call: str, argument: object, topics: list[str]) -> None:
-    recorder = factory().application_recorder()
-    recorder.insert_events([StoredEvent(DOG, version, "topic", b"{}") for version in (1, 2)])
-    with recorder.datastore as store:
-        getattr(store, call)(str(DOG), argument)
-
-    with pytest.raises(DataError):
-        recorder.select_events(DOG)
-    with pytest.raises(DataError):
-        recorder.select_events(DOG, gt=2)
-    with pytest.raises(DataError):
-        recorder.select_notifications(1, 2 if topics else 1, topics=topics)
-    with pytest.raises(DataError):
-        recorder.insert_events([StoredEvent(DOG, 3, "topic", b"{}")])
-    assert recorder.max_notification_id() == 3
-
-
 def test_a_context_with_retention_is_refused(factory: Factories) -> None:
     with factory().application_recorder().datastore as store:
         store.set_retention(store.open_context().name, max_events=1000)

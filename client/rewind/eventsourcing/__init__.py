@@ -8,6 +8,7 @@ The module needs the extra `eventsourcing`. The guide is `client/EVENTSOURCING.m
 
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.factory import RewindFactory
+from rewind.eventsourcing.forgetting import forget
 from rewind.eventsourcing.recorders import (
     RewindAggregateRecorder,
     RewindApplicationRecorder,
@@ -22,4 +23,5 @@ __all__ = [
     "RewindFactory",  # the library looks for exactly one factory here
     "RewindProcessRecorder",
     "RewindTrackingRecorder",
+    "forget",
 ]

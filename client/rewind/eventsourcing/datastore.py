@@ -23,7 +23,6 @@ ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
     errors.WrongExpectedVersion: IntegrityError,
     errors.StaleMark: IntegrityError,
     errors.TooLarge: DataError,
-    errors.EventsDeleted: DataError,
     errors.Closed: InterfaceError,
     errors.ProtocolError: InterfaceError,
 }
@@ -33,6 +32,8 @@ def translated(error: errors.RewindError) -> PersistenceError:
     """Return the library's error for one of the store's."""
     if isinstance(error, errors.OutcomeUnknown):  # its advice applies only to direct users of the store
         return OperationalError("the cluster did not answer in time, and may have recorded it: read before retrying")
+    if isinstance(error, errors.EventsDeleted):  # and so does this one's
+        return DataError("events that this call depends on were deleted or erased, or have expired")
     return ERRORS.get(type(error), OperationalError if error.retriable else ProgrammingError)(str(error))
 
 
@@ -43,6 +44,7 @@ class RewindDatastore:
     """
 
     def __init__(self, target: Target, *, ordered: bool, create: bool) -> None:
+        self.context = target.context
         self._target = target
         self._ordered = ordered
         # This is keyed by process ID, because servers fork their workers after the application is created.
@@ -79,7 +81,7 @@ class RewindDatastore:
 
     def _find_context(self, store: Store, *, create: bool) -> None:
         """Open the context before trying to create it, because the application may lack that permission."""
-        name = self._target.context
+        name = self.context
         try:
             context = store.open_context()
         except errors.ContextNotFound:

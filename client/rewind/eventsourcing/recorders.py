@@ -1,7 +1,8 @@
 """The library's recorders, on an ordered context. Each call records its data in one atomic append.
 
 A recorder is the `eventsourcing` library's interface to a database. A *notification* is an event as part of the whole
-application's log, and its ID is the event's position. A *topic* is an event's type.
+application's log, and its ID is the event's position. A *topic* is an event's type. Tombstones and erased
+events are no notifications, so a deletion leaves gaps among the IDs, as a rollback does in PostgreSQL.
 
 Stream versions start at 1. If an aggregate's versions start at 0, its stream is *ahead*: its versions are one higher
 than the aggregate's, see `rewind.eventsourcing.versions`.
@@ -9,7 +10,7 @@ than the aggregate's, see `rewind.eventsourcing.versions`.
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import count, islice, takewhile
+from itertools import islice
 from typing import Any
 from uuid import UUID
 
@@ -27,10 +28,10 @@ from eventsourcing.persistence import (
 
 from rewind.blocking.store import Store
 from rewind.engine.calls import PartArgument
-from rewind.errors import WrongExpectedVersion
+from rewind.errors import EventsDeleted, WrongExpectedVersion
 from rewind.events import AppendResult, Event
 from rewind.eventsourcing.datastore import RewindDatastore
-from rewind.eventsourcing.versions import TOMBSTONES, Part, originator_version, parts_of
+from rewind.eventsourcing.versions import Part, has_content, lost_events_error, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
 
 AHEAD_MAX = 10_000  # this many cached stream names take a megabyte; a miss costs two extra round trips
@@ -100,7 +101,10 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         """Return an aggregate's events with versions above `gt` and up to `lte`."""
         stream, after = str(originator_id), max(0, gt or 0)
         with self.datastore as store:
-            events = (_read_backward if desc else _read_forward)(store, stream, after, lte, limit)
+            try:
+                events = (_read_backward if desc else _read_forward)(store, stream, after, lte, limit)
+            except EventsDeleted as error:
+                raise lost_events_error(stream) from error
         if events and originator_version(events[0]) != events[0].version:
             self._remember_ahead(stream)
         return [
@@ -111,7 +115,7 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
 
 
 class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
-    """Also numbers all events from 1, without gaps, in commit order."""
+    """Also numbers all events from 1, in commit order. Only deletions leave gaps."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
         """Record events and return their notifications' IDs."""
@@ -136,12 +140,7 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
         # If the topics are filtered here and not by the node, `limit` cannot bound the read: only the range does.
         scanned_max = None if stop is None else max(0, stop - after)
         with self.datastore as store:
-            events: Iterable[Event] = store.read_all(
-                after=after, limit=limit if types or not topics else scanned_max, types=types
-            )
-            events = events if types else _without_gaps(events, after)
-            if stop is not None:
-                events = takewhile(lambda event: event.position <= stop, events)
+            events = _read_log(store, after, stop, types, limit if types or not topics else scanned_max)
             return list(islice(_notifications(events, topics, text_ids=self.text_ids), limit))
 
     def _is_filter_cheaper(self, after: int, stop: int) -> bool:
@@ -150,9 +149,12 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
         return length > SHORT_RANGE_MAX and (self.max_notification_id() or 0) - after <= length * FILTER_SPEEDUP
 
     def max_notification_id(self) -> int | None:
-        """Return the newest notification's ID."""
+        """Return the newest notification's ID. That is never a tombstone's position, which no follower would reach."""
         with self.datastore as store:
-            return next((event.position for event in store.read_all(reverse=True, limit=1)), None)
+            events: Iterable[Event] = list(store.read_all(reverse=True, limit=1))
+            if not all(map(has_content, events)):
+                events = filter(has_content, store.read_all(reverse=True))
+            return next((event.position for event in events), None)
 
     def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> Subscription[ApplicationRecorder]:
         """Return an iterator over notifications after `gt`: past ones, then each as it is recorded."""
@@ -166,8 +168,7 @@ class RewindSubscription(Subscription[RewindApplicationRecorder]):
         super().__init__(recorder, gt, topics)
         with recorder.datastore as store:
             self._events = store.subscribe(after=max(0, gt or 0), types=_types(topics), from_leaders=True)
-        events = self._events if _types(topics) else _without_gaps(self._events, max(0, gt or 0))
-        self._notifications = _notifications(events, topics, text_ids=recorder.text_ids)
+        self._notifications = _notifications(self._events, topics, text_ids=recorder.text_ids)
 
     def stop(self) -> None:
         """End the iteration, from any thread."""
@@ -217,10 +218,13 @@ def _append(store: Store, parts: list[Part], tracking: Tracking | None) -> list[
 
 
 def _is_only_ahead(store: Store, error: WrongExpectedVersion) -> bool:
-    """Return whether an append was rejected only because the stream's aggregate starts at version 0."""
+    """Return whether an append was rejected only because the stream's aggregate starts at version 0.
+
+    Raises `DataError` if the additional event is a tombstone.
+    """
     if error.actual != error.expected + 1:
         return False
-    return any(originator_version(first) == 0 for first in store.read(error.stream, limit=1))
+    return any(originator_version(last) != last.version for last in store.read(error.stream, reverse=True, limit=1))
 
 
 def _read_forward(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
@@ -231,7 +235,7 @@ def _read_forward(store: Store, stream: str, after: int, last: int | None, limit
 
 
 def _read_backward(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
-    """Like `_read_forward`, but newest first. The store reads in reverse only from a stream's newest event."""
+    """Like `_read_forward`, but newest first."""
     if last is None:
         return list(store.read(stream, after=after, limit=limit, reverse=True))
     if limit is not None:
@@ -241,22 +245,27 @@ def _read_backward(store: Store, stream: str, after: int, last: int | None, limi
 
 
 def _types(topics: Sequence[str]) -> Sequence[str] | None:
-    """Return the types for nodes to filter by. If there are too many topics, `_notifications` filters them.
+    """Return the types for nodes to filter by. If there are too many topics, `_notifications` filters them."""
+    return topics if 0 < len(topics) <= TYPES_MAX else None
 
-    Tombstones always pass the filter, so that a deletion raises `DataError` instead of going unnoticed.
+
+def _read_log(
+    store: Store, after: int, stop: int | None, types: Sequence[str] | None, page: int | None
+) -> Iterator[Event]:
+    """Yield the events between two positions. It reads `page` events, and more only if the caller asks for them.
+
+    The caller does so after it has skipped some, because the library takes a short result for the end of the log.
     """
-    return [*topics, *sorted(TOMBSTONES)] if 0 < len(topics) <= TYPES_MAX - len(TOMBSTONES) else None
-
-
-def _without_gaps(events: Iterable[Event], after: int) -> Iterator[Event]:
-    """Return unfiltered events, with a `DataError` in place of each one that follows a deleted event."""
-
-    def check(event: Event, position: int) -> Event:
-        if event.position != position:
-            raise DataError(f"notification {position} was deleted, which the library cannot handle")
-        return event
-
-    return map(check, events, count(after + 1))
+    while True:
+        count = 0
+        for event in store.read_all(after=after, limit=page, types=types):
+            if stop is not None and event.position > stop:
+                return
+            yield event
+            after, count = event.position, count + 1
+        if not page or count < page or after == stop:
+            return
+        page *= 2
 
 
 def _notifications(events: Iterable[Event], topics: Sequence[str], *, text_ids: bool) -> Iterator[Notification]:
@@ -268,8 +277,7 @@ def _notifications(events: Iterable[Event], topics: Sequence[str], *, text_ids: 
         return Notification(originator_id, originator_version(event), event.type, event.data, event.position)
 
     return map(
-        notification,
-        filter(lambda event: event.type in wanted or event.type in TOMBSTONES, events) if wanted else events,
+        notification, filter(has_content, filter(lambda event: event.type in wanted, events) if wanted else events)
     )
 
 

@@ -3,8 +3,12 @@
 Snapshot versions have gaps and can arrive in any order, so the version is stored in the event's metadata. A snapshot
 that is appended after one with a higher version is marked as late. A snapshot that is not late has a higher version
 than all before it, so a backward search can stop there.
+
+A snapshot repeats the content of events. So none is returned once its aggregate has lost events, and they are erased as
+soon as that is noticed. Such an aggregate takes no further events, so its stream ends with the tombstone.
 """
 
+import logging
 from collections.abc import Iterator, Sequence
 from typing import Any
 from uuid import UUID
@@ -12,16 +16,23 @@ from uuid import UUID
 from eventsourcing.persistence import AggregateRecorder, IntegrityError, StoredEvent
 
 from rewind.blocking.store import Store
-from rewind.errors import WrongExpectedVersion
-from rewind.events import NO_STREAM, Event, NewEvent
+from rewind.errors import AccessDenied, ContextNotFound, EventsDeleted, WrongExpectedVersion
+from rewind.events import ALL, NO_STREAM, Event, NewEvent
 from rewind.eventsourcing.recorders import RewindRecorder
-from rewind.eventsourcing.versions import VERSION_KEY, Part, originator_version
+from rewind.eventsourcing.versions import VERSION_KEY, Part, has_content, lost_events_error, originator_version
+from rewind_cluster.deletion.requests import Tombstone
 
 LATE_KEY = "late"
+CONTEXT_SUFFIX = ".snapshots"
+
+logger = logging.getLogger("rewind.eventsourcing")
 
 
 class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
-    """Stores snapshots. Finding an aggregate's highest version takes one read, unless a late snapshot follows it."""
+    """Stores snapshots. Finding the newest usually takes two reads: one for it, and one for a tombstone."""
+
+    # The store of the snapshots, which is a new one after a fork, and the store of the events that was made from it.
+    _stores: tuple[Store, Store] | None = None
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
         """Record snapshots, or raise `IntegrityError` and record none if any of their versions already has one.
@@ -32,9 +43,13 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         for snapshot in stored_events:
             by_stream.setdefault(str(snapshot.originator_id), []).append(snapshot)
         with self.datastore as store:
+            for stream in by_stream:
+                if self._tombstone(store, stream) is not None:
+                    raise lost_events_error(stream)
             appends = [_prepare(store, stream, snapshots) for stream, snapshots in by_stream.items()]
             for append, snapshots in zip(appends, by_stream.values(), strict=True):
                 _insert(store, append, snapshots)
+                self._discard_if_stale(store, append[0])  # An erasure may have come between the check and the append.
         return None
 
     def select_events(
@@ -50,21 +65,51 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         found = []
         in_order = 0  # This counts the snapshots found that are not late.
         with self.datastore as store:
-            for event in _newest_first(store, str(originator_id)):
+            for event in filter(has_content, _newest_first(store, str(originator_id))):
                 version = originator_version(event)
                 if (gt is None or version > gt) and (lte is None or version <= lte):
                     found.append(StoredEvent(originator_id, version, event.type, event.data))
                     in_order += not event.metadata[LATE_KEY]
                 if desc and in_order == limit:
                     break
+            if found and self._discard_if_stale(store, str(originator_id)):
+                return []
         return sorted(found, key=lambda snapshot: snapshot.originator_version, reverse=desc)[:limit]
+
+    def _tombstone(self, store: Store, stream: str) -> Event | None:
+        """Return the tombstone at the end of an aggregate's events, if there is one."""
+        if not self.datastore.context.endswith(CONTEXT_SUFFIX):
+            return None
+        try:
+            if self._stores is None or self._stores[0] is not store:
+                self._stores = store, store.with_context(self.datastore.context.removesuffix(CONTEXT_SUFFIX))
+            _, events = self._stores
+            return next((each for each in events.read(stream, reverse=True, limit=1) if each.is_tombstone), None)
+        except ContextNotFound:  # The events are stored elsewhere.
+            return None
+
+    def _discard_if_stale(self, store: Store, stream: str) -> bool:
+        """Return whether an aggregate has lost events, and erase its snapshots if so.
+
+        They stay after a truncation, whose author may rely on them as the only record of the aggregate's state.
+        """
+        tombstone = self._tombstone(store, stream)
+        if tombstone is not None and tombstone.type != Tombstone.TRUNCATED.value:
+            try:
+                store.erase(stream, ALL)
+            except AccessDenied:
+                logger.warning(
+                    "snapshots hold the content of erased events; run: rewind --context %s erase %r --all",
+                    self.datastore.context, stream,
+                )  # fmt: skip
+        return tombstone is not None
 
 
 def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
     while True:
         try:
             store.append(*append)
-        except WrongExpectedVersion:  # another writer has appended a snapshot, perhaps of another version
+        except (WrongExpectedVersion, EventsDeleted):  # another writer has appended a snapshot or a tombstone
             append = _prepare(store, append[0], snapshots)
         else:
             return
@@ -79,6 +124,8 @@ def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
     expected, used_versions = NO_STREAM, set()
     for event in _newest_first(store, stream):
         expected = max(expected, event.version)
+        if not has_content(event):
+            continue
         used_versions.add(originator_version(event))
         if originator_version(event) < lowest and not event.metadata[LATE_KEY]:
             break
@@ -97,4 +144,4 @@ def _newest_first(store: Store, stream: str) -> Iterator[Event]:
     """Yield a stream's events in reverse. The newest is fetched alone, because it is nearly always enough."""
     for newest in store.read(stream, reverse=True, limit=1):
         yield newest
-        yield from (event for event in store.read(stream, reverse=True) if event.version < newest.version)
+        yield from store.read(stream, after=None, reverse=True, before=newest.version)

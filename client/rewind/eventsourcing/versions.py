@@ -10,18 +10,26 @@ from collections.abc import Iterable
 from eventsourcing.persistence import DataError, StoredEvent
 
 from rewind.events import Event, NewEvent
-from rewind_cluster.deletion.requests import Tombstone
 
 VERSION_KEY = "originator_version"
-TOMBSTONES = frozenset(tombstone.value for tombstone in Tombstone)
 
 Part = tuple[str, list[NewEvent], int]  # stream, events and expected version, as for `append_many`
 
 
+def has_content(event: Event) -> bool:
+    """Return whether an event holds what the library has recorded: it is neither a tombstone nor erased."""
+    return not event.is_tombstone and (event.packed_metadata is None or not event.erased)
+
+
+def lost_events_error(stream: str) -> DataError:
+    """Return the error for an aggregate whose history is not whole."""
+    return DataError(f"events of aggregate {stream!r} were deleted or erased, so it cannot be loaded or changed")
+
+
 def originator_version(event: Event) -> int:
     """Return the aggregate's version at an event. Raises `DataError` at a tombstone or an erased event."""
-    if event.type in TOMBSTONES or (event.packed_metadata is not None and event.erased):
-        raise DataError(f"events of aggregate {event.stream!r} were deleted or erased, which the library cannot handle")
+    if not has_content(event):
+        raise lost_events_error(event.stream)
     return event.version if event.packed_metadata is None else int(event.metadata.get(VERSION_KEY, event.version))
 
 

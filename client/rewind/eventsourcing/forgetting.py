@@ -1,0 +1,38 @@
+"""The erasure of an aggregate, together with the copies that its application has made."""
+
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from eventsourcing.application import AggregateNotFoundError, Application
+from eventsourcing.persistence import ProgrammingError
+
+from rewind.errors import ContextNotFound
+from rewind.events import ALL
+from rewind.eventsourcing.recorders import RewindRecorder
+from rewind.eventsourcing.snapshots import CONTEXT_SUFFIX
+
+
+def forget(application: Application[Any], aggregate_id: UUID | str) -> datetime:
+    """Erase the events and snapshots of an aggregate, and remove it from this application object's cache.
+
+    Returns the time that `gone_before` must pass until the content is in no node's files. After an error, call it
+    again. Raises `AggregateNotFoundError` if there never was such an aggregate.
+    """
+    if not isinstance(application.recorder, RewindRecorder):
+        raise ProgrammingError(f"{application.name} is not stored in Rewind; check its PERSISTENCE_MODULE")
+    datastore, stream = application.recorder.datastore, str(aggregate_id)
+    with datastore as store:
+        # The events go first, so that no new snapshot can be taken of them.
+        results = [store.erase(stream, ALL)]
+        with suppress(ContextNotFound):  # Snapshots may exist although this application object takes none.
+            results.append(store.with_context(datastore.context + CONTEXT_SUFFIX).erase(stream, ALL))
+    if not any(results):
+        raise AggregateNotFoundError(f"{application.name} has no aggregate {stream!r}; nothing was erased")
+    if application.repository.cache is not None:
+        with suppress(KeyError):
+            application.repository.cache.get(
+                aggregate_id if application.recorder.text_ids else UUID(stream), evict=True
+            )
+    return max(result.time for result in results if result is not None)

@@ -1,13 +1,10 @@
 """Each native implementation behaves like its Python reference, and survives any arguments."""
 
-import runpy
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
-from importlib.util import module_from_spec, spec_from_file_location
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -16,21 +13,9 @@ from fuzzing.native_calls import CALLS, ODD_APPENDS, ODD_ARGUMENTS, STORED_EVENT
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from rewind_cluster.fast import NATIVE, PAIRS, Pair
+from rewind_cluster.fast import PAIRS, Pair
 
-BUILD = Path(__file__).parents[2] / "cluster" / "build_fast.py"
-
-
-@pytest.fixture(scope="module")
-def native(tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
-    """Return the installed native module, or build one."""
-    if NATIVE is not None:
-        return NATIVE
-    library = runpy.run_path(str(BUILD))["build"](tmp_path_factory.mktemp("fast"), "-O0")
-    spec = spec_from_file_location("_fast", library)
-    module = module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+READERS = {"add_entries", "read_parts"}  # These need a store; see `test_native_readers`.
 
 
 def outcome(function: Callable[..., Any], arguments: tuple[Any, ...]) -> str:
@@ -60,7 +45,7 @@ def corrupted(value: Any) -> Iterator[Any]:
 
 
 def test_each_native_function_is_tested() -> None:
-    assert CALLS.keys() == USUAL.keys() == PAIRS.keys()
+    assert CALLS.keys() == USUAL.keys() == PAIRS.keys() - READERS
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -102,7 +87,7 @@ def test_limits_are_the_same_to_the_byte(native: ModuleType, beyond: int) -> Non
     assert differing == []
 
 
-@pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "read_part", "unpack_run"])
+@pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "read_part", "unpack_position", "unpack_run"])
 def test_corruption_at_any_offset_is_handled_identically(native: ModuleType, name: str) -> None:
     pair, (sound, *others) = PAIRS[name], USUAL[name]
 

@@ -121,10 +121,10 @@ MUTATIONS = {
     "ranges are served as they were logged": (
         findings.WRONG_ANSWER,
         Change(
-            RangeReader._entries,
+            RangeReader._visible_runs,
             """
-            - _hide(index, context, runs, cost) if index.deletions.may_affect(context, row.index) else (runs, cost)
-            + (runs, cost)
+            - return _hide(index, context, runs, cost)
+            + return runs, cost
             """,
         ),
     ),

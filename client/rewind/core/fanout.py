@@ -479,7 +479,7 @@ class SharedFeed:
             events = follower.select(list(found.rows.events()))
             self._deliver_events(follower, events, found.through, _size(events))
         else:
-            size = MESSAGE_BYTES + sum(len(row.events) for row, _ in found.rows.rows)
+            size = MESSAGE_BYTES + found.rows.size
             self._deliver(follower, found.rows, found.through, size, attached=False)
 
     def _accept_chunk(self, follower: Follower, chunk: StreamChunk) -> None:

@@ -178,6 +178,7 @@ class StreamRead:
 RANGE_EVENTS_MAX = 4096  # the most that a node sends at once; about 1 MiB of typical events
 RANGE_BYTES_TARGET = 1024 * 1024
 CHUNKS_AHEAD = 4  # this puts 4 MiB in flight, enough to keep all nodes of a typical cluster busy
+SHARE_EVENTS_MIN = 16  # a `limit` is not divided into smaller requests than this, which would save nothing
 
 
 class ContextRead:
@@ -217,6 +218,7 @@ class ContextRead:
         self._reverse = reverse
         self._schedule = deque(sorted(positions))  # the partitions to request chunks from, round-robin
         self._in_flight = 0
+        self._shares: dict[int, int] = {}  # with `limit`, the events that each partition's request in flight asks for
 
     @property
     def checkpoint(self) -> str:
@@ -245,10 +247,17 @@ class ContextRead:
             self._timeout_us,
             self._filter,
             after=self._through[partition],
-            count_max=RANGE_EVENTS_MAX if self._remaining is None else min(self._remaining, RANGE_EVENTS_MAX),
+            count_max=RANGE_EVENTS_MAX if self._remaining is None else self._take_share(partition, self._remaining),
             bytes_max=RANGE_BYTES_TARGET,
             reverse=self._reverse,
         )
+
+    def _take_share(self, partition: int, remaining: int) -> int:
+        """Return how many events to ask a partition for, so that the requests in flight add up to about `remaining`."""
+        sharing = 1 + min(CHUNKS_AHEAD - self._in_flight, len(self._schedule))
+        share = max(SHARE_EVENTS_MIN, -((sum(self._shares.values()) - remaining) // sharing))
+        self._shares[partition] = min(share, remaining, RANGE_EVENTS_MAX)
+        return self._shares[partition]
 
     def accept(self, partition: int, chunk: ContextRange | SeekResult) -> None:
         """Accept a chunk. An error leaves the read unchanged: call `put_back`, or accept another."""
@@ -268,6 +277,7 @@ class ContextRead:
             reached = max(min(chunk.after, chunk.through), self._lowest[partition])
             self._check_overtaken({**self._cursor.positions, partition: reached}, {partition: chunk.expired})
         self._in_flight -= 1
+        self._shares.pop(partition, None)
         if partition not in self._newest:
             self._begin(partition, chunk)
         self._through[partition] = chunk.through
@@ -283,6 +293,7 @@ class ContextRead:
     def put_back(self, partition: int) -> None:
         """Record that a chunk will not arrive, so that it is requested again before others."""
         self._in_flight -= 1
+        self._shares.pop(partition, None)
         self._schedule.appendleft(partition)
 
     def _start(self, partition: int, start: SeekResult) -> None:
@@ -316,7 +327,8 @@ class ContextRead:
 
     def rest(self) -> Iterator[Event]:
         """Yield the events that `pop` would return until the next chunk is needed."""
-        return iter(self.pop, None) if self._reverse else self._cursor.rest()
+        events = self._cursor.rest()
+        return (each for each in events if each.position > self._lowest[each.partition]) if self._reverse else events
 
     def pop(self) -> Event | None:
         """Return the next event, or None if the current chunk is exhausted."""

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from rewind.core.requests import Request, RequestKind, RequestTarget
-from rewind.core.rows import Filter, Rows, accept_chunk, accept_rows
+from rewind.core.rows import EventList, Filter, Rows, accept_chunk, accept_rows
 from rewind.events import Context, Event
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels
@@ -99,7 +99,7 @@ class ContextRange:
     after: int
     through: int
     position: int
-    rows: Rows
+    rows: Rows | EventList
     last_timestamp: int = 0
     expired: int = 0
 

@@ -1,7 +1,8 @@
-"""Rows of events by position: validation on arrival, decoding on consumption, and the consumer's cursor.
+"""Rows of events by position: validation, decoding, and the consumer's cursor.
 
 Nodes send events in *rows*: groups of events, stored together and encoded in columns (`rewind_cluster.ranges`). A
-*range* is all rows between two positions of a partition.
+*range* is all rows between two positions of a partition. Large rows are decoded as they are consumed. Small ones are
+decoded on arrival, because they would take more memory and time than their events.
 
 Rows must match the request exactly: within its range, in order, without gaps unless there is a filter or the node
 counts them as deleted, and without events that the filter excludes. The reader can then treat the whole range as seen.
@@ -29,6 +30,7 @@ from rewind_cluster.ranges import EventRow, unpack_rows
 from rewind_cluster.wire import Frame
 
 OLD_FILTER_BYTES_MAX = 64 * 1024 - 64  # nodes before 0.3.0 take headers of 64 KiB, other fields included
+SMALL_ROW_EVENTS_MAX = 16  # The rows of a range are small if they have at most so many events on average.
 
 _EVENT = partial(tuple.__new__, Event)  # like `Event._make`, without the cost of a Python call
 
@@ -71,6 +73,7 @@ class Rows:
     rows: Sequence[tuple[EventRow, Events]]
     count: int
     reverse: bool = False
+    size: int = 0  # the bytes in which they arrived
 
     def events(self) -> Iterator[Event]:
         """Return the events in order."""
@@ -90,6 +93,7 @@ class EventList:
     partition: int
     items: Sequence[Event]
     count: int
+    size: int = 0  # the bytes in which they arrived
 
     def events(self) -> Iterator[Event]:
         """Return the events in order."""
@@ -109,8 +113,13 @@ def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
 
 def accept_chunk(partition: int, stream: str, frames: Sequence[Frame], *, reverse: bool) -> list[Event]:
     """Return the events of a stream's chunk, or raise `ProtocolError`, or `DamagedError` if they cannot be read."""
+    return _decode_chunk(partition, stream, frames[0], reverse) if frames else []
+
+
+@native_fast_path(Event)
+def _decode_chunk(partition: int, stream: str, frame: Frame, reverse: bool) -> list[Event]:
     decoded: list[Event] = []
-    for row in unpack_chunk(frames[0]) if frames else ():
+    for row in unpack_chunk(frame):
         version, position, timestamp, packed = astuple(row)
         ids, types, datas, metadatas = events = unpack_events(packed)
         if len(types) == 1:  # Most appends have one event, which is faster to build directly.
@@ -132,13 +141,23 @@ def accept_rows(
     *,
     reverse: bool = False,
     deleted: int = 0,
-) -> Rows:
+) -> Rows | EventList:
     """Return the rows of a range, or raise `ProtocolError`, or `DamagedError` for events that cannot be read.
 
     `deleted`: the number of its positions whose events the node reports as missing.
     """
     low, high = sorted((after, through))
-    rows = unpack_rows(frames[0], low + 1, high) if frames else []
+    rows = _decode_range(partition, frames[0], low, high, event_filter, reverse) if frames else Rows(partition, (), 0)
+    if event_filter.takes_all and rows.count + deleted != high - low:
+        raise ProtocolError(f"{rows.count} events came for the {high - low} positions after {low}")
+    return rows
+
+
+@native_fast_path(Event, EventList, SMALL_ROW_EVENTS_MAX)
+def _decode_range(
+    partition: int, frame: Frame, low: int, high: int, event_filter: Filter, reverse: bool
+) -> Rows | EventList:
+    rows = unpack_rows(frame, low + 1, high)
     # A row that lacks some events, filtered or deleted, lists the `offsets` of the others from its position.
     last = low
     for row in reversed(rows) if reverse else rows:
@@ -147,9 +166,10 @@ def accept_rows(
             raise ProtocolError(f"a row begins with position {lowest}, which is not beyond {last}")
         last = row.position + (row.offsets[-1] if row.offsets else row.event_count - 1)
     count = sum(row.event_count for row in rows)
-    if event_filter.takes_all and count + deleted != high - low:
-        raise ProtocolError(f"{count} events came for the {high - low} positions after {low}")
-    return Rows(partition, [(row, _unpack(row, event_filter)) for row in rows], count, reverse)
+    checked = Rows(partition, [(row, _unpack(row, event_filter)) for row in rows], count, reverse, len(frame))
+    if count > SMALL_ROW_EVENTS_MAX * len(rows):
+        return checked
+    return EventList(partition, list(checked.events()), count, len(frame))
 
 
 def _unpack(row: EventRow, event_filter: Filter) -> Events:

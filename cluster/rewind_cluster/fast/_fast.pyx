@@ -21,5 +21,8 @@ def built_from():
 include "names.pxi"
 include "index.pxi"
 include "records.pxi"
+include "entries.pxi"
 include "parts.pxi"
+include "ranges.pxi"
+include "rows.pxi"
 include "events.pxi"

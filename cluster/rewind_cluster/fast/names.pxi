@@ -13,14 +13,19 @@ cdef uint32_t shifted(uint32_t crc, int bits) noexcept:
 
 
 cdef uint32_t crc32(bytes data):
-    cdef uint32_t crc = CRC_START
-    cdef Py_ssize_t place, in_fours = len(data) & ~3
+    return crc32_of_slice(data, 0, len(data), 0)
+
+
+cdef uint32_t crc32_of_slice(bytes data, Py_ssize_t start, Py_ssize_t stop, uint32_t before):
+    """Return the checksum of a slice, continued from that of the bytes `before`."""
+    cdef uint32_t crc = before ^ CRC_START
+    cdef Py_ssize_t place, in_fours = start + (stop - start & ~3)
     cdef uint8_t a, b, c, d
-    for place in range(0, in_fours, 4):
+    for place in range(start, in_fours, 4):
         a, b, c, d = data[place], data[place + 1], data[place + 2], data[place + 3]
         a, b, c, d = a ^ crc, b ^ crc >> 8, c ^ crc >> 16, d ^ crc >> 24
         crc = CRC_OF[3][a] ^ CRC_OF[2][b] ^ CRC_OF[1][c] ^ CRC_OF[0][d]
-    for place in range(in_fours, len(data)):
+    for place in range(in_fours, stop):
         a = data[place]
         crc = crc >> 8 ^ CRC_OF[0][<uint8_t>(a ^ crc)]
     return ~crc

@@ -29,69 +29,111 @@ cdef inline int expect(bint is_usual) except -1:
     return 0
 
 
+cdef inline uint64_t number_at(bytes data, Py_ssize_t start, int size):
+    cdef uint64_t value = 0
+    cdef Py_ssize_t place
+    for place in range(start, start + size):
+        value = value << 8 | <uint8_t>data[place]
+    return value
+
+
 @cython.final
 @cython.internal
 cdef class Walk:
     """A cursor in msgpack data. Each step consumes one value, or the header of an array."""
 
-    cdef const uint8_t[::1] data
+    cdef bytes data
     cdef Py_ssize_t place
 
-    def __cinit__(self, const uint8_t[::1] data not None):
-        self.data = data
-
-    cdef bint at_end(self):
+    cdef inline bint at_end(self):
         return self.place == len(self.data)
 
-    cdef Py_ssize_t skip(self, uint64_t size) except -1:
+    cdef inline Py_ssize_t skip(self, uint64_t size) except -1:
         expect(size <= <uint64_t>(len(self.data) - self.place))
         self.place += size
         return size
 
-    cdef uint64_t read(self, int size):
-        cdef uint64_t value = 0
-        cdef Py_ssize_t place
-        self.skip(size)
-        for place in range(self.place - size, self.place):
-            value = value << 8 | self.data[place]
-        return value
+    cdef inline int byte(self) except -1:
+        self.skip(1)
+        return <uint8_t>self.data[self.place - 1]
 
-    cdef uint64_t number(self):
-        head = self.read(1)
+    cdef inline uint64_t read(self, int size):
+        self.skip(size)
+        return number_at(self.data, self.place - size, size)
+
+    cdef inline bytes last(self, Py_ssize_t size):
+        """Return the bytes that were just skipped."""
+        return self.data[self.place - size : self.place]
+
+    cdef inline bint skip_nil(self) except -1:
+        """Skip the next value if it is nil, and return whether it was."""
+        if self.byte() == NIL:
+            return True
+        self.place -= 1
+        return False
+
+    cdef inline uint64_t number(self):
+        head = self.byte()
         if head <= FIXED_NUMBER_MAX:
             return head
         expect(NUMBER_8 <= head <= NUMBER_64)
         return self.read(1 << head - NUMBER_8)
 
-    cdef Py_ssize_t array_length(self) except -1:
-        head = self.read(1)
+    cdef uint64_t sum_of_counts(self, Py_ssize_t length):
+        cdef uint64_t total = 0
+        for _ in range(length):
+            count = self.number()
+            expect(1 <= count <= 0xFFFF)
+            total += count
+        return total
+
+    cdef inline Py_ssize_t array_length(self) except -1:
+        head = self.byte()
         if head == ARRAY_16:
             return self.read(2)
         expect(FIXED_ARRAY <= head < FIXED_TEXT)
         return head - FIXED_ARRAY
 
-    cdef Py_ssize_t bytes_length(self) except -1:
-        head = self.read(1)
+    cdef inline Py_ssize_t bytes_length(self) except -1:
+        head = self.byte()
         expect(BYTES_8 <= head <= BYTES_32)
         return self.skip(self.read(1 << head - BYTES_8))
 
-    cdef bytes_of(self, whole):
-        """Return the next value, which is bytes, as a slice of the `whole` that is walked."""
-        size = self.bytes_length()
-        return whole[self.place - size : self.place]
+    cdef bytes next_bytes(self):
+        return self.last(self.bytes_length())
+
+    cdef inline Py_ssize_t text_length(self) except -1:
+        head = self.byte()
+        expect(FIXED_TEXT <= head < NIL or head == TEXT_8)
+        return self.skip(self.byte() if head == TEXT_8 else head - FIXED_TEXT)
+
+    cdef inline bint was_printable(self, Py_ssize_t size) except -1:
+        cdef Py_ssize_t place
+        for place in range(self.place - size, self.place):
+            if not c' ' <= <uint8_t>self.data[place] <= c'~':
+                return False
+        return True
 
     cdef Py_ssize_t printable_length(self) except -1:
-        cdef Py_ssize_t place
-        head = self.read(1)
-        expect(FIXED_TEXT <= head < NIL or head == TEXT_8)
-        size = self.skip(self.read(1) if head == TEXT_8 else head - FIXED_TEXT)
-        for place in range(self.place - size, self.place):
-            expect(c' ' <= self.data[place] <= c'~')
+        size = self.text_length()
+        expect(self.was_printable(size))
+        return size
+
+    cdef Py_ssize_t name_length(self) except -1:
+        """Skip a text that is valid UTF-8 and has no NUL."""
+        size = self.text_length()
+        expect(self.was_printable(size) or "\0" not in self.last(size).decode("utf-8"))
         return size
 
 
+cdef inline Walk new_walk(bytes data=b""):
+    cdef Walk walk = Walk.__new__(Walk)
+    walk.data = data
+    return walk
+
+
 def iterate_body(reference, Record, body):
-    cdef Walk walk = Walk(body)
+    cdef Walk walk = new_walk(bytes(body))
     records = []
     try:
         while not walk.at_end():
@@ -99,8 +141,8 @@ def iterate_body(reference, Record, body):
             expect(walk.array_length() == 4)
             kind = walk.number()
             walk.number()  # the checksum
-            payload = unpackb(walk.bytes_of(body))
-            events = bytes(walk.bytes_of(body))
+            payload = unpackb(walk.next_bytes())
+            events = walk.next_bytes()
             records.append(Record(offset, walk.place - offset, kind, payload, events))
     except (ValueError, TypeError):
         return reference(body)
@@ -108,10 +150,10 @@ def iterate_body(reference, Record, body):
 
 
 def checked_ids(reference, Py_ssize_t id_bytes, Py_ssize_t type_max, Py_ssize_t data_max, packed, count):
-    cdef Walk walk = Walk(packed)
+    cdef Walk walk = new_walk(packed)
     try:
         expect(walk.array_length() == 4)
-        ids = walk.bytes_of(packed)
+        ids = walk.next_bytes()
         length = walk.array_length()
         expect(0 < length == count and len(ids) == length * id_bytes)
         for _ in range(length):
@@ -119,7 +161,7 @@ def checked_ids(reference, Py_ssize_t id_bytes, Py_ssize_t type_max, Py_ssize_t 
         expect(walk.array_length() == length)
         for _ in range(length):
             expect(walk.bytes_length() <= data_max)
-        expect(walk.read(1) == NIL and walk.at_end())
+        expect(walk.skip_nil() and walk.at_end())
         return ids
     except Unusual:
         pass

@@ -68,19 +68,19 @@ class _StreamSet:
     """A growing set of stream names that may report false positives: a scalable Bloom filter."""
 
     def __init__(self) -> None:
-        self._filters: list[StreamFilter] = []
+        self.filters: list[StreamFilter] = []
         self._room = 0
 
     def add(self, stream: str) -> None:
         if not self._room:
-            self._room = FILTER_STREAMS_MIN << 2 * len(self._filters)
-            self._filters.append(StreamFilter.empty(self._room))
-        self._filters[-1].add([stream.encode()])
+            self._room = FILTER_STREAMS_MIN << 2 * len(self.filters)
+            self.filters.append(StreamFilter.empty(self._room))
+        self.filters[-1].add([stream.encode()])
         self._room -= 1
 
     def candidates(self, streams: list[str]) -> set[str]:
         checksums = [crc32(stream.encode()) for stream in streams]
-        return {streams[offset] for _, offset in suspects(self._filters, checksums)}
+        return {streams[offset] for _, offset in suspects(self.filters, checksums)}
 
 
 class DeletionTable:
@@ -122,17 +122,26 @@ class DeletionTable:
         """Return whether deletions may hide events of entry `index`. Only those in it or in later entries can."""
         return index <= self._last_indexes.get(context, 0)
 
+    def last_index_and_filters(self, context: int) -> tuple[int, list[StreamFilter]]:
+        """Return the entry of a context's newest deletion, or 0, and filters that hold all streams with deletions."""
+        index = self._last_indexes.get(context, 0)
+        return index, self._streams.filters if index else []
+
     def of(self, context: int, stream: str) -> StreamDeletions | None:
         """Return a stream's deletions, or None if it has none that matter."""
         return self.of_streams(context, (stream,)).get(stream)
 
     def of_streams(self, context: int, streams: Iterable[str]) -> dict[str, StreamDeletions]:
         """Return the deletions of those streams that have any."""
-        expired_index = self.watermark(context).index
-        if not self.may_affect(context, expired_index + 1):
+        if not self.may_affect(context, self.watermark(context).index + 1):
             return {}
-        rows = ((stream, self._find(context, stream)) for stream in self._streams.candidates(list(streams)))
-        return {stream: row for stream, row in rows if row is not None and row.index > expired_index}
+        rows = ((stream, self.look_up(context, stream)) for stream in self._streams.candidates(list(streams)))
+        return {stream: row for stream, row in rows if row is not None}
+
+    def look_up(self, context: int, stream: str) -> StreamDeletions | None:
+        """Return what `of` does, for a stream that the filters have not ruled out."""
+        row, watermark = self._find(context, stream), self.watermarks.get(context)
+        return None if row and watermark and row.index <= watermark.index else row
 
     def _find(self, context: int, stream: str) -> StreamDeletions | None:
         row = self._fresh.get((context, stream)) or self._frozen.get((context, stream))

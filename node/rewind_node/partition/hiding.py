@@ -38,12 +38,16 @@ def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> 
         yield logged
         return
     streams, versions = streams_and_versions(logged.run)
+    rows = [deletions.get(stream, _NONE) for stream in streams]
+    erased = [offset for offset, row in enumerate(rows) if row.is_erased(versions[offset])]
+    are_deleted = [version < row.first_version for version, row in zip(versions, rows, strict=True)]
+    if not erased and not any(are_deleted):
+        yield logged
+        return
     events = unpack_events(logged.events)
     if events.event_count != len(streams):
         raise DamagedError(f"a run of {len(streams)} events holds {events.event_count}")
-    rows = [deletions.get(stream, _NONE) for stream in streams]
-    events = erase(events, [offset for offset, row in enumerate(rows) if row.is_erased(versions[offset])])
-    are_deleted = [version < row.first_version for version, row in zip(versions, rows, strict=True)]
+    events = erase(events, erased)
     if isinstance(logged, SparseRun):
         yield _thin_out(logged, events, [offset for offset, is_deleted in enumerate(are_deleted) if not is_deleted])
         return

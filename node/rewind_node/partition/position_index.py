@@ -85,7 +85,7 @@ def _rows_from(rows: list[PositionRow], position: int, *, reverse: bool) -> Iter
     """Yield rows in ascending or reverse order, starting with the one that holds `position`."""
     found = bisect_right(rows, position, key=_first_position)
     if reverse:
-        return (rows[number] for number in range(found - 1, -1, -1))
+        return map(rows.__getitem__, range(found - 1, -1, -1))
     if found and rows[found - 1].last_position >= position:
         found -= 1
-    return (rows[number] for number in range(found, len(rows)))
+    return map(rows.__getitem__, range(found, len(rows)))

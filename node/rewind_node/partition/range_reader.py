@@ -4,7 +4,10 @@ Every read verifies the entry's checksums, that the entry matches its index row,
 to the newest position, except where compaction or a split has removed events. A mismatch raises `DamagedError`: corrupt
 data is neither served nor skipped.
 
-A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
+`RangeRead.add_entry` is the reference for reading one entry. The native module reads most small entries in one loop,
+with the same checks and results, and passes all others to it. So only the reference reports corruption.
+
+A node caches the entries that the reference has read, verified and unpacked, because the subscribers of a partition
 read the same entries at about the same time. The cache has entries as they were logged. Deleted and erased events are
 hidden on the way out of it, so a deletion need not invalidate it.
 
@@ -13,22 +16,26 @@ A *run* is a record batch, the consecutive appends of one session. A *gap* is an
 """
 
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from rewind_cluster.columns import size_of
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.entry import Entry, is_compacted
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_cluster.records import RecordKind, iterate_body, unpack_run
+from rewind_cluster.fast import native_implementation
+from rewind_cluster.names import MESSAGE_BYTES_MAX, STREAM_BYTES_MAX
+from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_run
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.hiding import hide_in_run
 from rewind_node.partition.selection import LoggedRun, RemovedRun, Selection, SparseRun
+from rewind_node.storage.layout import U64, log_table
+from rewind_node.storage.log_pieces import PIECE_BYTES
 from rewind_node.storage.store import PositionRow, Store
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
 RUN_OVERHEAD_BYTES = 1024  # the objects of a cached run, which for one small event take far more than its bytes
-ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry, about 30 µs, expressed in bytes
+ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry in Python, about 30 µs, expressed in bytes
 
 
 @dataclass(slots=True)
@@ -92,6 +99,47 @@ class Range:
         return self.events >= limits.count_max or self.size >= limits.bytes_max or self.cost >= limits.cost_max
 
 
+@dataclass(slots=True)
+class RangeRead:
+    """One read in progress, which extends `found`. `visible_runs` returns an entry's runs and their cost."""
+
+    found: Range
+    store: Store
+    index: EventIndex
+    context: int
+    selection: Selection
+    limits: Limits
+    reverse: bool
+    visible_runs: Callable[[EventIndex, int, PositionRow], tuple[Runs, int]]
+
+    @property
+    def next_position(self) -> int:
+        """The position that the range must cover next."""
+        return min(self.found.through, self.index.position(self.context)) if self.reverse else self.found.through + 1
+
+    def add_entry(self, row: PositionRow) -> bool:
+        """Add the matching events of an index row's entry, and return whether the range may go on."""
+        found, expected = self.found, self.next_position
+        # The first row may hold positions before the range; each one after it begins where the one before ends.
+        if expected != (row.last_position if self.reverse else row.first_position) and not (
+            found.through == found.after and row.first_position <= expected <= row.last_position
+        ):
+            raise _hole(self.index, self.context, expected)
+        runs, cost = self.visible_runs(self.index, self.context, row)
+        found.cost += cost
+        is_added = _add_matches(found, runs, self.selection, self.limits, reverse=self.reverse)
+        return is_added and not found.is_full(self.limits) and found.through > found.expired
+
+
+@native_implementation(STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack, (ERASED_ID, ERASED_METADATA))
+def add_entries(read: RangeRead, rows: Iterable[PositionRow]) -> bool:
+    """Add the entries of consecutive index rows to a range, and return whether it may go on after the last.
+
+    The native version charges its own, lower cost, so its ranges are longer and take as much time.
+    """
+    return all(map(read.add_entry, rows))
+
+
 class RangeReader:
     """The reader by position for all partitions of one node."""
 
@@ -111,18 +159,20 @@ class RangeReader:
             if 0 < after <= found.expired if reverse else after < found.expired:
                 found.skip_missing(0 if reverse else found.expired, watermark.timestamp, limits)
                 return found
-        if after < index.position(context) if not reverse else after > 0:
-            for runs, cost in self._entries(index, context, after, found.expired, reverse=reverse):
-                found.cost += cost
-                if not _add_matches(found, runs, selection, limits, reverse=reverse) or found.is_full(limits):
-                    break
+        head = index.position(context)
+        if after > 0 if reverse else after < head:
+            read = RangeRead(found, self._store, index, context, selection, limits, reverse, self._visible_runs)
+            rows = index.positions.rows(context, min(after, head), reverse=reverse)
+            if add_entries(read, rows) and read.next_position != (0 if reverse else head + 1):
+                raise _hole(index, context, read.next_position)
+            found.cost = max(found.cost, ENTRY_COST_BYTES)  # This is what a read and its message cost at least.
         return found
 
     def has_event(self, index: EventIndex, context: int, position: int) -> bool:
         """Return whether readers get an event at a position."""
         if not index.deletions.watermark(context).position < position <= index.position(context):
             return False
-        runs, _ = next(self._entries(index, context, position - 1, 0, reverse=False))
+        runs, _ = self._visible_runs(index, context, _row_of(index, context, position))
         return any(isinstance(each, LoggedRun) and each.events_within(position, position) for each in runs)
 
     def position_at(self, index: EventIndex, context: int, timestamp: int) -> int:
@@ -138,9 +188,7 @@ class RangeReader:
         low, high = watermark.position, index.position(context)
         while low < high:
             middle = (low + high + 1) // 2
-            row = next(index.positions.rows(context, middle, reverse=True), None)
-            if row is None or not row.first_position <= middle <= row.last_position:
-                raise DamagedError(f"context {context} has a hole at position {middle} of partition {index.partition}")
+            row = _row_of(index, context, middle)
             position, stamped = self._store.entry_position_and_timestamp(index.partition, row.index)
             if not position:  # The row leads to a gap, whose timestamp stands for those of all its events.
                 low, high = (low, row.first_position - 1) if timestamp < stamped else (row.last_position, high)
@@ -156,29 +204,11 @@ class RangeReader:
                 low = row.last_position
         return low
 
-    def _entries(
-        self, index: EventIndex, context: int, after: int, expired: int, *, reverse: bool
-    ) -> Iterator[tuple[Runs, int]]:
-        """Yield each entry's runs and read cost, starting with the entry that holds the first requested event."""
-        head = index.position(context)
-        start = min(after, head)
-        expected = start if reverse else start + 1
-        first = True
-        for row in index.positions.rows(context, start, reverse=reverse):
-            # The first row may hold positions before the range; each one after it begins where the one before ends.
-            beginning = row.last_position if reverse else row.first_position
-            if not row.first_position <= expected <= row.last_position or (beginning != expected and not first):
-                break
-            runs, cost = self._runs(index.partition, context, row)
-            yield (
-                _hide(index, context, runs, cost) if index.deletions.may_affect(context, row.index) else (runs, cost)
-            )
-            first = False
-            expected = row.first_position - 1 if reverse else row.last_position + 1
-            if expected <= expired:
-                return
-        if expected != (0 if reverse else head + 1):
-            raise DamagedError(f"context {context} has a hole at position {expected} of partition {index.partition}")
+    def _visible_runs(self, index: EventIndex, context: int, row: PositionRow) -> tuple[Runs, int]:
+        runs, cost = self._runs(index.partition, context, row)
+        if index.deletions.may_affect(context, row.index):
+            return _hide(index, context, runs, cost)
+        return runs, cost
 
     def _runs(self, partition: int, context: int, row: PositionRow) -> tuple[Runs, int]:
         key = (partition, row.index, row.first_position)  # Compaction merges rows, and keeps the last one's index.
@@ -199,6 +229,17 @@ class RangeReader:
         while self._recent_bytes > RECENT_BYTES_MAX:
             _, (dropped, _) = self._recent.popitem(last=False)
             self._recent_bytes -= dropped
+
+
+def _row_of(index: EventIndex, context: int, position: int) -> PositionRow:
+    row = next(index.positions.rows(context, position, reverse=True), None)
+    if row is None or not row.first_position <= position <= row.last_position:
+        raise _hole(index, context, position)
+    return row
+
+
+def _hole(index: EventIndex, context: int, position: int) -> DamagedError:
+    return DamagedError(f"context {context} has a hole at position {position} of partition {index.partition}")
 
 
 def _hide(index: EventIndex, context: int, runs: Runs, cost: int) -> tuple[Runs, int]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from xxhash import xxh3_64_intdigest, xxh3_128_digest
+from xxhash import xxh3_128_digest
 
 from rewind_cluster.client_messages import ChunkRow, Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
@@ -24,13 +24,14 @@ from rewind_cluster.entry import (
     read_position_and_timestamp,
 )
 from rewind_cluster.errors import ClusterError, DamagedError
-from rewind_cluster.fast import native_fast_path
+from rewind_cluster.fast import native_fast_path, native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
-from rewind_cluster.wire import ENCODER
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.deletion_table import StreamDeletions
 from rewind_node.partition.hiding import hide_in_part
+from rewind_node.storage.layout import U64, log_table
+from rewind_node.storage.log_pieces import PIECE_BYTES
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
@@ -106,9 +107,7 @@ class PartialEntry:
         return self._runs[offset].part(stream, first_version, row.last_version + 1 - first_version)
 
 
-@native_fast_path(
-    ChunkRow, ENCODER.encode, xxh3_64_intdigest, int(RecordKind.RUN), ID_BYTES, STREAM_BYTES_MAX, VERSION_MAX
-)
+@native_fast_path(ChunkRow, STREAM_BYTES_MAX, VERSION_MAX)
 def read_part(data: bytes, offset: int, length: int, stream: str, first_version: int, event_count: int) -> ChunkRow:
     """Return one part of a record in an entry, verified. The native version builds no objects for the other parts."""
     return StoredRun(data, offset, length).part(stream, first_version, event_count)
@@ -148,6 +147,28 @@ class StoredRuns:
         self.opened_bytes += length
         part = read_part(data, offset, length, stream, first_version, event_count)
         return _after_holes(part, data) if data[1] == SPLIT_FORMAT else part
+
+
+@native_implementation(ChunkRow, STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack)
+def read_parts(
+    runs: StoredRuns,
+    store: Store,
+    partition: int,
+    stream: str,
+    rows: Iterator[tuple[StreamRow, int]],
+    enough: int,
+    bytes_max: int,
+) -> tuple[list[ChunkRow], int | None]:
+    """Read the parts of index rows, until only `enough` events remain or `bytes_max` were opened.
+
+    Each row comes with the number of events that remain after it. The last of these is returned with the parts.
+    """
+    parts, remaining = [], None
+    for row, remaining in rows:
+        parts.append(runs.part(store, partition, stream, row))
+        if remaining <= enough or runs.opened_bytes >= bytes_max:
+            break
+    return parts, remaining
 
 
 def _after_holes(part: ChunkRow, data: bytes) -> ChunkRow:
@@ -213,17 +234,13 @@ class StreamReader:
         if context in self._index.deletions.contexts:
             first, deletions = self._remaining(context, stream, head)
             start = start if reverse else max(start, first - 1)
-        appends: list[ChunkRow] = []
         runs = StoredRuns()
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
-        # The chunk has `count_max` events once only this many remain.
-        enough = remaining - count_max
-        for row, beyond in self._rows(context, stream, start, first, head, reverse=reverse):
-            part = runs.part(self._store, self._partition, stream, row)
-            appends.append(part if deletions is None else hide_in_part(part, deletions))
-            remaining = beyond
-            if remaining <= enough or runs.opened_bytes >= bytes_max:
-                break
+        rows = self._rows(context, stream, start, first, head, reverse=reverse)
+        appends, beyond = read_parts(runs, self._store, self._partition, stream, rows, remaining - count_max, bytes_max)
+        remaining = remaining if beyond is None else beyond
+        if deletions is not None:
+            appends = [hide_in_part(part, deletions) for part in appends]
         truncated = 1 if deletions is None else deletions.first_version
         return Chunk(appends, head, remaining > 0, runs.opened_bytes, first, truncated)
 

@@ -39,6 +39,7 @@ import msgpack
 import msgspec
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import native_fast_path
 
 NODE = "node"
 RAFT = "raft"
@@ -287,6 +288,7 @@ def pack_position(partition: int, context: int, row: PositionRow) -> tuple[bytes
     return key, seal(key, POSITION_ROW.pack(row.index, row.count))
 
 
+@native_fast_path(PositionRow)
 def unpack_position(key: bytes, value: bytes) -> PositionRow:
     """Return a row of positions, or raise `DamagedError`."""
     index, count = _unpack(POSITION_ROW, POSITIONS, key, unseal(POSITIONS, key, value))

@@ -21,7 +21,7 @@ Its rules:
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, starmap
 
 from msgspec.structs import replace
 
@@ -370,8 +370,7 @@ class Store:
         else:
             row = self._position_at(partition, context, position)
             start = prefix + U64.pack(row.first_position if row and row.last_position >= position else position)
-        for key, value in self.engine.scan(layout.POSITIONS, start, stop, reverse=reverse):
-            yield layout.unpack_position(key, value)
+        return starmap(layout.unpack_position, self.engine.scan(layout.POSITIONS, start, stop, reverse=reverse))
 
     def _position_at(self, partition: int, context: int, position: int) -> PositionRow | None:
         """Return the last row of a context whose first position is at most `position`."""

@@ -126,10 +126,10 @@ def test_readers_see_what_the_model_has(seed: int) -> None:
 
 MUTATIONS = {
     "a deletion acts on the stream's successor": Change(
-        DeletionTable.of_streams,
+        DeletionTable.look_up,
         """
-        - return {stream: row for stream, row in rows if row is not None and row.index > expired_index}
-        + return {stream: row for stream, row in rows if row is not None}
+        - return None if row and watermark and row.index <= watermark.index else row
+        + return row
         """,
     ),
     "a deletion acts on another context": Change(

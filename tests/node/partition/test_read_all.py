@@ -2,6 +2,7 @@
 
 import pytest
 from ranges_by_hand import append_parts, read_all
+from simulator.run import python_readers
 
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.ranges import AllIs, GetPosition, PositionIs, ReadAll, unpack_rows
@@ -182,6 +183,7 @@ def test_invalid_filters_are_refused(cluster, client, partition, types, prefix, 
     assert answer.code == code
 
 
+@python_readers()  # The native reader would need a much longer log.
 def test_a_read_that_filters_everything_out_comes_back_with_progress_and_no_rows(cluster, client, partition):
     expected = fill(client, partition, 200)
     leader = cluster.await_leader(partition)
@@ -253,6 +255,7 @@ def test_a_missing_position_row_is_corruption_and_not_a_gap_in_the_result(cluste
     assert plain(read_all(client, victim, partition, fresh=False)) == expected
 
 
+@python_readers()  # The native reader would need a much longer log.
 def test_reads_that_find_nothing_are_spread_over_turns(cluster, client, partition):
     fill(client, partition, 100)
     leader = cluster.await_leader(partition)

@@ -6,6 +6,7 @@ import pytest
 from corruption_by_hand import flip
 from planted.plant import Change, Plant, planted
 from planted.split_sites import DEFAULT, EXPIRING, ORDERED, Site, short_intervals
+from simulator.run import python_readers
 
 from rewind.core.rows import Filter
 from rewind_cluster import feature_levels
@@ -121,7 +122,7 @@ BUGS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_comparison_finds_a_planted_bug(make_cluster, bug):
-    with planted(Plant(bug, bug, "", 0, (), (Change(*BUGS[bug]),))), pytest.raises(AssertionError):
+    with python_readers(), planted(Plant(bug, bug, "", 0, (), (Change(*BUGS[bug]),))), pytest.raises(AssertionError):
         test_a_cluster_that_works_and_is_split_twice_keeps_all_it_has(make_cluster, seed=0)
 
 

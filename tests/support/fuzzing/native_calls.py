@@ -12,14 +12,17 @@ from xxhash import xxh3_64_intdigest
 
 import rewind_node.core.node  # noqa: F401 - with it all of a node's pairs are known
 from rewind import NewEvent
+from rewind.core import rows
 from rewind.core.append import RUN_BYTES_TARGET, Append, Single
 from rewind.tokens import Origin
+from rewind_cluster.client_messages import ChunkRow, pack_chunk
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.names import DATA_BYTES_MAX, SLOTS, STREAM_BYTES_MAX, TYPE_BYTES_MAX
-from rewind_cluster.ranges import EventRow
+from rewind_cluster.ranges import EventRow, pack_row, pack_rows
 from rewind_cluster.records import VERSION_MAX, pack_record
+from rewind_node.storage.layout import PositionRow, pack_position
 from rewind_node.storage.stream_blocks import ROW
 
 ODD_ARGUMENTS = (
@@ -157,6 +160,15 @@ def stored_parts(draw: st.DrawFn) -> tuple[Any, ...]:
     return *stored(msgpack.packb(run), pack_events(columns)), *wanted
 
 
+def range_call(partition: int, row: EventRow, columns: Events) -> tuple[Any, ...]:
+    frame = pack_rows([pack_row(row._replace(events=pack_events(columns)))])
+    return partition, frame, 0, (1 << 64) - 1, rows.Filter(), False
+
+
+def chunk_call(version: int, position: int, timestamp: int, columns: Events) -> tuple[Any, ...]:
+    return 3, "a", pack_chunk([ChunkRow(version, position, timestamp, pack_events(columns))]), True
+
+
 CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "are_plain_names": st.tuples(some(NAMES, 2)),
     "checksums_of": st.tuples(some(NAMES | st.text())),
@@ -188,6 +200,9 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     ),
     "_make_events": rows_with_events(),
     "read_part": stored_parts(),
+    "unpack_position": st.builds(PositionRow, NUMBERS, CHECKSUMS, NUMBERS).map(lambda row: pack_position(1, 2, row)),
+    "_decode_range": rows_with_events().map(lambda drawn: range_call(*drawn)),
+    "_decode_chunk": st.builds(chunk_call, NUMBERS, NUMBERS, NUMBERS, events(1, DATAS) | events(2, KEYS)),
 }
 
 _EVENTS = Events(bytes(range(2 * ID_BYTES)), ["Placed", "P" * 32], [b"{}", b""], None)
@@ -220,6 +235,9 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
     "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
     "read_part": (*stored(STORED_RUN, STORED_EVENTS), "a", 3, 1),
+    "unpack_position": pack_position(1, 2, PositionRow(3, 4, 5)),
+    "_decode_range": range_call(3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
+    "_decode_chunk": chunk_call(5, 10, 20, _EVENTS),
 }
 
 

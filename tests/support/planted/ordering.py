@@ -139,7 +139,7 @@ PLANTS = (
         "readers differ where two partitions have the same timestamp",
         Merge._next_slice,
         """
-        - events.sort(key=attrgetter("timestamp", "partition"), reverse=self._sign < 0)
+        - events.sort(key=_TIMESTAMP, reverse=self._sign < 0)
         + events.sort(key=lambda each: (each.timestamp, -self._queues[each.partition].through), reverse=self._sign < 0)
         """,
     ),

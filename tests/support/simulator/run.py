@@ -3,13 +3,17 @@
 import logging
 import math
 from collections import Counter
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from unittest.mock import patch
 
 from histories.checker import check
 from histories.history import History
 from histories.ordering import check_order
 
+from rewind_cluster.fast import PAIRS
+from rewind_node.partition import range_reader, stream_reader
 from simulator.clients.recording import Records
 from simulator.clients.workload import Workload
 from simulator.deletions import plans as deletions
@@ -52,6 +56,17 @@ def run(plan: Plan, *, keep_trace: bool = False) -> Outcome:
     return _run_world(World(plan.seed, plan.shape, keep_trace=keep_trace), plan, History())
 
 
+@contextmanager
+def python_readers() -> Iterator[None]:
+    """Read logs with the Python references, so that a seed gives the same run with and without the native module."""
+    with (
+        patch.object(range_reader, "add_entries", PAIRS["add_entries"].reference),
+        patch.object(stream_reader, "read_parts", PAIRS["read_parts"].reference),
+    ):
+        yield
+
+
+@python_readers()
 def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     """Run a plan in a world. `inherited` has the writes that the world's disks may already hold."""
     logger = logging.getLogger("rewind.client")

@@ -8,6 +8,9 @@ seldom overlap, and the merge can move whole rows. A heap yields the rows by the
 into *slices* of about `SLICE_EVENTS`, and only a slice with overlapping rows is sorted. Decoding all buffered events at
 once would halve the speed, because the garbage collector would scan them again and again.
 
+A range of small rows arrives decoded, and is moved whole. Such ranges all overlap, so their slice is large. It is
+released `SLICE_EVENTS` at a time, so that each range counts as merged only when the consumer gets to its end.
+
 A partition's checkpoint is the position just before its next undelivered event, so it covers filtered events too.
 """
 
@@ -17,13 +20,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, heapreplace
 from itertools import islice, takewhile
-from operator import attrgetter, length_hint
+from operator import itemgetter, length_hint
 
 from rewind.core.rows import EventList, Rows
 from rewind.events import Event
 
 # Events are decoded this many at a time, so that they are freed before the garbage collector scans them.
 SLICE_EVENTS = 200
+_TIMESTAMP = itemgetter(Event._fields.index("timestamp"))
 
 
 @dataclass(slots=True)
@@ -66,7 +70,9 @@ class Merge:
         self._count_before = 0  # So many events were delivered before the current slice.
         self._slice: list[Event] = []
         self._iterator = iter(self._slice)  # Its length tells how many were delivered, at no cost per event.
-        self._output: Iterator[Event] = self._iterator  # This is `_iterator`, cut short by `limit` or `hold_last`.
+        self._output: Iterator[Event] = self._iterator  # This is `_iterator`, as far as it is released.
+        self._deliverable = 0  # `limit` and `hold_last` allow so many of the slice's events.
+        self._ending: list[tuple[int, Callable[[], None]]] = []  # The slice's ranges: last sort key, and `on_merged`.
         self._undelivered: dict[int, list[int]] | None = None
         self._counted = 0  # So many of the slice's events were delivered when `_undelivered` was last updated.
 
@@ -105,10 +111,14 @@ class Merge:
         self._watermark, self._holds_last = self._sign * timestamp, hold_last
 
     def beyond_watermark(self, partition: int) -> int:
-        """Return how many events of a partition are in rows that reach beyond the watermark."""
-        watermark = self._watermark
+        """Return how many events of a partition are beyond the watermark. An encoded row counts whole."""
+        watermark, count = self._watermark, 0
         runs = reversed(self._queues[partition].runs)
-        return sum(run.count for run in takewhile(lambda run: watermark is None or run.last > watermark, runs))
+        for run in takewhile(lambda run: watermark is None or run.last > watermark, runs):
+            count += run.count
+            if watermark is not None and isinstance(run.source, list):
+                count -= bisect_right(run.source, watermark, key=self._key)
+        return count
 
     # ── output ──────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -131,10 +141,21 @@ class Merge:
     def pop(self) -> Event | None:
         """Deliver the next event, from a new slice if needed. Return None if there is none up to the watermark."""
         event = next(self._output, None)
-        return next(self._output, None) if event is None and self._next_slice() else event
+        if event is None and (self._delivered < self._deliverable or self._next_slice()):
+            self._release()
+            return next(self._output, None)
+        return event
+
+    def _release(self) -> None:
+        """Let the slice's next events be delivered, and report the ranges that end among them."""
+        start = self._delivered
+        stop = min(start + SLICE_EVENTS, self._deliverable)
+        self._output = islice(self._iterator, stop - start)
+        while self._ending and (stop == self._deliverable or self._ending[-1][0] < self._key(self._slice[stop])):
+            self._ending.pop()[1]()
 
     def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return. Only the first event of each slice costs a call of `pop`."""
+        """Yield the events that `pop` would return. Only one in `SLICE_EVENTS` costs a call of `pop`."""
         while (event := self.pop()) is not None:
             output = self._output
             yield event
@@ -145,26 +166,33 @@ class Merge:
         return key is not None and bool(self._heads) and self._heads[0][0] <= key
 
     def _next_slice(self) -> bool:
-        """Decode the next few rows up to the watermark, and return whether that gives an event to deliver."""
+        """Decode the next few rows up to the watermark, and return whether there is a new slice."""
         if self.is_full or not (length_hint(self._iterator) or self._has_head_up_to(self._watermark)):
             return False
         self._count_before += self._delivered
         events = list(self._iterator)  # At most an event that was held back remains.
         # `last` is the highest sort key so far. A full slice still takes the rows that begin at or before it.
-        overlaps, last = False, None
-        while self._has_head_up_to(self._watermark) and (len(events) < SLICE_EVENTS or self._has_head_up_to(last)):
+        overlaps, last, pieces, count = False, None, [], len(events)
+        while self._has_head_up_to(self._watermark) and (count < SLICE_EVENTS or self._has_head_up_to(last)):
             overlaps = overlaps or self._has_head_up_to(last)
-            events += self._take_first_run()
-            last = self._key(events[-1]) if last is None else max(last, self._key(events[-1]))
+            pieces.append(piece := self._take_first_run())
+            count += len(piece)
+            last = self._key(piece[-1]) if last is None else max(last, self._key(piece[-1]))
+        if overlaps:  # The sort by timestamp is stable, so this orders equal timestamps by partition.
+            pieces.sort(key=lambda piece: piece[0].partition, reverse=self._sign < 0)
+        for piece in pieces:
+            events += piece
         if overlaps:
-            events.sort(key=attrgetter("timestamp", "partition"), reverse=self._sign < 0)
+            events.sort(key=_TIMESTAMP, reverse=self._sign < 0)
+        self._ending.sort(key=itemgetter(0))
+        self._ending.reverse()
         # With `hold_last`, the slice's last event is kept back if no further event up to the watermark follows it.
-        count = len(events) - (self._holds_last and not self._has_head_up_to(self._watermark))
+        count -= self._holds_last and not self._has_head_up_to(self._watermark)
         if self._limit is not None:
             count = min(count, self._limit - self._count_before)
         self._slice, self._iterator, self._undelivered = events, iter(events), None
-        self._output = islice(self._iterator, count)
-        return count > 0
+        self._deliverable = count
+        return True
 
     def _take_first_run(self) -> list[Event]:
         """Remove and return the events up to the watermark of the run with the lowest first key."""
@@ -178,7 +206,7 @@ class Merge:
             runs.appendleft(self._decoded_run(events[count:], run.on_merged))
             del events[count:]
         elif run.on_merged is not None:
-            run.on_merged()
+            self._ending.append((run.last, run.on_merged))
         if runs:
             heapreplace(self._heads, (runs[0].first, partition))
         else:

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from rewind.core.expiry import check_overtaken
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
-from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
+from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
 from rewind.core.request_types import ContextRange, ReadConsistency, read_range
 from rewind.core.requests import Request
-from rewind.core.rows import EventList, Filter, Rows
+from rewind.core.rows import EventList, Filter
 from rewind.core.seek import Seek, SeekResult, positions_and_watermarks
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
@@ -44,6 +44,7 @@ class _Partition:
     end: int
     through: int  # The next chunk begins here.
     bound: int  # All events up to this timestamp have arrived; in reverse, down to it.
+    count_max: int  # Its next request asks for at most this many events.
     event_bytes: int = 0  # This is the mean size in its last chunk with events.
 
 
@@ -138,7 +139,7 @@ class OrderedRead:
             self._timeout_us,
             self._filter,
             after=partition.through,
-            count_max=min(remaining, self._missing, RANGE_EVENTS_MAX),
+            count_max=min(remaining, self._missing, partition.count_max),
             bytes_max=self._chunk_bytes,
             reverse=self._reverse,
         )
@@ -172,10 +173,15 @@ class OrderedRead:
     def _start(self, cut: CutResult) -> None:
         starts = cut.starts or self._starts
         self._merge = Merge(starts, reverse=self._reverse, limit=self._limit)
+        # With `limit`, a partition is first asked for a quarter more than its share, and then for ever more.
+        share = RANGE_EVENTS_MAX
+        if self._limit is not None:
+            sharing = sum(start < cut.ends[number] for number, start in starts.items()) or 1
+            share = min(share, SHARE_EVENTS_MIN + self._limit * 5 // (4 * sharing))
         for number, start in starts.items():
             end = max(start, cut.ends[number])
             through, bound = (end, TIMESTAMP_MAX) if self._reverse else (start, 0)
-            self._partitions[number] = _Partition(start, end, through, bound)
+            self._partitions[number] = _Partition(start, end, through, bound, share)
 
     def _add(self, number: int, chunk: ContextRange) -> None:
         partition = self._partitions[number]
@@ -190,14 +196,15 @@ class OrderedRead:
         if reached < chunk.expired:
             positions = {**self._merge.positions, number: reached}
             check_overtaken(self._origin, positions, {number: chunk.expired}, skip_expired=self._skip_expired)
-        rows: Rows | EventList = chunk.rows
+        rows = chunk.rows
         if rows.count:
-            partition.event_bytes = sum(len(row.events) for row, _ in chunk.rows.rows) // rows.count
+            partition.event_bytes = rows.size // rows.count
         partition.through = min(max(chunk.through, partition.start), partition.end)
         if partition.through != chunk.through:  # A chunk holds whole appends, so it can reach beyond the read's end.
             events = [event for event in rows.events() if partition.start < event.position <= partition.end]
             rows = EventList(number, events, len(events))
         partition.bound = chunk.last_timestamp
+        partition.count_max = min(2 * partition.count_max, RANGE_EVENTS_MAX)
         self._received += rows.count
         self._merge.add(rows, partition.through)
 
@@ -218,7 +225,10 @@ class OrderedRead:
             held = {number: count * self._partitions[number].event_bytes for number, count in waiting.items()}
             budget = min(BUFFER_BYTES_MAX, max(BUFFER_BYTES_MIN, len(self._partitions) * PARTITION_BYTES))
             low_bytes = _chunk_bytes(budget, len(unfinished)) // 2
-            self._round.extend(number for number in unfinished if held[number] <= low_bytes)
+            low = [number for number in unfinished if held[number] <= low_bytes]
+            if self._limit is not None:  # A partition needs no more while it has its share of the missing events.
+                low = [number for number in low if waiting[number] <= self._missing // len(unfinished)]
+            self._round.extend(low)
             self._chunk_bytes = _chunk_bytes(budget - sum(held.values()), len(self._round))
 
     def rest(self) -> Iterator[Event]:

@@ -26,7 +26,7 @@ from rewind.core.feed import Batch, PartitionFeed, SubscriptionState
 from rewind.core.order.cuts import CutRequest, Cuts
 from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
-from rewind.core.rows import EventList, Rows
+from rewind.core.rows import EventList
 from rewind.errors import DeadlineExceeded, RewindError
 from rewind_cluster.ranges import CutRow
 from rewind_cluster.util.formatting import partition_list
@@ -173,5 +173,6 @@ class Watermark:
 
 def _timestamps(batch: Batch) -> list[int]:
     """Return the timestamps of a batch's events, without decoding the events."""
-    assert isinstance(batch.rows, Rows)
+    if isinstance(batch.rows, EventList):
+        return [event.timestamp for event in batch.rows.items]
     return [row.timestamp + offset for row, _ in batch.rows.rows for offset in row.offsets or range(row.event_count)]

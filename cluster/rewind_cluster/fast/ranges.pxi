@@ -1,0 +1,295 @@
+# Native reads by position, for `rewind_node.partition.range_reader`.
+#
+# An entry is added to a range whole or not at all. The reference gets those that are large, corrupt or unusual, those
+# in which the range begins or ends, and those with a run that is partly deleted and not yet compacted.
+
+cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 500 for a microsecond.
+    ENTRY_COST = 400
+    RUN_COST = 250
+    EVENT_COST = 250  # This is charged for each event of a run that cannot be copied as it is stored.
+    LOOKUP_COST = 3000  # This is a lookup of a stream's deletions, of a gap, or of an entry's further pieces.
+    # Entries that are far apart lie in different pages, each of which may have to be read from the disk.
+    SKIPPED_ENTRY_COST = 64
+    SKIPPED_ENTRIES_MAX = 64
+
+cdef enum:
+    BODY_BYTES_MAX = 16 * 1024  # Larger entries are worth keeping in the reference's cache, for other subscribers.
+
+
+def unpack_position(reference, PositionRow, bytes key, bytes value):
+    if len(key) == 14 and len(value) == 16 and number_at(value, 12, 4) == crc32_of_slice(value, 0, 12, crc32(key)):
+        index, count = number_at(value, 0, 8), number_at(value, 8, 4)
+        if index and count:
+            return PositionRow(number_at(key, 6, 8), count, index)
+    return reference(key, value)
+
+
+def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_key, tuple erased, read, rows):
+    cdef RangeBuilder builder = RangeBuilder(EntryCursor(stream_max, version_max), erased, read)
+    cdef bytes data
+    store, partition = read.store, read.index.partition
+    get, table = store.engine.get, log_table(partition)
+    for row in rows:
+        index = row.index
+        data = get(table, log_key(index))
+        if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= BODY_BYTES_MAX):
+            data = store.entry(partition, index)
+            builder.cost += LOOKUP_COST
+        if not builder.try_add(data, index, row.first_position, row.count):
+            builder.save()
+            if not read.add_entry(row):
+                return False
+            builder.load()
+        elif builder.cost >= builder.cost_max or builder.through <= builder.expired:
+            builder.save()
+            return False
+    builder.save()
+    return True
+
+
+@cython.final
+@cython.internal
+cdef class FilterWords:
+    """The words of one Bloom filter."""
+
+    cdef const uint64_t[::1] words
+
+    def __cinit__(self, const uint64_t[::1] words not None):
+        self.words = words
+
+    cdef bint may_hold(self, uint64_t checksum) except -1:
+        cdef uint64_t bits = filter_bits(checksum)
+        return self.words[filter_number(checksum) % <uint64_t>len(self.words)] & bits == bits
+
+
+cdef inline Py_ssize_t put_number(bytearray buffer, Py_ssize_t place, uint64_t number) except -1:
+    """Write a number in its shortest msgpack form, and return the place after it."""
+    cdef int power = (number > 0xFF) + (number > 0xFFFF) + (number > 0xFFFFFFFFU), size = 1 << power, byte
+    if number > FIXED_NUMBER_MAX:
+        buffer[place] = NUMBER_8 + power
+        place += 1
+    for byte in range(size):
+        buffer[place + byte] = <uint8_t>(number >> 8 * (size - 1 - byte))
+    return place + size
+
+
+@cython.final
+@cython.internal
+cdef class RangeBuilder:
+    """A `RangeRead` in C variables. `load` and `save` copy the progress from and to its `Range`."""
+
+    cdef EntryCursor entry
+    cdef object found, types, deletion_table, erased_id, erased_metadata
+    cdef bytes prefix
+    cdef bytearray row_head
+    cdef bint reverse, skips_missing
+    cdef uint64_t context, expired, last_deletion, last_index
+    cdef int64_t count_max, bytes_max, first_bytes_max, cost_max
+    cdef list filters
+    cdef dict deletions  # This has the result of each lookup in the deletion table.
+    # These are the progress.
+    cdef list rows
+    cdef uint64_t through, last_timestamp, deleted
+    cdef int64_t size, events, cost
+    # The current entry would add these.
+    cdef uint64_t new_timestamp, new_visible
+    cdef int64_t new_size, new_events
+
+    def __cinit__(self, EntryCursor entry not None, tuple erased, read):
+        limits, selection = read.limits, read.selection
+        self.entry, self.found, self.context, self.reverse = entry, read.found, read.context, read.reverse
+        self.erased_id, self.erased_metadata = erased
+        self.types, self.prefix = selection.types, selection.prefix.encode()
+        self.count_max, self.bytes_max, self.cost_max = limits.count_max, limits.bytes_max, limits.cost_max
+        self.first_bytes_max, self.skips_missing = limits.first_bytes_max, limits.skips_missing
+        self.deletion_table, self.deletions = read.index.deletions, {}
+        self.last_deletion, filters = self.deletion_table.last_index_and_filters(read.context)
+        self.filters = [FilterWords(each.words) for each in filters]
+        self.row_head = bytearray(20)  # It holds an array's header, two numbers and a nil.
+        self.rows, self.expired = self.found.rows, self.found.expired
+        self.load()
+
+    cdef load(self):
+        found = self.found
+        self.through, self.last_timestamp, self.deleted = found.through, found.last_timestamp, found.deleted
+        self.size, self.events, self.cost = found.size, found.events, found.cost
+
+    cdef save(self):
+        found = self.found
+        found.through, found.last_timestamp, found.deleted = self.through, self.last_timestamp, self.deleted
+        found.size, found.events, found.cost = self.size, self.events, self.cost
+
+    cdef bint try_add(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
+        """Add the entry of an index row, or return False and leave the range as it is."""
+        cdef Py_ssize_t row_count = len(self.rows)
+        if self.through + 1 != (position + count if self.reverse else position) or position <= self.expired:
+            return False
+        if len(data) < BODY_AT or number_at(data, BODY_BYTES_AT, 4) > BODY_BYTES_MAX:
+            return False
+        try:
+            self.read_entry(data, index, position, count)
+            expect(count > 0 and (self.new_visible == count or self.skips_missing))
+            expect(self.events + self.new_events < self.count_max and self.size + self.new_size < self.bytes_max)
+            expect(self.new_size <= self.first_bytes_max)
+        except (ValueError, TypeError):
+            del self.rows[row_count:]
+            return False
+        if self.reverse and len(self.rows) > row_count + 1:
+            self.rows[row_count:] = self.rows[row_count:][::-1]
+        self.through = position - 1 if self.reverse else position + count - 1
+        self.last_timestamp = self.entry.timestamp if self.reverse else self.new_timestamp
+        self.deleted += count - self.new_visible
+        self.events += self.new_events
+        self.size += self.new_size
+        self.cost += ENTRY_COST + (len(data) + self.new_size) // 2
+        distance, self.last_index = max(index, self.last_index) - min(index, self.last_index), index
+        self.cost += SKIPPED_ENTRY_COST * min(distance - 1, <uint64_t>SKIPPED_ENTRIES_MAX)
+        return True
+
+    cdef int read_entry(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
+        cdef EntryCursor entry = self.entry
+        entry.open(data)
+        entry.verify_body()
+        self.new_size = self.new_events = self.new_visible = 0
+        self.new_timestamp = entry.timestamp
+        if entry.format == COMPACTED_FORMAT and not entry.count:  # It is a gap.
+            return expect(entry.first_index <= index <= entry.index)
+        expect(number_at(data, CONTEXT_AT, 4) == self.context)
+        expect(entry.index == index and entry.position == position and entry.count == count)
+        has_holes = entry.format == SPLIT_FORMAT and entry.split_count < count
+        return self.read_sparse_runs() if has_holes else self.read_runs()
+
+    cdef int read_runs(self) except -1:
+        cdef EntryCursor entry = self.entry
+        cdef bint is_compacted = entry.format == COMPACTED_FORMAT
+        cdef uint64_t stop = 0
+        while entry.next_run():
+            expect(entry.offset == stop or (is_compacted and entry.offset > stop))
+            stop = entry.offset + entry.parts.event_count
+            self.add_run(entry.offset, stop, None)
+        if stop != entry.count:
+            expect(is_compacted and stop < entry.count)
+            self.new_timestamp = entry.timestamp + stop
+        return 0
+
+    cdef int read_sparse_runs(self) except -1:
+        """Read a split entry with holes. Each run spans the holes before it, and the last also those after it."""
+        cdef EntryCursor entry = self.entry
+        cdef uint64_t number, offset, start, count = 0, stop = 0
+        while entry.next_run():
+            expect(entry.offset == count)
+            count += entry.parts.event_count
+            start, offsets = stop, []
+            for number in range(entry.offset, count):
+                offset = entry.split_offset(number)
+                expect(stop <= offset < entry.count)
+                offsets.append(offset - start)
+                stop = offset + 1
+            self.add_run(start, entry.count if count == entry.split_count else stop, offsets)
+        return expect(count == entry.split_count)
+
+    cdef int add_run(self, uint64_t start, uint64_t stop, list offsets) except -1:
+        """Add the current run, which spans the entry's offsets from `start` to before `stop`."""
+        cdef EntryCursor entry = self.entry
+        cdef uint64_t count = entry.parts.event_count, matches = count
+        cdef set erased = None
+        self.cost += RUN_COST
+        if entry.index <= self.last_deletion:
+            erased = set()
+            if self.apply_deletions(erased):
+                self.new_timestamp = entry.timestamp + start
+                return 0
+        self.new_timestamp = entry.timestamp + stop - 1
+        self.new_visible += count
+        if self.types is not None or len(self.prefix):
+            matches = self.count_matches()
+        if matches:
+            is_as_stored = matches == count and offsets is None and not erased
+            row = self.copy_row(start) if is_as_stored else self.build_row(start, offsets, erased)
+            self.rows.append(row)
+            self.new_size += len(row)
+            self.new_events += matches
+        return 0
+
+    cdef bint apply_deletions(self, set erased) except -1:
+        """Return whether the current run is deleted, and collect the numbers of its erased events."""
+        cdef PartCursor parts = self.entry.parts
+        cdef uint64_t ahead, first_version, start = 0, deleted = 0
+        for _ in range(parts.restart()):
+            parts.advance()
+            deletions = self.deletions_of_part()
+            if deletions is not None:
+                first_version = deletions.first_version
+                deleted += min(parts.count, max(first_version, parts.version) - parts.version)
+                for ahead in range(parts.count if deletions.erased else 0):
+                    self.cost += EVENT_COST
+                    if deletions.is_erased(parts.version + ahead):
+                        erased.add(start + ahead)
+            start += parts.count
+        if deleted or erased:
+            self.entry.open_events()
+        expect(deleted == 0 or deleted == parts.event_count)
+        return deleted > 0
+
+    cdef deletions_of_part(self):
+        cdef PartCursor parts = self.entry.parts
+        cdef uint32_t checksum = crc32_of_slice(self.entry.data, parts.name_at, parts.name_at + parts.name_size, 0)
+        cdef FilterWords words
+        for words in self.filters:
+            if words.may_hold(checksum):
+                stream = parts.stream()
+                if stream not in self.deletions:
+                    self.deletions[stream] = self.deletion_table.look_up(self.context, stream)
+                    self.cost += LOOKUP_COST
+                return self.deletions[stream]
+        return None
+
+    cdef uint64_t count_matches(self):
+        cdef PartCursor parts = self.entry.parts
+        cdef EventCursor events = self.entry.open_events()
+        cdef uint64_t matches = 0
+        for _ in range(parts.restart()):
+            parts.advance()
+            for _ in range(parts.count):
+                events.advance()
+                matches += self.is_match()
+        return matches
+
+    cdef inline bint is_match(self) except -1:
+        cdef EntryCursor entry = self.entry
+        return entry.parts.starts_with(self.prefix) and (self.types is None or entry.events.type() in self.types)
+
+    cdef bytes copy_row(self, uint64_t start):
+        """Return the `EventRow` of the whole run, whose columns are those of its record."""
+        cdef EntryCursor entry = self.entry
+        cdef bytearray head = self.row_head
+        size = put_number(head, put_number(head, 1, entry.position + start), entry.timestamp + start)
+        head[0], head[size] = FIXED_ARRAY + 7, NIL
+        columns = entry.data[entry.columns_at : entry.columns_end]
+        return b"".join((head[: size + 1], columns, entry.data[entry.payload_end : entry.walk.place]))
+
+    cdef bytes build_row(self, uint64_t start, list offsets, set erased):
+        """Return the `EventRow` of the run's matching events, with a stream and a version for each."""
+        cdef EntryCursor entry = self.entry
+        cdef PartCursor parts = entry.parts
+        cdef EventCursor events = entry.open_events()
+        cdef uint64_t ahead, number = 0
+        kept, streams, versions, fields = [], [], [], []
+        for _ in range(parts.restart()):
+            parts.advance()
+            for ahead in range(parts.count):
+                events.advance()
+                if self.is_match():
+                    kept.append(number if offsets is None else offsets[number])
+                    streams.append(parts.stream())
+                    versions.append(parts.version + ahead)
+                    if erased and number in erased:
+                        fields.append((self.erased_id, events.type(), b"", self.erased_metadata))
+                    else:
+                        fields.append(events.fields())
+                number += 1
+        self.cost += RUN_COST + EVENT_COST * number
+        is_whole = <uint64_t>len(kept) == number
+        packed = entry.packed_events() if is_whole and not erased else pack_fields(fields)
+        offsets = offsets if is_whole else kept
+        return pack((entry.position + start, entry.timestamp + start, offsets, streams, versions, None, packed))

@@ -1,0 +1,218 @@
+"""The native readers of the log and the native decoders give what their references do, also for corrupt input.
+
+`READER_SEEDS` sets the number of random logs.
+"""
+
+import gc
+import os
+import random
+from dataclasses import replace
+from unittest.mock import patch
+from zlib import crc32
+
+import msgpack
+import pytest
+from fuzzing.stored_logs import STREAMS, StoredLog
+from xxhash import xxh3_128_digest
+
+from rewind.core import rows
+from rewind.core.rows import Filter, accept_chunk, accept_rows
+from rewind_cluster.client_messages import pack_chunk
+from rewind_cluster.entry import HEADER_BYTES
+from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_cluster.fast import PAIRS
+from rewind_cluster.ranges import pack_rows
+from rewind_node.partition import range_reader, stream_reader
+from rewind_node.partition.range_reader import Limits, RangeRead, RangeReader
+from rewind_node.partition.selection import Selection
+from rewind_node.partition.stream_reader import StoredRuns, StreamReader
+from rewind_node.storage import layout
+
+SEEDS = range(int(os.environ.get("READER_SEEDS", "4")))
+MUCH = 1 << 40
+UNLIMITED = Limits(MUCH, MUCH, MUCH)
+ALL = Selection()
+SELECTIONS = [ALL, ALL, Selection(frozenset("T")), Selection(None, "a-"), Selection(frozenset("Ü"), "b")]
+MODULES = {
+    "add_entries": range_reader,
+    "read_parts": stream_reader,
+    "read_part": stream_reader,
+    "unpack_position": layout,
+    "_decode_range": rows,
+    "_decode_chunk": rows,
+}
+
+
+@pytest.fixture
+def agreed(native, monkeypatch):
+    """Switch the native code on. Return a function that calls another with and without it, and compares."""
+    references = {name: PAIRS[name].reference for name in MODULES}
+    compiled = {name: PAIRS[name].replacement(native) for name in MODULES}
+    for name, module in MODULES.items():
+        monkeypatch.setattr(module, name, compiled[name])
+
+    def outcome(versions, function, arguments):
+        for name, module in MODULES.items():
+            setattr(module, name, versions[name])
+        try:
+            return function(*arguments)
+        except (DamagedError, ProtocolError, TypeError, OverflowError) as error:
+            return repr(error)
+
+    def compare(function, *arguments):
+        expected = outcome(references, function, arguments)
+        assert outcome(compiled, function, arguments) == expected
+        return expected
+
+    return compare
+
+
+def read_range(log, context, after, selection=ALL, limits=UNLIMITED, reverse=False):
+    found = RangeReader(log.store).read(log.index, context, after, selection, limits, reverse=reverse)
+    return replace(found, cost=0)
+
+
+def read_stream(log, context, stream, after=None, count_max=MUCH, bytes_max=MUCH, reverse=False):
+    return StreamReader(log.store, log.index).chunk(context, stream, after, count_max, bytes_max, reverse=reverse)
+
+
+def read_entry(log, original, selection, reverse):
+    """Read one entry. The rows are unpacked, because corrupt columns may be valid without having the shortest form."""
+    row = layout.PositionRow(original.first_position, original.event_count, original.index)
+    after = row.last_position if reverse else row.first_position - 1
+    found, runs = range_reader.Range(after, after), RangeReader(log.store)._visible_runs
+    read = RangeRead(found, log.store, log.index, original.context, selection, UNLIMITED, reverse, runs)
+    range_reader.add_entries(read, [row])
+    return replace(found, cost=0, size=0, rows=list(map(msgpack.unpackb, found.rows)))
+
+
+def decode_range(frame, found, selection, reverse):
+    wanted = Filter(selection.types and tuple(selection.types), selection.prefix)
+    accepted = accept_rows(1, [frame], found.after, found.through, wanted, reverse=reverse, deleted=found.deleted)
+    return type(accepted), accepted.size, list(accepted.events())
+
+
+def decode_chunk(frame, reverse):
+    return accept_chunk(1, "s", [frame], reverse=reverse)
+
+
+def flipped(data, chance):
+    """Yield variants of some bytes: for each byte, one in which a bit of it is flipped."""
+    for place, byte in enumerate(data):
+        yield data[:place] + bytes([byte ^ 1 << chance.choice([0, chance.randrange(8)])]) + data[place + 1 :]
+
+
+def resealed(data, entry):
+    """Return a changed entry with valid checksums, as a bug would have written it."""
+    body = data[HEADER_BYTES:]
+    if entry.is_split:
+        body = body[:-4] + crc32(body[len(entry.body) : -4]).to_bytes(4)
+    digest = xxh3_128_digest(body)
+    header = data[:48] + digest + data[64:80] + digest[:4]
+    return header + crc32(header).to_bytes(4) + body
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_ranges_and_their_events_are_the_same(agreed, seed):
+    log = StoredLog(seed, 60)
+    choice, sizes = log.chance.choice, [-5, 100, 3000, MUCH, MUCH, MUCH]
+    if seed % 2:
+        log.expire(5)
+
+    for original in log.originals:
+        agreed(read_entry, log, original, choice(SELECTIONS), False)
+    for _ in range(100):
+        context, selection, reverse = choice([1, 1, 1, 2]), choice(SELECTIONS), choice([False, True])
+        limits = Limits(choice([1, 7, 20, MUCH]), choice(sizes), MUCH, choice(sizes), log.chance.random() < 0.8)
+        after = log.chance.randint(0, log.index.position(context))
+        found = agreed(read_range, log, context, after, selection, limits, reverse)
+        *_, events = agreed(decode_range, pack_rows(found.rows), found, selection, reverse)
+
+        assert len(events) == found.events
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_chunks_and_their_events_are_the_same(agreed, seed):
+    log = StoredLog(seed, 60)
+    choice = log.chance.choice
+
+    for _ in range(60):
+        stream, reverse = choice(STREAMS), choice([False, True])
+        limits = choice([None, 3, 10]), choice([1, 7, MUCH]), choice([1, 3000, MUCH])
+        chunk = agreed(read_stream, log, choice([1, 1, 2]), stream, *limits, reverse)
+
+        assert isinstance(agreed(decode_chunk, pack_chunk(chunk.appends), reverse), list)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_corrupt_entries_are_reported_and_wrong_ones_are_handled_identically(agreed, seed):
+    log = StoredLog(seed, 30, sizes=(1,))
+    kinds = {(each.data[1], each.is_gap): each for each in log.entries if len(each.data) < 350}
+
+    for entry in kinds.values():
+        original, key = log.originals[entry.index - 1], layout.U64.pack(entry.index)
+        stream = next((each for each in STREAMS if each.encode() in entry.data), "none")
+        for corrupt in flipped(entry.data, log.chance):
+            for data in (corrupt, resealed(corrupt, entry)):
+                log.store.engine.put(layout.log_table(1), [(key, data)])
+                found = agreed(read_entry, log, original, log.chance.choice(SELECTIONS), log.chance.random() < 0.5)
+                agreed(lambda *read: read_stream(*read).appends, log, original.context, stream)
+
+                assert data is not corrupt or "DamagedError" in found
+        log.store.engine.put(layout.log_table(1), [(key, entry.data)])
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("table", [layout.log_table(1), layout.POSITIONS])
+def test_each_lost_or_truncated_row_is_reported(agreed, table, reverse):
+    log = StoredLog(0, 16, sizes=(1,))
+    starts = {context: log.index.position(context) if reverse else 0 for context in (1, 2)}
+
+    def read_both():
+        return [read_range(log, *start, reverse=reverse) for start in starts.items()]
+
+    for key, value in list(log.store.engine.scan(table, b"\0", b"\xff")):
+        log.store.engine.delete(table, [key])
+        assert "DamagedError" in agreed(read_both)
+        for size in (0, 9, -1):
+            log.store.engine.put(table, [(key, value[:size])])
+            assert "DamagedError" in agreed(read_both)
+        log.store.engine.put(table, [(key, value)])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_corrupt_replies_are_handled_identically(agreed, seed):
+    log, reverse = StoredLog(seed, 30, sizes=(1,)), seed % 2 == 1
+    selection = random.Random(seed).choice(SELECTIONS)
+    found = read_range(log, 1, log.index.position(1) // 2, selection, Limits(8, MUCH, MUCH), reverse)
+    frame, chunk = pack_rows(found.rows), pack_chunk(read_stream(log, 1, "a-1", count_max=5).appends)
+
+    for corrupt in (*flipped(frame, log.chance), frame[:-1], frame + b"\0", pack_rows(found.rows[::-1])):
+        agreed(decode_range, corrupt, found, selection, reverse)
+    for corrupt in (*flipped(chunk, log.chance), chunk[:-1], chunk + b"\0"):
+        agreed(decode_chunk, corrupt, reverse)
+
+
+@pytest.mark.usefixtures("agreed")
+@pytest.mark.parametrize("reverse", [False, True])
+def test_small_entries_of_every_format_are_read_without_the_reference(reverse):
+    log = StoredLog(1, 90, sizes=(5,), compacted=1)
+    after = log.index.position(1) if reverse else 0
+
+    with patch.object(RangeRead, "add_entry", None), patch.object(StoredRuns, "part", None):
+        ranges = [(read_range(log, 1, after, each, reverse=reverse), each) for each in SELECTIONS]
+        chunks = [read_stream(log, 1, stream, reverse=reverse) for stream in ("bé", "b-erased")]
+    decoded = [decode_range(pack_rows(found.rows), found, each, reverse)[-1] for found, each in ranges]
+    decoded += [decode_chunk(pack_chunk(each.appends), reverse) for each in chunks]
+
+    assert len({(each.data[1], each.is_gap) for each in log.entries}) == 4
+    assert not any(gc.is_tracked(events[0]) for events in decoded)  # Those of the reference are tracked.
+
+
+@pytest.mark.usefixtures("agreed")
+def test_a_native_read_ends_at_its_cost_limit_even_if_nothing_matches():
+    log = StoredLog(1, 90, sizes=(5,), compacted=1)
+
+    found = read_range(log, 1, 0, Selection(None, "nothing"), Limits(MUCH, MUCH, 20_000))
+
+    assert 0 < found.through < log.index.position(1) // 2

@@ -11,15 +11,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from fake_s3 import ACCESS_KEY, SECRET_KEY, s3_variables, use_only
 from real_cluster import eventually
 
+from rewind_cluster.backups import s3_failures
 from rewind_cluster.backups.errors import RepositoryError
 from rewind_cluster.backups.s3 import S3Repository
 from rewind_node.local.local_cluster import HOST
 from rewind_node.local.parent_death import dying_with_this_process
 
 BUCKET = "backups"
-ACCESS_KEY, SECRET_KEY = "test", "test-secret"
 PORTS = [f"-{server}.port{kind}" for server in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
 
 
@@ -31,12 +32,7 @@ class S3Server(NamedTuple):
 
     def use(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Point this process and its children at the server, and at no other, whatever the machine's settings."""
-        for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
-            monkeypatch.delenv(name)
-        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{HOST}:{self.port}")
-        monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
-        monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
-        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+        use_only(monkeypatch, s3_variables(f"http://{HOST}:{self.port}"))
 
 
 @contextmanager
@@ -77,6 +73,7 @@ def running_s3_server(directory: Path) -> Iterator[S3Server]:
             server = S3Server(process.pid, ports["-s3.port"])
             with pytest.MonkeyPatch.context() as monkeypatch:
                 server.use(monkeypatch)
+                monkeypatch.setattr(s3_failures, "PAUSE_MAX_S", s3_failures.FIRST_PAUSE_S)
                 eventually(lambda: process.poll() is not None or _stores_files(), "the S3 server stores files")
             assert process.poll() is None, log.read_text("utf-8")[-2000:]
             yield server

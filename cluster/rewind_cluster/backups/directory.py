@@ -1,4 +1,4 @@
-"""A repository in a directory. It does not use the local store of `obstore`, because that never syncs."""
+"""A repository in a directory. A file is synced before it gets its name."""
 
 import errno
 import os
@@ -123,7 +123,7 @@ class DirectoryRepository:
                 if _may_be_folder(child):
                     if path.count("/") < DEPTH - 1 and f"{path}/" >= after[: len(path) + 1]:
                         folders.append(f"{path}/")
-                elif path > after and child.is_file():
+                elif path > after and _is_file(child):
                     with suppress(FileNotFoundError):  # Another run may have just pruned it.
                         files.append(StoredFile(path, child.stat().st_size))
         return files, sorted(folders)
@@ -134,7 +134,7 @@ class DirectoryRepository:
                 path = folder + child.name
                 parts = path.split("/")
                 is_in_listed_folder = len(parts) <= DEPTH and not any(map(_is_left_out, parts[:-1]))
-                if child.is_dir(follow_symlinks=len(parts) < DEPTH):
+                if _may_be_folder(child) and (len(parts) < DEPTH or not child.is_symlink()):
                     if child.name != "lost+found":
                         yield from self._hidden_files(f"{path}/")
                 elif child.name.startswith(TEMPORARY_PREFIX):
@@ -181,13 +181,17 @@ def _is_left_out(name: str) -> bool:
 def _may_be_folder(child: os.DirEntry[str]) -> bool:
     try:
         return child.is_dir()
-    except OSError:  # A link whose target is out of reach must not fail the listing of its parent.
-        return True
+    except OSError as error:  # A link whose target is out of reach must not fail the listing of its parent.
+        return error.errno != errno.ELOOP
+
+
+def _is_file(child: os.DirEntry[str]) -> bool:
+    return Path(child).is_file() if child.is_symlink() else child.is_file()  # `Path` tolerates a loop of links.
 
 
 def _may_be_backup_file(child: os.DirEntry[str]) -> bool:
     try:
-        if not child.is_file():
+        if not _is_file(child):
             return False
         with Path(child).open("rb") as file:
             return file.read(len(MAGIC)) == MAGIC

@@ -27,6 +27,8 @@ TAG_BYTES = 16  # Checksums and authentication tags have the same size.
 HEADER_BYTES_MAX = 64 * 1024  # A path and eight cluster IDs take under 1 KiB.
 BLOCK_BYTES_MAX = 24 * 1024 * 1024  # Uncompressed, this fits 1 MiB of entries and then one of the largest size.
 FILE_BYTES_MAX = 64 * 1024 * 1024
+BLOCKS_MAX = 65_536  # This limits the memory for a decoded table. The writer stops far below it.
+RECORD_BYTES_MAX = 4 * 1024 * 1024  # Eight ancestors with the most partitions take under 1 MiB.
 TIME_MAX_US = 253_402_300_799_999_999  # This is the end of the year 9999, the last that a name can hold.
 
 Number = Annotated[int, Meta(ge=0)]
@@ -128,9 +130,9 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
 class Table(msgspec.Struct, frozen=True, array_like=True):
     """The contents of a file. `ends` has the end of each log after this file, indexed by partition."""
 
-    blocks: tuple[Block, ...]
-    ends: tuple[LogEnd, ...]
-    bootstrap_record: bytes  # The packed record includes the cluster's lineage.
+    blocks: Annotated[tuple[Block, ...], Meta(max_length=BLOCKS_MAX)]
+    ends: Annotated[tuple[LogEnd, ...], Meta(max_length=PARTITIONS_MAX + 1)]
+    bootstrap_record: Annotated[bytes, Meta(max_length=RECORD_BYTES_MAX)]  # It includes the cluster's lineage.
 
 
 def unpack_header(path: str, start: bytes) -> tuple[Header, bytes]:

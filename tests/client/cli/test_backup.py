@@ -188,7 +188,7 @@ def test_without_the_extra_the_error_says_what_to_install(backup, repository, mo
 
 
 def test_other_commands_do_not_import_the_extra():
-    program = "import sys, rewind.cli.program; sys.exit(bool({'zstandard', 'obstore'} & sys.modules.keys()))"
+    program = "import sys, rewind.cli.program; sys.exit(bool({'zstandard', 'botocore'} & sys.modules.keys()))"
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 

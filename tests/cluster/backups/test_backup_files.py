@@ -262,7 +262,7 @@ def test_a_key_file_of_the_node_is_a_backup_key(tmp_path: Path):
 
 
 def test_a_missing_library_is_named_with_the_extra(monkeypatch, tmp_path: Path):
-    monkeypatch.setattr(extra, "find_spec", lambda name: None if name == "obstore" else name)
+    monkeypatch.setattr(extra, "find_spec", lambda name: None if name == "zstandard" else name)
 
-    with pytest.raises(MissingExtraError, match=r"need obstore: pip install '\.\[backup\]'"):
+    with pytest.raises(MissingExtraError, match=r"need zstandard: pip install '\.\[backup\]'"):
         open_repository(str(tmp_path))

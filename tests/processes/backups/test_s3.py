@@ -2,13 +2,14 @@
 
 import ipaddress
 import socket
-from datetime import timedelta
 
 import psutil
 import pytest
 
 from rewind_cluster.backups import s3 as s3_module
+from rewind_cluster.backups import s3_failures
 from rewind_cluster.backups.errors import MissingFileError, RepositoryError
+from rewind_cluster.backups.s3_settings import S3Settings
 from rewind_cluster.backups.urls import open_repository
 
 pytestmark = pytest.mark.processes
@@ -51,9 +52,27 @@ def test_a_deleted_file_is_missing_and_can_be_deleted_again(s3):
     repository.delete("a/1/x")
     repository.delete("a/1/x")
 
-    assert repository.list_files() == []
+    assert repository.list_files() == repository.hidden_files() == []
     with pytest.raises(MissingFileError):
         repository.read("a/1/x", 0, 1)
+
+
+@pytest.mark.usefixtures("s3")
+def test_a_file_deleted_under_object_lock_is_hidden_until_its_delete_marker_is_removed():
+    client, repository = S3Settings("locked").client(60, 60), open_repository("s3://locked/p")
+    lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}
+    client.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    client.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration=lock)
+    for path in ("a/1/x", "a/2/x"):
+        repository.write(path, b"x")
+
+    repository.delete("a/1/x")
+
+    assert repository.list_files() == [("a/2/x", 1)]
+    assert ([file.path for file in repository.hidden_files("a")], repository.hidden_files("a/2")) == (["a/1/x"], [])
+    (marker,) = client.list_object_versions(Bucket="locked")["DeleteMarkers"]
+    client.delete_object(Bucket="locked", Key=marker["Key"], VersionId=marker["VersionId"])
+    assert (repository.read("a/1/x", 0, 9), repository.hidden_files()) == (b"x", [])
 
 
 def errors_of(url):
@@ -71,7 +90,6 @@ def errors_of(url):
     [
         ("AWS_SECRET_ACCESS_KEY", "wrong-secret", "SignatureDoesNotMatch"),
         ("AWS_ACCESS_KEY_ID", "nobody", "InvalidAccessKeyId"),
-        ("AWS_ALLOW_HTTP", "false", "set AWS_ALLOW_HTTP"),
     ],
 )
 def test_wrong_settings_are_named_in_one_line(s3, monkeypatch, variable, value, cause):
@@ -89,8 +107,9 @@ def test_a_missing_bucket_is_no_missing_file():
 
 @pytest.mark.parametrize(("listens", "cause"), [(False, "refused"), (True, "timed out")])
 def test_a_server_that_does_not_answer_ends_the_request(s3, monkeypatch, listens, cause):
-    monkeypatch.setattr(s3_module, "SILENCE_TIMEOUT", timedelta(milliseconds=200))
-    monkeypatch.setattr(s3_module, "RETRIES_MAX", 1)
+    monkeypatch.setattr(s3_module, "SILENCE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(s3_failures, "RETRY_FOR_S", 0)
+    monkeypatch.setattr(s3_failures, "CONNECT_FOR_S", 0)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         if listens:

@@ -6,8 +6,9 @@
 # /var/lib/rewind that user 10001 may write to. compose.yaml, beside this file, starts three nodes.
 
 FROM debian:12-slim AS python
+# S3 and `rewind group push` need the certificates for HTTPS.
 RUN apt-get update -q \
-    && apt-get install -q -y --no-install-recommends python3 \
+    && apt-get install -q -y --no-install-recommends ca-certificates python3 \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/*
 

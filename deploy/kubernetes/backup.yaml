@@ -1,6 +1,5 @@
 # A backup every five minutes, and a weekly verification, for the cluster of rewind.yaml. Write the bucket's variables,
-# such as AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, into ~/s3.env, and set `image:` and the repository
-# below, twice each. Then, in this folder:
+# which ../S3.md lists, into ~/s3.env, and set `image:` and the repository below, twice each. Then, in this folder:
 #
 #     rewind-node key ~/backup.key
 #     kubectl exec rewind-0 -- rewind user add backup --backup
@@ -10,7 +9,9 @@
 #     kubectl create secret generic rewind-s3 --from-env-file ~/s3.env
 #     kubectl apply --filename backup.yaml
 #     kubectl create job first-backup --from cronjob/rewind-backup
+#     kubectl exec rewind-0 -- rewind settings backup-max-age 1h
 #
+# With that setting, the status and an alert say if no backup ever succeeds.
 # Keep copies of backup.key, backup.rewind, s3.env and cluster.key outside Kubernetes: ../RESTORE.md needs them.
 apiVersion: batch/v1
 kind: CronJob
@@ -19,13 +20,17 @@ metadata:
   labels: {app.kubernetes.io/name: rewind-backup}
 spec:
   schedule: "*/5 * * * *"
-  # A full backup may take hours, so there is no time limit, and the runs that fall due meanwhile are skipped.
+  # The runs that fall due during a full backup are skipped.
   concurrencyPolicy: Forbid
   startingDeadlineSeconds: 300
   jobTemplate:
     spec:
       # The next run is the retry.
       backoffLimit: 0
+      # Without a limit, a pod that cannot start, as with a wrong image, would block all later runs. To end it sooner,
+      # delete its job. The next run resumes a full backup, but the verification of a chain before pruning starts over,
+      # so raise the limit if `rewind backup verify` takes over half of it.
+      activeDeadlineSeconds: 3600
       template:
         metadata:
           # Not the nodes' label, which their service and their disruption budget select.
@@ -72,8 +77,10 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      # The job fails if it finds damage, and a retry would only read every byte again.
-      backoffLimit: 0
+      # The next run is a week away, so an eviction or an outage gets one retry. Damage fails both attempts.
+      backoffLimit: 1
+      # A pod that cannot start must not block next week's run.
+      activeDeadlineSeconds: 518400
       template:
         metadata:
           labels: {app.kubernetes.io/name: rewind-backup}

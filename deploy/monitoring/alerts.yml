@@ -67,12 +67,19 @@ groups:
           summary: "event timestamps are far ahead of the clock of {{ $labels.instance }}: check the time source"
 
       - alert: RewindBackupOld
-        # The metric is absent before the first backup. The setting `backup-max-age` covers that case.
         expr: min by (job) (rewind_backup_age_seconds) > 3600
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "the last backup of {{ $labels.job }} is over an hour old: check the log of `rewind backup run`"
+
+      - alert: RewindBackupMissing
+        # The age is absent before the first backup. The setting `backup-max-age` says that one is wanted.
+        expr: max by (job) (rewind_backup_max_age_seconds) unless on(job) rewind_backup_age_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "no backup of {{ $labels.job }} has ever succeeded: check the log of `rewind backup run`"
 
       - alert: RewindDeletionOverdue
         # This is a day more than the default of `defrag-every`. Change it with that setting.

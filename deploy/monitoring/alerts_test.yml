@@ -195,6 +195,22 @@ tests:
             exp_annotations: {summary: "the last backup of rewind is over an hour old: check the log of `rewind backup run`"}
       - {alertname: RewindBackupOld, eval_time: 75m, exp_alerts: []}
 
+  - name: a cluster that wants a backup fires an alert until any node knows of one, and another cluster fires none
+    interval: 1m
+    input_series:
+      - {series: 'rewind_backup_max_age_seconds{job="rewind", instance="a"}', values: "3600x80"}
+      - {series: 'rewind_backup_max_age_seconds{job="rewind", instance="b"}', values: "3600x80"}
+      - {series: 'rewind_backup_age_seconds{job="rewind", instance="b"}', values: "_x70 0+60x10"}
+      - {series: 'up{job="rewind-test", instance="c"}', values: "1x80"}
+    alert_rule_test:
+      - {alertname: RewindBackupMissing, eval_time: 59m, exp_alerts: []}
+      - alertname: RewindBackupMissing
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind}
+            exp_annotations: {summary: "no backup of rewind has ever succeeded: check the log of `rewind backup run`"}
+      - {alertname: RewindBackupMissing, eval_time: 75m, exp_alerts: []}
+
   - name: an overdue deletion fires one alert for the cluster, and one that waits for the weekly run fires none
     interval: 1m
     input_series:

@@ -5,23 +5,50 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from fake_s3 import ACCESS_KEY, SECRET_KEY, s3_variables, use_only
 from real_cluster import eventually
 
-from rewind_cluster.backups import s3_failures
-from rewind_cluster.backups.errors import RepositoryError
-from rewind_cluster.backups.s3 import S3Repository
 from rewind_node.local.local_cluster import HOST
 from rewind_node.local.parent_death import dying_with_this_process
 
 BUCKET = "backups"
+ACCESS_KEY, SECRET_KEY = "test", "test-secret"
 PORTS = [f"-{server}.port{kind}" for server in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+# This program makes SeaweedFS create the bucket.
+FIRST_WRITE = f"""
+from rewind_cluster.backups import s3, s3_failures
+s3_failures.PAUSE_MAX_S = s3_failures.FIRST_PAUSE_S
+s3.S3Repository("s3://{BUCKET}").write("ready", b"x" * 100_000)
+"""
+
+
+def s3_variables(endpoint: str) -> dict[str, str]:
+    """Return variables that lead a client to one server, and to no other source of settings or credentials."""
+    return {
+        "AWS_ENDPOINT_URL": endpoint,
+        "AWS_ALLOW_HTTP": "true",
+        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "BOTO_CONFIG": os.devnull,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT": endpoint,
+    }
+
+
+def use_only(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]) -> None:
+    """Replace the machine's settings for S3 and for proxies."""
+    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
 
 
 class S3Server(NamedTuple):
@@ -36,8 +63,8 @@ class S3Server(NamedTuple):
 
 
 @contextmanager
-def running_s3_server(directory: Path) -> Iterator[S3Server]:
-    """Start a server with its data in a directory, and wait until it stores files."""
+def running_s3_server(directory: Path, on_network: Sequence[str] = ()) -> Iterator[S3Server]:
+    """Start a server, and wait until it stores files. `on_network` is a command that enters a network namespace."""
     program = shutil.which("weed")
     assert program, "these tests need SeaweedFS's `weed` on the PATH: see tests/README.md"
     credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
@@ -45,6 +72,7 @@ def running_s3_server(directory: Path) -> Iterator[S3Server]:
     (directory / "s3.json").write_text(json.dumps({"identities": [identity]}), encoding="utf-8")
     ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
     command = [
+        *on_network,
         *(program, "server", "-dir=.", f"-ip={HOST}", f"-ip.bind={HOST}", "-master.telemetry=false"),
         *(
             "-master.volumeSizeLimitMB=1024",
@@ -73,22 +101,14 @@ def running_s3_server(directory: Path) -> Iterator[S3Server]:
             server = S3Server(process.pid, ports["-s3.port"])
             with pytest.MonkeyPatch.context() as monkeypatch:
                 server.use(monkeypatch)
-                monkeypatch.setattr(s3_failures, "PAUSE_MAX_S", s3_failures.FIRST_PAUSE_S)
-                eventually(lambda: process.poll() is not None or _stores_files(), "the S3 server stores files")
+                write = [*on_network, sys.executable, "-c", FIRST_WRITE]
+                eventually(lambda: process.poll() is not None or not subprocess.call(write), "S3 stores files")
             assert process.poll() is None, log.read_text("utf-8")[-2000:]
             yield server
         finally:
             process.kill()
             for flag, port in ports.items():  # it makes these sockets whatever TMPDIR says
                 Path(f"/tmp/seaweedfs{flag.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)  # noqa: S108
-
-
-def _stores_files() -> bool:
-    """Write a file, which makes SeaweedFS create the bucket."""
-    with suppress(RepositoryError):
-        S3Repository(f"s3://{BUCKET}").write("ready", b"x" * 100_000)
-        return True
-    return False
 
 
 def _free_ports(count: int) -> list[int]:

@@ -178,6 +178,9 @@ class Metrics:
     backup_age: int | None = field(
         default=None, metadata=_gauge("backup_age_seconds", "Age of the newest recovery point; absent without one.")
     )
+    backup_max_age: int | None = field(
+        default=None, metadata=_gauge("backup_max_age_seconds", "The setting backup-max-age; absent unless it is set.")
+    )
     deletion_waiting: int = field(
         default=0, metadata=_gauge("deletion_waiting_seconds", "Age of the oldest deletion whose data is not gone.")
     )

@@ -67,7 +67,7 @@ class Container:
     """A container on a network, which runs commands, and one service in the background."""
 
     def __init__(self, on_network: Sequence[str], entry: Sequence[str], root: Path) -> None:
-        self._on_network = on_network
+        self.on_network = on_network
         self._entry = [*on_network, *entry]
         self.root = root
         self._service: subprocess.Popen[bytes] | None = None
@@ -82,7 +82,7 @@ class Container:
 
     def get(self, url: str) -> str:
         """Return what HTTP answers at an IP address, asked from here. It must be a success."""
-        return run(*self._on_network, sys.executable, "-S", "-c", GET, url)
+        return run(*self.on_network, sys.executable, "-S", "-c", GET, url)
 
     def wait_for(self, words: str, command: str) -> None:
         """Run a command until it prints some words."""

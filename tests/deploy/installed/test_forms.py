@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import threading
@@ -58,6 +59,17 @@ def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> N
     run("systemd-analyze", "verify", "--recursive-errors=no", tmp_path / name)  # so, a warning about it is an error
 
 
+@pytest.mark.parametrize(
+    "name", sorted(file.name for file in UNIT.parent.iterdir() if file.suffix in (".service", ".timer"))
+)
+def test_enabling_a_unit_makes_it_or_its_timer_start_at_boot(tmp_path: Path, name: str) -> None:
+    units = shutil.copytree(UNIT.parent, tmp_path / "etc/systemd/system")
+
+    run("systemctl", f"--root={tmp_path}", "enable", name)
+
+    assert [link.stem for link in units.glob("*.target.wants/*")] == [Path(name).stem]
+
+
 @pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT, GATEWAY_UNIT], ids=["node", "backup", "gateway"])
 def test_the_unit_s_exposure_is_at_most_2_of_10(unit: Path) -> None:
     run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
@@ -94,12 +106,12 @@ def test_kubernetes_knows_every_field_of_the_gateway_whose_pods_are_not_taken_fo
     assert (gateway["image"], gateway["securityContext"]) == (node["image"], node["securityContext"])
 
 
-def test_backup_pods_do_not_overlap_have_no_time_limit_and_are_not_taken_for_nodes() -> None:
+def test_backup_pods_do_not_overlap_cannot_block_later_runs_and_are_not_taken_for_nodes() -> None:
     jobs = documents(MANIFEST.with_name("backup.yaml"))
 
     for job in (each["spec"] for each in jobs):
         assert job["concurrencyPolicy"] == "Forbid"
-        assert "activeDeadlineSeconds" not in str(job)
+        assert job["jobTemplate"]["spec"]["activeDeadlineSeconds"] < 7 * 86400
         labels = job["jobTemplate"]["spec"]["template"]["metadata"]["labels"]
         assert not resource("Service")["spec"]["selector"].items() <= labels.items()
     assert len(jobs) == 2

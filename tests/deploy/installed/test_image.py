@@ -5,6 +5,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trustme
@@ -22,9 +23,12 @@ from deploy_files import (
 )
 from fake_kubernetes import documents
 from real_cluster import WAIT_MAX_S
+from s3_server import BUCKET, running_s3_server, s3_variables
 
 IMAGE = "rewind"
 IMAGE_MB_MAX = 250
+BACKUP_MANIFEST = MANIFEST.with_name("backup.yaml")
+COUNT_AUTHORITIES = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
 APPEND = "rewind --timeout 60 append greetings --type Said --data"
 
 
@@ -59,24 +63,14 @@ def executed(path: Path, engine: str) -> list[str]:
 
 
 @pytest.mark.usefixtures("default_command")
-def test_the_image_is_small_has_no_tools_and_is_not_root(buildah: Buildah) -> None:
+def test_the_image_is_small_has_certificates_but_no_tools_and_is_not_root(buildah: Buildah) -> None:
     with site_of(buildah, ["n1"]) as site:
         container = site.container(IMAGE, "n1")
 
         assert container.shell("id -u") == "10001\n"
         assert container.shell("which gcc pip || true", "find /opt/rewind -writable") == ""
+        assert int(container.run("python", "-c", COUNT_AUTHORITIES)) > 0
         assert int(run("du", "-sm", container.root).split()[0]) < IMAGE_MB_MAX
-
-
-@pytest.mark.usefixtures("default_command")
-def test_the_image_has_the_libraries_for_backups(buildah: Buildah) -> None:
-    with site_of(buildah, ["n1"]) as site:
-        container = confined(site, "n1", {})
-
-        container.run("python", "-c", "import rewind_cluster.backups.s3")
-        said = container.shell("mkdir empty", "rewind-node restore empty 2>&1 || true")
-
-    assert "empty holds no backup" in said
 
 
 def test_a_container_without_a_key_does_not_serve(buildah: Buildah, default_command: list[str]) -> None:
@@ -124,6 +118,24 @@ def test_three_containers_bootstrap_a_cluster_lose_one_and_get_it_back(
     assert [json.loads(line)["data"] for line in read.splitlines()] == ["hello", "without n3", "with n3"]
 
 
+def store_secrets(folder: Path, secrets: Mapping[str, bytes], spec: Any) -> None:
+    """Write files with the owner and the mode that Kubernetes gives the secrets of a pod."""
+    for name, content in secrets.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).parent.chmod(0o755)
+        (folder / name).write_bytes(content)
+        os.chown(folder / name, 0, spec["securityContext"]["fsGroup"])
+        (folder / name).chmod(spec["volumes"][0]["secret"]["defaultMode"])
+
+
+def volumes_of(container: Any, folder: Path) -> list[str]:
+    """Return the mounts of a manifest's container, with each volume in a subfolder of its name."""
+    return [
+        f"{folder / each['name']}:{each['mountPath']}:{'ro' if each.get('readOnly') else 'rw'}"
+        for each in container["volumeMounts"]
+    ]
+
+
 def check_gateway_pod(site: Site, node: Container, folder: Path) -> None:
     """Start a pod of the gateway with the secrets that its file asks for, and read through it from a node's pod."""
     spec = documents(GATEWAY_MANIFEST)[-1]["spec"]["template"]["spec"]
@@ -136,14 +148,8 @@ def check_gateway_pod(site: Site, node: Container, folder: Path) -> None:
         "tls/tls.crt": issued.cert_chain_pems[0].bytes(),
         "tls/tls.key": issued.private_key_pem.bytes(),
     }
-    for name, content in secrets.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).parent.chmod(0o755)
-        (folder / name).write_bytes(content)
-        os.chown(folder / name, 0, spec["securityContext"]["fsGroup"])
-        (folder / name).chmod(spec["volumes"][0]["secret"]["defaultMode"])
-    volumes = (f"{folder / each['name']}:{each['mountPath']}:ro" for each in gateway["volumeMounts"])
-    confined(site, "rewind-gateway", {}, *volumes).start(*gateway["command"])
+    store_secrets(folder, secrets, spec)
+    confined(site, "rewind-gateway", {}, *volumes_of(gateway, folder)).start(*gateway["command"])
 
     (node.root / "tmp/authority.crt").write_bytes(authority.cert_pem.bytes())
     (node.root / "tmp/authority.crt").chmod(0o644)
@@ -188,3 +194,53 @@ def test_pods_bootstrap_a_cluster_answer_their_probes_and_admit_a_fourth(
 
         fourth.start(*default_command)
         first.wait_for(f"{hosts['rewind-3']}:{ports['clients']}", "rewind --json status")
+
+
+def test_pods_back_up_to_s3_verify_and_restore_a_lost_volume(
+    buildah: Buildah, default_command: list[str], tmp_path: Path
+) -> None:
+    """All containers have the one node's address, so that they share the loopback device with the S3 server."""
+    host, url, spec = (
+        "rewind-0.rewind.shop.svc",
+        f"s3://{BUCKET}/shop",
+        resource("StatefulSet")["spec"]["template"]["spec"],
+    )
+    backup, verify = (job["spec"]["jobTemplate"]["spec"]["template"]["spec"] for job in documents(BACKUP_MANIFEST))
+    (restore,) = parsed(MANIFEST.with_name("restore.yaml"))["spec"]["template"]["spec"]["initContainers"]
+    add_user, print_file, expect_backups = executed(BACKUP_MANIFEST, "kubectl exec rewind-0 -- ")
+    alone = {"REWIND_SEEDS": f"{host}:7071", "REWIND_SERVERS": f"{host}:7070", "REWIND_REPLICATION_FACTOR": "1"}
+    of_node, filled_in = pod_variables("rewind-0", "shop") | alone, {"s3://BUCKET/PREFIX": url}
+    for name in ("data", "key", "tmp", "s3"):
+        (tmp_path / name).mkdir()
+        os.chown(tmp_path / name, 0, spec["securityContext"]["fsGroup"])
+        (tmp_path / name).chmod(0o2775)
+
+    with site_of(buildah, [host]) as site:
+        node = confined(site, host, of_node, *volumes_of(spec["containers"][0], tmp_path))
+        for path in ("key/cluster.key", "backup-key/backup.key"):
+            key = node.shell("rewind-node key new.key >&2", "cat new.key", "rm new.key")
+            store_secrets(tmp_path, {path: key.encode()}, spec)
+        node.start(*default_command)
+        node.shell(f"{APPEND} 1", add_user, expect_backups)
+        store_secrets(tmp_path, {"backup-user/backup.rewind": node.shell(print_file).encode()}, backup)
+        events = node.shell("rewind --json read greetings")
+
+        with running_s3_server(tmp_path / "s3", node.on_network) as server:
+
+            def run_pod(container: Any, *options: str) -> str:
+                variables = {each["name"]: each.get("value") for each in container["env"]}
+                if container is restore:
+                    variables = {name: of_node.get(name, value) for name, value in variables.items()}
+                variables |= s3_variables(f"http://127.0.0.1:{server.port}")
+                program, *words = (filled_in.get(word, word) for word in container["command"])
+                return confined(site, host, variables, *volumes_of(container, tmp_path)).run(program, *options, *words)
+
+            point = json.loads(run_pod(backup["containers"][0], "--json"))
+            run_pod(verify["containers"][0])
+            node.kill()
+            node.shell('rm -r "$REWIND_DATA_DIR"')
+            filled_in |= {"CLUSTER-ID": point["cluster_id"], "UNTIL-TIME": point["until"]}
+            run_pod(restore)
+        node.start(*default_command)
+
+        assert node.shell("rewind --timeout 60 --json read greetings") == events != ""

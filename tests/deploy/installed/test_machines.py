@@ -36,6 +36,7 @@ CLONE = (f"--volume={ROOT}:/clone:ro", "--workingdir=/clone")
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
 BACKUPS = "/mnt/backups"
 BACKUP_AGE = "rewind_backup_age_seconds"
+BACKUP_MAX_AGE = "rewind_backup_max_age_seconds"
 CONSUMER = """
 import rewind
 with rewind.connect("rewind://b.example:7070?credentials=/root/cluster.key", timeout=60) as store:
@@ -125,7 +126,7 @@ def test_each_series_that_an_alert_queries_exists(machines: Machines) -> None:
     selectors = set(re.findall(r"\b(?:up|rewind_\w+)\b(?:{.*?})?", " ".join(alert_rules().values())))
 
     assert len(selectors) > 10
-    for selector in selectors - {BACKUP_AGE}:  # That series appears with the first backup, and is checked there.
+    for selector in selectors - {BACKUP_AGE, BACKUP_MAX_AGE}:  # These appear with backups, and are checked there.
         machines.wait_answered(selector)
 
 
@@ -204,12 +205,14 @@ def test_the_gateway_unit_serves_a_caller_and_keeps_to_its_confinement(machines:
 def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_as_the_page_says(
     machines: Machines,
 ) -> None:
-    (install,), operator = commands(BACKUP_UNIT), machines.prometheus
+    (install, expect_backups), operator = commands(BACKUP_UNIT), machines.prometheus
     words = partial(unit_words, unit=BACKUP_UNIT)
     (user,), (variables,), (mask,) = words("User"), words("EnvironmentFile"), words("UMask")
     operator.shell(*before_systemctl(install), f"chown {user} {BACKUPS}", f"echo REPOSITORY={BACKUPS} >> {variables}")
     machines.wait_well()
     events = operator.shell(f"{AS_OPERATOR}rewind --json read order-1")
+    operator.shell(*expect_backups)
+    machines.wait_answered(alert_rules()["RewindBackupMissing"])
 
     operator.shell(
         f"set -a; {' '.join(words('Environment'))}; . {variables}; umask {mask}; cd /",

@@ -203,6 +203,7 @@ def test_backup_max_age_needs_attention_without_a_backup_and_with_an_old_one(clu
 
     assert without == ["there is no backup, and backup-max-age asks for one: run: rewind backup run URL"]
     assert fresh == []
+    assert host.state.metrics.snapshot()["gauges"]["rewind_backup_max_age_seconds"] == 2
     assert status(host.state)["attention"] == [
         "the last backup is 3 s old, over backup-max-age: check the log of `rewind backup run`"
     ]

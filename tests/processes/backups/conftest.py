@@ -1,10 +1,14 @@
 """Repositories for the tests of backup and restore with real processes."""
 
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 from s3_server import BUCKET, S3Server, running_s3_server
+
+sys.path.insert(0, str(Path(__file__).parent))
 
 
 @pytest.fixture(scope="module")

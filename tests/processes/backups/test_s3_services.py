@@ -12,7 +12,8 @@ from unittest.mock import patch
 import botocore.session
 import pytest
 import trustme
-from fake_s3 import refusal, running_fake_s3, s3_variables, use_only
+from fake_s3 import refusal, running_fake_s3
+from s3_server import s3_variables, use_only
 
 from rewind_cluster.backups import s3_failures
 from rewind_cluster.backups.errors import MissingFileError, RepositoryError, RepositoryFullError, UnreadableFileError

@@ -1,6 +1,5 @@
 """An S3 server in a thread, for the answers that the real server of the tests cannot be made to give."""
 
-import os
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -8,34 +7,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-import pytest
-
 Answer = tuple[int, bytes, dict[str, str]]
-ACCESS_KEY, SECRET_KEY = "test", "test-secret"
 PAGE_FILES = 2
-
-
-def s3_variables(endpoint: str) -> dict[str, str]:
-    """Return variables that lead a client to one server, and to no other source of settings or credentials."""
-    return {
-        "AWS_ENDPOINT_URL": endpoint,
-        "AWS_ALLOW_HTTP": "true",
-        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
-        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
-        "AWS_CONFIG_FILE": os.devnull,
-        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-        "BOTO_CONFIG": os.devnull,
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "AWS_EC2_METADATA_SERVICE_ENDPOINT": endpoint,
-    }
-
-
-def use_only(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]) -> None:
-    """Replace the machine's settings for S3 and for proxies."""
-    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
-        monkeypatch.delenv(name)
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
 
 
 def refusal(status: int, code: str, message: str = "Refused.") -> Answer:

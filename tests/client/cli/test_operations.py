@@ -138,6 +138,13 @@ def test_each_command_asks_for_what_was_typed(
     assert (asked.verb, asked.arguments, asked.dry_run) == (verb, arguments, False)
 
 
+def test_one_setting_is_printed_as_it_can_be_set_again(run: Run, operated: Operated) -> None:
+    operated.cluster.status = lambda: operated.status() | {"settings": {"defrag-every": "7d", "replicas": "3"}}
+
+    assert run("settings", "defrag-every") == (0, "7d\n", "")
+    assert run("settings", "defrag").code == 2
+
+
 def test_a_refusal_is_one_line_that_says_what_is_missing(run: Run, operated: Operated) -> None:
     operated.refusal = "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first"
 

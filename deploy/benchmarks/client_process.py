@@ -53,7 +53,7 @@ async def _serve_tasks(clients: Sequence[Client], lines: Lines) -> None:
     while True:
         task = parse_task(await lines.get())
         if isinstance(task, FillTask):
-            await asyncio.wait_for(commands.fill(task.events), ANSWER_TIMEOUT_S)
+            await asyncio.wait_for(commands.fill(task), LOAD_MAX_S)
             send_ready()
         elif isinstance(task, ReadTask):
             send_outcome(await _read(clients[0], task))

@@ -18,18 +18,26 @@ from programs import exit_on_error, rotated, say
 from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import PostgresqlServers
 from stores.redis_servers import RedisServers
-from stores.rewind_servers import BaselineServers, RewindServers
+from stores.rewind_servers import BaselineServers, RewindServers, ThreePartitionServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
 from tables import OUTPUT, conditions, publish
-from workloads import WORKLOADS, Figures, Sizes, measure
+from workloads import READ_BATCHED, WORKLOADS, Figures, Sizes, measure
 
 from rewind.bench.machine import sample_machine_load
 from rewind.errors import RewindError
 
 STORES: dict[str, type[Servers]] = {
     made.name: made
-    for made in (RewindServers, SyncingNatsServers, NatsServers, UmadbServers, PostgresqlServers, RedisServers)
+    for made in (
+        RewindServers,
+        ThreePartitionServers,
+        SyncingNatsServers,
+        NatsServers,
+        UmadbServers,
+        PostgresqlServers,
+        RedisServers,
+    )
 }
 WORKLOAD_NAMES = [workload.name for workload in WORKLOADS]
 DIRECTORY_MODE = 0o711  # so that servers that run as another user can reach their directory below it
@@ -46,7 +54,7 @@ def _names(known: Collection[str], _context: click.Context, _parameter: click.Pa
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, help="How often each store is measured.")
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=1.0, help="How long each workload runs.")
 @click.option("--warm-up", type=click.FloatRange(0, 600), default=0.15, help="Seconds of a light load before each.")
-@click.option("--events", type=click.IntRange(1), default=100_000, help="How many events are read back.")
+@click.option("--events", type=click.IntRange(1), default=30_000, help="How many events are read back.")
 @click.option("--event-bytes", type=click.IntRange(1, 1 << 20), default=256, help="Bytes of each event.")
 @click.option("--stores", callback=partial(_names, STORES), default=",".join(STORES), metavar="NAME,…")
 @click.option(
@@ -98,7 +106,7 @@ def compare(
         for name in rotated(list(found), number):
             say(f"round {number + 1} of {rounds}: {stores[name].facts.title}")
             try:
-                found[name].append(measure_once(makers[name](), sizes, workloads))
+                found[name].append(measure_round(makers[name], sizes, workloads))
             except RewindError as error:
                 if name == OURS:
                     raise
@@ -106,6 +114,15 @@ def compare(
                 del found[name]
                 say(f"  {left_out[name]}")
     return Results({name: store.facts for name, store in stores.items()}, versions, found, left_out)
+
+
+def measure_round(make: Callable[[], Servers], sizes: Sizes, workloads: Collection[str]) -> Figures:
+    """Measure a store. Both reads begin at its first event, so the second gets new servers."""
+    apart = {READ_BATCHED.name}.intersection(workloads)
+    found: Figures = {}
+    for names in filter(None, (set(workloads) - apart, apart)):
+        found |= measure_once(make(), sizes, names)
+    return found
 
 
 def measure_once(servers: Servers, sizes: Sizes, workloads: Collection[str]) -> Figures:

@@ -14,10 +14,15 @@ from workloads import (
     DEEP_BATCHES,
     FAILOVER,
     FALLS_BEHIND,
+    FIVE_GROUPS,
+    FOLLOWED_COMMAND,
+    LONG_COMMAND,
     ONE,
     RATES,
     READ,
+    READ_BATCHED,
     SINGLES,
+    SUBSCRIBED,
     Figures,
     Workload,
 )
@@ -45,7 +50,17 @@ THROUGHPUT = (
     Measure("pipelined appends a second, 512 in flight", SINGLES, "appends a second"),
     Measure("events a second in appends of 100, 32 in flight", BATCHES, "append events a second"),
     Measure("events a second in appends of 100, 512 in flight", DEEP_BATCHES, "append events a second"),
-    Measure("events read a second", READ, "read events a second"),
+    Measure("events read a second, appended one at a time", READ, "read events a second"),
+    Measure("events read a second, appended in batches", READ_BATCHED, "read events a second"),
+    Measure("commands a second on 500 events", LONG_COMMAND, "commands a second"),
+    Measure("commands a second beside a subscription and a group", FOLLOWED_COMMAND, "commands a second"),
+)
+WITH_READERS = (
+    Measure("at 1,000 a second beside a subscription, median ms", SUBSCRIBED, P50),
+    Measure("delivery to that subscription, median ms", SUBSCRIBED, "delivery p50, ms"),
+    Measure("at 200 a second beside five groups, median ms", FIVE_GROUPS, P50),
+    Measure("at 200 a second beside five groups, p99 ms", FIVE_GROUPS, P99),
+    Measure("delivery to those groups, median ms", FIVE_GROUPS, "delivery p50, ms"),
 )
 MEDIANS = (
     Measure("one at a time, median ms", ONE, P50),
@@ -65,7 +80,7 @@ COSTS = tuple(
     )
     for who in ("servers", "clients")
 )
-DRAWN = (*THROUGHPUT[:3], THROUGHPUT[-1], MEDIANS[1], MEDIANS[3])
+DRAWN = (*THROUGHPUT[:3], THROUGHPUT[5], MEDIANS[1], MEDIANS[3])
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +107,8 @@ def tables_of(results: Results) -> dict[str, Table]:
     """Return the tables, by the names of their markers."""
     return {
         "throughput": _figures(results, THROUGHPUT),
-        "latency": _figures(results, (*MEDIANS, *TAILS, *FAILOVERS)),
-        "ratios": _ratios(results, (*THROUGHPUT, *MEDIANS, *FAILOVERS)),
+        "latency": _figures(results, (*MEDIANS, *TAILS, *WITH_READERS, *FAILOVERS)),
+        "ratios": _ratios(results, (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)),
         "cpu": _figures(results, COSTS),
         "stores": [
             ["", "version", "how it ran", "acknowledged means", "not promised"],

@@ -124,7 +124,7 @@ def compare(partitions: int, measure: Callable[[bool], Figures], rounds: int) ->
 
 @click.command()
 @click.option("--partitions", default="16,64", callback=partial(numbers, 1, PARTITIONS_MAX), show_default=True)
-@click.option("--events", default=500_000, type=click.IntRange(1), show_default=True, help="Events to read.")
+@click.option("--events", default=50_000, type=click.IntRange(1), show_default=True, help="Events to read.")
 @click.option("--rounds", default=3, type=click.IntRange(1), show_default=True)
 @click.option("--rate", default=1000, type=click.IntRange(1), show_default=True, help="Live events a second.")
 @click.option("--seconds", default=5.0, type=click.FloatRange(0.1), show_default=True, help="Of each live measurement.")

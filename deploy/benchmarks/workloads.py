@@ -18,21 +18,23 @@ from stores.system import Servers
 import rewind.bench
 from rewind.bench.figures import MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, Fleet
+from rewind.bench.live_readers import MODULE as READER_MODULE
+from rewind.bench.live_readers import live_readers
 from rewind.bench.machine import cpu_seconds
 from rewind.bench.nodes import Usage
-from rewind.bench.plan import ENDLESS, ENDLESS_S, new_tag
-from rewind.bench.tasks import AppendTask, CommandTask, EventSpec, FillTask, Pace, ReadTask, Task
+from rewind.bench.plan import ENDLESS, ENDLESS_S, TIMEOUT_DEFAULT_S, WRITERS, Readers, new_tag
+from rewind.bench.tasks import HISTORY, AppendTask, ClientSpec, CommandTask, EventSpec, FillTask, Pace, ReadTask, Task
 
-CLIENT_PROGRAM = Path(__file__).with_name("client_process.py")
-# Runs it with any installation's client library, but always with this checkout's driver.
+# Runs the module in its argument with any installation's client library, but always with this checkout's driver.
 LAUNCHER = (
     "import runpy, sys, rewind.bench; "
-    f"rewind.bench.__path__ = {list(rewind.bench.__path__)!r}; sys.path.insert(0, {str(CLIENT_PROGRAM.parent)!r}); "
-    f"runpy.run_path({str(CLIENT_PROGRAM)!r}, run_name='__main__')"
+    f"rewind.bench.__path__ = {list(rewind.bench.__path__)!r}; sys.path.insert(0, {str(Path(__file__).parent)!r}); "
+    "runpy.run_module(sys.argv[1], run_name='__main__')"
 )
 LEAD_S = 0.03  # from handing out tasks to their start: the processes are idle and wait for them
 SETTLE_S = 0.15  # between workloads, so that one does not pay for the background work of the one before
-COMMAND_STREAMS = 128  # of each client process
+COMMAND_EVENTS = 2560  # Each client process fills streams with this many, and at least one stream for each connection.
+READERS_WARM_UP_S = 1.0  # A group needs this long to claim its partitions.
 CONNECTIONS_WARM_UPS = 6  # each new connection has to reach every partition once
 KILL_AFTER_S = 0.3
 BEHIND_S = 0.25  # a store that needs this long to finish after the last append was due does not keep the rate
@@ -53,7 +55,10 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A load. `in_flight` and `connections` are those of each client process; `rate` is the total a second."""
+    """A load. `in_flight` and `connections` are those of each client process; `rate` is the total a second.
+
+    With a `history`, it consists of commands that read so many events.
+    """
 
     name: str
     clients: int
@@ -61,19 +66,41 @@ class Workload:
     batch: int = 1
     connections: int = 1
     rate: float | None = None
+    history: int = 0
+    readers: Readers | None = None
 
 
-READ = Workload("read", 1, 16, 100)  # these numbers are for appending what is read
+READ = Workload("read", 1, WRITERS)  # these numbers are for appending what is read
+READ_BATCHED = Workload("read-batched", 1, 16, 100)
 ONE = Workload("one", 1, 1)
 RATES = tuple(Workload(f"rate-{rate}", 2, 1024, rate=rate) for rate in (200, 1000, 5000, 15_000))
 CONNECTIONS = Workload("connections", 2, 16, connections=16)
-COMMAND = replace(CONNECTIONS, name="command")
+COMMAND = replace(CONNECTIONS, name="command", history=HISTORY)
+LONG_COMMAND = replace(COMMAND, name="command-500", history=500)
+FOLLOWED_COMMAND = replace(COMMAND, name="command-followed", readers=Readers(subscriptions=1, groups=1))
+SUBSCRIBED = replace(RATES[1], name="subscription", readers=Readers(subscriptions=1))
+FIVE_GROUPS = replace(RATES[0], name="five-groups", readers=Readers(groups=5))
 SINGLES = Workload("singles", 2, 256)
 BATCHES = Workload("batches", 2, 16, 100)
 DEEP_BATCHES = Workload("deep-batches", 2, 256, 100)
 FAILOVER = Workload("failover", 2, 1024, rate=1000)
 # Reading comes first, while every store holds the same events. Failover comes last, because it kills a node.
-WORKLOADS = (READ, ONE, *RATES, CONNECTIONS, COMMAND, SINGLES, BATCHES, DEEP_BATCHES, FAILOVER)
+WORKLOADS = (
+    READ,
+    READ_BATCHED,
+    ONE,
+    *RATES,
+    SUBSCRIBED,
+    FIVE_GROUPS,
+    CONNECTIONS,
+    COMMAND,
+    FOLLOWED_COMMAND,
+    LONG_COMMAND,
+    SINGLES,
+    BATCHES,
+    DEEP_BATCHES,
+    FAILOVER,
+)
 
 
 def clients_of(
@@ -88,7 +115,7 @@ def clients_of(
 ) -> Fleet:
     """Return client processes of a store. `paced`: for tasks that keep a rate, with finer timers than usual."""
     greeting = {"store": store, "address": address, "in_flight": in_flight, "paced": paced, "connections": connections}
-    return Fleet(json.dumps(greeting), count, (python, "-P", "-c", LAUNCHER))
+    return Fleet(json.dumps(greeting), count, (python, "-P", "-c", LAUNCHER, "client_process"))
 
 
 def tasks_of(workload: Workload, seconds: float, event_bytes: int, *, appends: int = ENDLESS) -> Sequence[Task]:
@@ -96,7 +123,7 @@ def tasks_of(workload: Workload, seconds: float, event_bytes: int, *, appends: i
     begin_s, tag = time.monotonic() + LEAD_S, new_tag(workload.name)
     rate = workload.rate / workload.clients if workload.rate else None
     paces = [Pace(begin_s, seconds, appends, workload.in_flight, rate, seed) for seed in range(workload.clients)]
-    if workload.name == COMMAND.name:
+    if workload.history:
         return [CommandTask(pace) for pace in paces]
     return [
         AppendTask(pace, EventSpec(f"{tag}-{number}", event_bytes, workload.batch, "none", 1))
@@ -111,7 +138,8 @@ def measure(servers: Servers, sizes: Sizes, names: Collection[str]) -> Figures:
         session = Session(servers, sizes, stack)
         for workload in WORKLOADS:
             is_hopeless = workload in RATES and any(each.get(FALLS_BEHIND) for each in found.values())
-            if workload.name in names and not is_hopeless and (workload != FAILOVER or servers.fails_over):
+            is_supported = servers.has_live_readers if workload.readers else workload != FAILOVER or servers.fails_over
+            if workload.name in names and is_supported and not is_hopeless:
                 found[workload.name] = session.measure(workload)
                 say(f"  {workload.name}: {_summary(found[workload.name])}")
     return found
@@ -134,13 +162,14 @@ class Session:
     def measure(self, workload: Workload) -> dict[str, float]:
         """Run one workload and return its figures."""
         fleet, sizes = self._fleet(workload), self._sizes
-        if workload == READ:
-            return self._read(fleet)
-        if workload == COMMAND:
-            streams = [
-                EventSpec(new_tag("command"), sizes.event_bytes, 1, "exact", COMMAND_STREAMS) for _ in fleet.processes
-            ]
-            fleet.prepare([FillTask(each) for each in streams])
+        if workload in (READ, READ_BATCHED):
+            return self._read(fleet, workload)
+        if workload.history:
+            count = max(workload.connections, COMMAND_EVENTS // workload.history)
+            streams = [EventSpec(new_tag("command"), sizes.event_bytes, 1, "exact", count) for _ in fleet.processes]
+            fleet.prepare([FillTask(each, workload.history) for each in streams])
+        if workload.readers:
+            return self._beside_readers(fleet, workload, workload.readers)
         if sizes.warm_up_s:
             gentle = replace(workload, in_flight=min(workload.in_flight, BATCHES.in_flight), rate=None)
             warm_up_s = sizes.warm_up_s * (CONNECTIONS_WARM_UPS if workload == CONNECTIONS else 1)
@@ -182,10 +211,18 @@ class Session:
             raise BenchError(f"operations failed: {failures}")
         return run
 
-    def _read(self, fleet: Fleet) -> dict[str, float]:
+    def _beside_readers(self, fleet: Fleet, workload: Workload, wanted: Readers) -> dict[str, float]:
+        sizes, servers = self._sizes, self._servers
+        client = ClientSpec(servers.address()["servers"], "default", TIMEOUT_DEFAULT_S)
+        with live_readers(client, wanted, (servers.python, "-P", "-c", LAUNCHER, READER_MODULE)) as readers:
+            readers.catch_up(self._run(fleet, tasks_of(workload, READERS_WARM_UP_S, sizes.event_bytes)).outcomes)
+            time.sleep(SETTLE_S)
+            return figures_of(readers.added_to(self._run(fleet, tasks_of(workload, sizes.seconds, sizes.event_bytes))))
+
+    def _read(self, fleet: Fleet, fill: Workload) -> dict[str, float]:
         """Append events, read them again and again for the time of a workload, and return the median read."""
         sizes = self._sizes
-        self._run(fleet, tasks_of(READ, ENDLESS_S, sizes.event_bytes, appends=-(-sizes.events // READ.batch)))
+        self._run(fleet, tasks_of(fill, ENDLESS_S, sizes.event_bytes, appends=-(-sizes.events // fill.batch)))
         time.sleep(SETTLE_S)
         runs: list[MeasuredRun] = []
         while sum(run.seconds for run in runs) < sizes.seconds / 2:

@@ -1,7 +1,8 @@
-"""The workload `command`: read 20 events of a stream, then append one with the expected version.
+"""The workload `command`: read a stream's history, then append one with the expected version.
 
-Streams are filled one event at a time before the run, as an application would fill them. A command reads the newest 20
-events, so its cost is the same however long a run is. No two commands use a stream at once, so there are no conflicts.
+Streams are filled one event at a time before the run, as an application would fill them. A command reads only as many
+of the newest events as were filled in, so its cost is the same however long a run is. No two commands use a stream at
+once, so there are no conflicts.
 """
 
 import asyncio
@@ -13,13 +14,12 @@ from typing import Protocol
 
 from rewind.aio.store import AsyncStore
 from rewind.bench.driver import ConnectionPool, Driver, Operation, RunStats
-from rewind.bench.tasks import EventSpec, Pace
+from rewind.bench.tasks import FillTask, Pace
 from rewind.events import NewEvent
 
 COMMAND = "command"
-EVENTS_READ = 20
 EVENT_TYPE = "Happened"
-FILL_IN_FLIGHT = 256
+FILL_IN_FLIGHT = 4  # With many more, appends would share log entries.
 
 
 class Streams(Protocol):
@@ -59,17 +59,20 @@ class Commands:
     def __init__(self, connections: Sequence[Streams]) -> None:
         self._connections = connections
         self._data = b""
-        self._idle: deque[tuple[str, int]] = deque()  # Each stream, with the version before its newest 20 events.
+        self._idle: deque[tuple[str, int]] = deque()  # Each stream, with the version before the events to read.
+        self._history = 0
 
-    async def fill(self, events: EventSpec) -> None:
-        """Create the streams."""
+    async def fill(self, task: FillTask) -> None:
+        """Create the streams, in place of earlier ones."""
+        events, self._history = task.events, task.history
+        self._idle.clear()
         self._data = os.urandom(events.event_bytes)
         numbers = iter(range(events.streams))
 
         async def fill_some(connection: Streams) -> None:
             for number in numbers:
                 stream, version = f"{events.tag}-{number}", 0
-                for _ in range(EVENTS_READ):
+                for _ in range(task.history):
                     version = await connection.append_after(stream, version, self._data)
                 self._idle.append((stream, 0))
 
@@ -91,10 +94,10 @@ class Commands:
     async def _command(self, connection: Streams, stream: str, after: int) -> None:
         try:
             versions: list[int] = []
-            while len(versions) < EVENTS_READ:  # Other stores may answer from a replica that lags.
+            while len(versions) < self._history:  # Other stores may answer from a replica that lags.
                 versions = await connection.read_after(stream, after)
             await connection.append_after(stream, versions[-1], self._data)
-            # The stream has one more event now, so the next command skips the oldest of the 20 just read.
-            after = versions[-EVENTS_READ]
+            # The stream has one more event now, so the next command skips the oldest of those just read.
+            after = versions[-self._history]
         finally:
             self._idle.append((stream, after))

@@ -20,14 +20,16 @@ from rewind.bench.plan import (
     CLIENTS_MAX,
     CONTEXT,
     IN_FLIGHT_MAX,
+    WRITERS,
     LoadPlan,
     MixedPlan,
+    Readers,
     ReadPlan,
     Runs,
     SubscribePlan,
     Target,
 )
-from rewind.bench.tasks import Shell
+from rewind.bench.tasks import HISTORY, Shell
 from rewind.bench.workloads import Bench
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console
@@ -89,6 +91,10 @@ SECONDS = _option("--seconds", click.FloatRange(0, SECONDS_MAX, min_open=True), 
 EVENTS = _option("--events", click.IntRange(1), None, "How many events each run appends, instead of --seconds.")
 # These bundle the options that shape the load, and those that say how it is measured.
 SHAPE = _all(CLIENTS, CONNECTIONS, SECONDS, EVENTS, EVENT_BYTES, BATCH, STREAMS)
+READERS = _all(
+    _option("--subscriptions", click.IntRange(0, CLIENTS_MAX), 0, "Subscriptions that follow, a process each."),
+    _option("--groups", click.IntRange(0, CLIENTS_MAX), 0, "Consumer groups that follow, a process each."),
+)
 MEASURED = _all(RUNS, _warm_up("Seconds of the same load before anything counts."), CHART)
 
 
@@ -98,6 +104,7 @@ MEASURED = _all(RUNS, _warm_up("Seconds of the same load before anything counts.
 @_rate(None)
 @_expected("none")
 @_client("appends")
+@READERS
 @MEASURED
 @pass_options
 def append(options: Options, /, **given: Any) -> int:
@@ -111,35 +118,40 @@ def append(options: Options, /, **given: Any) -> int:
 @CONNECTIONS
 @SECONDS
 @EVENT_BYTES
-@_option("--streams", click.IntRange(1, STREAMS_MAX), 1000, "Streams in all; each is given 20 events first.")
+@_option("--streams", click.IntRange(1, STREAMS_MAX), 1000, "Streams in all; each is given its history first.")
+@_option("--history", click.IntRange(1), HISTORY, "Events that a command reads.")
 @_in_flight(1)
 @_rate(None)
+@READERS
 @MEASURED
 @pass_options
 def command(options: Options, /, **given: Any) -> int:
-    """Read 20 events of a stream, then append with the expected version."""
+    """Read a stream's history, then append with the expected version."""
     plan = _load(given | {"events": None, "batch": 1, "expected": "exact"})
-    return _measure(options, "command", given, lambda bench: workloads.command(bench, plan))
+    return _measure(options, "command", given, lambda bench: workloads.command(bench, plan, given["history"]))
 
 
 @click.command()
-@_option("--events", click.IntRange(1), 1_000_000, "How many events; those that are missing are appended first.")
+@_option("--events", click.IntRange(1), 100_000, "How many events; those that are missing are appended first.")
 @_option("--clients", click.IntRange(1, CLIENTS_MAX), 1, "Client processes, each of which reads all of them.")
 @click.option("--decode", is_flag=True, help="Use IDs, metadata and times too, which are decoded when they are used.")
 @click.option("--ordered", is_flag=True, help="In one order over all partitions.")
 @EVENT_BYTES
 @BATCH
 @_option("--streams", click.IntRange(1, STREAMS_MAX), 50_000, "Streams that missing events are appended to, in turn.")
+@_option("--writers", click.IntRange(1, IN_FLIGHT_MAX), WRITERS, "Appends in flight while missing events are appended.")
 @RUNS
 @_warm_up("Read everything once before anything counts; 0: do not.")
 @CHART
 @pass_options
 def read(options: Options, /, **given: Any) -> int:
     """Catch up: read a context from its start into Python objects."""
-    # This load appends the missing events. Only its event size, batch size and streams are used.
-    fill = _load(given | {"in_flight": 1, "seconds": 1.0, "rate": None, "expected": "any"})
+    # This load appends the missing events. Only its event size, batch size, streams and writers are used.
+    fill = _load(given | {"in_flight": given["writers"], "seconds": 1.0, "rate": None, "expected": "any"})
     plan = ReadPlan(given["clients"], given["events"], given["decode"], fill, given["ordered"])
-    return _measure(options, "read", given, lambda bench: workloads.read(bench, plan))
+    # The speed depends on how the events were appended, so those of other loads must not be among them.
+    context = f"{CONTEXT}-read-{given['batch']}-{given['writers']}-{given['event_bytes']}"
+    return _measure(options, "read", given, lambda bench: workloads.read(bench, plan), context)
 
 
 @click.command()
@@ -209,6 +221,7 @@ def _load(given: Mapping[str, Any], shell: Shell = "asyncio") -> LoadPlan:
         connections=connections,
         events_per_append=given["batch"],
         shell=shell,
+        readers=Readers(given.get("subscriptions", 0), given.get("groups", 0)),
         **{name: given[name] for name in fields},
     )
 
@@ -218,7 +231,11 @@ def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _measure(
-    options: Options, workload: str, given: Mapping[str, Any], runs: Callable[[Bench], list[MeasuredRun]]
+    options: Options,
+    workload: str,
+    given: Mapping[str, Any],
+    runs: Callable[[Bench], list[MeasuredRun]],
+    default_context: str = CONTEXT,
 ) -> int:
     """Run a workload whose figures come from client processes, and print the findings. Return the exit code."""
     settings = _settings(given)
@@ -226,20 +243,24 @@ def _measure(
     def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Findings:
         return findings_of(workload, settings, machine, warnings, runs(bench))
 
-    return _carry_out(options, Runs(given["runs"], given["warm_up"]), given["chart"], work)
+    return _carry_out(options, Runs(given["runs"], given["warm_up"]), given["chart"], work, default_context)
 
 
 def _carry_out(
-    options: Options, runs: Runs, drawn: Path | None, work: Callable[[Bench, str, Sequence[str]], Findings]
+    options: Options,
+    runs: Runs,
+    drawn: Path | None,
+    work: Callable[[Bench, str, Sequence[str]], Findings],
+    default_context: str = CONTEXT,
 ) -> int:
     """Sample the machine's load, run the workload, and print the findings. `drawn`: the chart's file, if any."""
     if drawn is not None:
         chart.check_path(drawn)
     servers = options.servers or ",".join(options.target.addresses)
     with workloads.opened(
-        Target(servers, options.context, options.timeout_s, options.credentials), runs, _say
+        Target(servers, options.context, options.timeout_s, options.credentials, default_context), runs, _say
     ) as bench:
-        _say(f"events go into the context {options.context or CONTEXT!r} and stay there until you delete it")
+        _say(f"events go into the context {options.context or default_context!r} and stay there until you delete it")
         load = sample_machine_load({node.process for node in bench.nodes})
         _say(f"machine: {load.summary}")
         for other in load.busiest:

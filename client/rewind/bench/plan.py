@@ -8,6 +8,9 @@ from rewind.bench.tasks import ClientSpec, EventSpec, Expected, Pace, Shell
 from rewind_cluster.names import APPEND_BYTES_MAX
 
 CONTEXT = "bench"  # the default context, which keeps benchmark events apart from those of applications
+# So many appends are in flight while the events of a read are appended. With more, they would share log entries, which
+# are faster to read than those of an application.
+WRITERS = 8
 TIMEOUT_DEFAULT_S = 30.0  # a call's timeout; longer than any failover, so that a slow answer is measured
 IN_FLIGHT_MAX = 16_384  # above this, the client's own backpressure applies
 CLIENTS_MAX = 64  # processes: more than a usual machine has CPUs
@@ -19,17 +22,20 @@ ENDLESS = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The cluster and context to measure. If `context` is None, the default `CONTEXT` is created and used."""
+    """The cluster and context to measure. If `context` is None, `default_context` is created and used."""
 
     servers: str
     context: str | None
     timeout_s: float | None
     credentials: str | None = field(default=None, repr=False)
+    default_context: str = CONTEXT
 
     def client(self, *, paced: bool = False, connections: int = 1) -> ClientSpec:
         """Return the connection settings for client processes."""
         timeout_s = self.timeout_s or TIMEOUT_DEFAULT_S
-        return ClientSpec(self.servers, self.context or CONTEXT, timeout_s, paced, self.credentials, connections)
+        return ClientSpec(
+            self.servers, self.context or self.default_context, timeout_s, paced, self.credentials, connections
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +44,14 @@ class Runs:
 
     count: int
     warm_up_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Readers:
+    """The live readers that follow the log during a load."""
+
+    subscriptions: int = 0
+    groups: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +74,7 @@ class LoadPlan:
     streams: int
     shell: Shell = "asyncio"
     connections: int | None = None
+    readers: Readers = field(default_factory=Readers)
 
     def __post_init__(self) -> None:
         if self.connections is not None and self.connections % self.clients:

@@ -14,6 +14,8 @@ from typing import Any, Literal
 
 from rewind.urls import Target, parse_target
 
+HISTORY = 20  # A command reads this many events by default.
+
 Expected = Literal["none", "any", "exact"]
 Shell = Literal["asyncio", "blocking"]
 
@@ -106,9 +108,10 @@ class MixedTask:
 
 @dataclass(frozen=True, slots=True)
 class FillTask:
-    """Create the streams that later command tasks use."""
+    """Create the streams that later command tasks use, each with `history` events."""
 
     events: EventSpec
+    history: int = HISTORY
 
 
 @dataclass(frozen=True, slots=True)

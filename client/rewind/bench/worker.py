@@ -56,7 +56,7 @@ async def _work(client: ClientSpec, lines: Lines) -> None:
         while True:
             task = parse_task(await lines.get())
             if isinstance(task, FillTask):
-                await commands.fill(task.events)
+                await commands.fill(task)
                 send_ready()
             elif isinstance(task, CommandTask):
                 cpu_before_s = time.process_time()

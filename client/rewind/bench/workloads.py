@@ -10,14 +10,14 @@ from dataclasses import dataclass, replace
 
 from rewind.bench.figures import RATE, MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, ClientProcess, Fleet, next_start_s
+from rewind.bench.live_readers import live_readers
 from rewind.bench.nodes import LocalNode, local_nodes, usage_of
-from rewind.bench.plan import CONTEXT, LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Target, new_tag
+from rewind.bench.plan import LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Target, new_tag
 from rewind.bench.position_times import decoded, delays
 from rewind.bench.tasks import AppendTask, CommandTask, FillTask, MixedTask, ReadTask, SubscribeTask, Task, TaskResult
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
 
-FILL_IN_FLIGHT = 4096
 Say = Callable[[str], None]
 
 
@@ -48,7 +48,7 @@ def opened(target: Target, runs: Runs, say: Say) -> Iterator[Bench]:
     client = target.client()
     with Store(client.target) as store:
         if target.context is None:
-            store.create_context(CONTEXT)
+            store.create_context(client.context)
         store.open_context()
         yield Bench(target, store, local_nodes(store.status()), runs, say)
 
@@ -82,14 +82,14 @@ def mixed(bench: Bench, plan: MixedPlan) -> list[MeasuredRun]:
     return _load(bench, load, tasks)
 
 
-def command(bench: Bench, plan: LoadPlan) -> list[MeasuredRun]:
-    """Fill the streams, then run commands on them as planned."""
+def command(bench: Bench, plan: LoadPlan, history: int) -> list[MeasuredRun]:
+    """Fill the streams with `history` events each, then run commands on them as planned."""
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
         return [CommandTask(plan.pace(number, begin_s, seconds)) for number in range(plan.clients)]
 
     bench.say(f"filling {plan.streams:,} streams")
-    fill = [FillTask(plan.events_of(new_tag("command"))) for _ in range(plan.clients)]
+    fill = [FillTask(plan.events_of(new_tag("command")), history) for _ in range(plan.clients)]
     return _load(bench, plan, tasks, fill)
 
 
@@ -108,21 +108,23 @@ def _load(
     with _clients(bench, plan) as fleet:
         if fill:
             fleet.prepare(fill)
-        _warm_up(bench, fleet, tasks)
+        with live_readers(bench.target.client(), plan.readers) as readers:
+            readers.catch_up(_warm_up(bench, fleet, tasks))
 
-        def once() -> MeasuredRun:
-            before = usage_of(bench.nodes)
-            outcomes = fleet.do(tasks(next_start_s(), None))
-            return MeasuredRun(outcomes, before, usage_of(bench.nodes), plan.event_bytes)
+            def once() -> MeasuredRun:
+                before = usage_of(bench.nodes)
+                outcomes = fleet.do(tasks(next_start_s(), None))
+                return readers.added_to(MeasuredRun(outcomes, before, usage_of(bench.nodes), plan.event_bytes))
 
-        return bench.measure(once)
+            return bench.measure(once)
 
 
-def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], list[Task]]) -> None:
+def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], list[Task]]) -> list[TaskResult]:
     """Open sessions, find leaders and warm up memory before the measurement."""
-    if bench.runs.warm_up_s > 0:
-        bench.say(f"warming up for {bench.runs.warm_up_s:g} s")
-        fleet.do(tasks(next_start_s(), bench.runs.warm_up_s))
+    if bench.runs.warm_up_s <= 0:
+        return []
+    bench.say(f"warming up for {bench.runs.warm_up_s:g} s")
+    return fleet.do(tasks(next_start_s(), bench.runs.warm_up_s))
 
 
 def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
@@ -156,7 +158,7 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
     bench.say(f"appending {missing:,} events to be read")
     load = LoadPlan(
         clients=1,
-        in_flight=FILL_IN_FLIGHT,
+        in_flight=plan.fill.in_flight,
         seconds=0.0,
         events=missing,
         rate=None,

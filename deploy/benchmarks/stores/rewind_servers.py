@@ -23,7 +23,8 @@ class RewindServers(Servers):
     """A cluster of three nodes."""
 
     name = client = "rewind"
-    fails_over = True
+    fails_over = has_live_readers = True
+    partitions = PARTITIONS
     facts = Facts(
         title="Rewind",
         settings=f"{NODES} nodes, {PARTITIONS} partitions, default options; asyncio client, `submit`",
@@ -53,7 +54,9 @@ class RewindServers(Servers):
     def start(self, directory: Path) -> None:
         """Start the nodes."""
         base, program = free_port_base(NODES), (self.python, "-P", "-m", "rewind_node")
-        self._cluster = LocalCluster(directory, nodes=NODES, partitions=PARTITIONS, port_base=base, program=program)
+        self._cluster = LocalCluster(
+            directory, nodes=NODES, partitions=self.partitions, port_base=base, program=program
+        )
         self._cluster.start()
         self._cluster.wait_ready()
 
@@ -81,6 +84,14 @@ class RewindServers(Servers):
         """Stop the nodes."""
         if self._cluster is not None:
             self._cluster.stop()
+
+
+class ThreePartitionServers(RewindServers):
+    """The same cluster with one partition for each node."""
+
+    name = "rewind-3"
+    partitions = NODES
+    facts = replace(RewindServers.facts, title="Rewind, 3 partitions", settings="as Rewind, with `--partitions 3`")
 
 
 class BaselineServers(RewindServers):

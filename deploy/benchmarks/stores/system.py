@@ -38,6 +38,7 @@ class Servers(ABC):
     facts: Facts
     python = sys.executable  # runs the clients
     fails_over = False  # whether `busiest_leader` is implemented, and appends survive its loss
+    has_live_readers = False  # whether `rewind.bench.live_readers` can follow it
 
     def __init__(self) -> None:
         self.processes = Processes()

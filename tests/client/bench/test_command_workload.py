@@ -11,7 +11,7 @@ import pytest
 from rewind.bench.command_workload import Commands
 from rewind.bench.fleet import BenchError
 from rewind.bench.plan import ENDLESS_S, LoadPlan
-from rewind.bench.tasks import EventSpec, Pace
+from rewind.bench.tasks import EventSpec, FillTask, Pace
 
 PLAN = LoadPlan(2, 3, 1.0, None, None, 256, 1, "none", 100)
 
@@ -43,7 +43,7 @@ def test_each_command_reads_20_events_and_appends_one_on_a_free_connection() -> 
     versions: dict[str, int] = defaultdict(int)
     connections = [Connection(versions) for _ in range(4)]
     commands = Commands(connections)
-    asyncio.run(commands.fill(EventSpec("s", 8, 1, "exact", 5)))
+    asyncio.run(commands.fill(FillTask(EventSpec("s", 8, 1, "exact", 5))))
 
     stats = asyncio.run(commands.run(Pace(0.0, ENDLESS_S, operations=100, in_flight=4)))
 

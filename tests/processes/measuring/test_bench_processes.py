@@ -14,6 +14,7 @@ import pytest
 from real_cluster import RealCluster, eventually
 
 import rewind
+from rewind.bench.latencies import merged
 from rewind_node.local.dev import Watch
 from rewind_node.local.local_cluster import LocalNode
 
@@ -111,6 +112,16 @@ def test_the_blocking_client_is_measured_one_append_after_the_other(
     assert found["failures"] == {}
     assert count(served, context) == 20
     assert found["latency_ms"]["append"]["p50"] > 0
+
+
+def test_live_readers_get_every_command_and_leave_no_group(bench: Run, served: RealCluster, context: str) -> None:
+    load = ["--streams", "4", "--history", "30", "--seconds", "0.3", "--runs", "1", "--warm-up", "0", "--clients", "1"]
+
+    found = bench("command", *load, "--subscriptions", "1", "--groups", "1")
+
+    assert merged([found["histograms"]["delivery"]]).count == 2 * (count(served, context) - 4 * 30) > 0
+    with rewind.connect(served.servers, context=context) as store:
+        assert not store.groups()
 
 
 def test_a_rate_is_kept_and_read_and_mixed_read_what_is_there(bench: Run, served: RealCluster, context: str) -> None:

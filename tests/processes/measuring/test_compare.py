@@ -20,6 +20,7 @@ WAIT_MAX_S = 200.0
 
 def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
     words = [sys.executable, str(PROGRAM), *QUICK, "--rounds", "1", "--output", str(tmp_path / "RESULTS.md")]
+    words += ["--workloads", "read,read-batched,one,rate-200,subscription,command,singles,batches,failover"]
 
     result = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
 
@@ -34,7 +35,8 @@ def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
     assert all(each["batches"]["append events a second"] > each["batches"]["appends a second"] > 0 for each in rounds)
     assert all(each["one"]["append p50, ms"] <= each["one"]["append p99, ms"] for each in rounds)
     assert all(each["failover"]["append max, ms"] > each["failover"]["append p50, ms"] for each in rounds)
-    assert all(each["read"]["read events a second"] > 0 for each in rounds)
+    assert all(each[name]["read events a second"] > 0 for each in rounds for name in ("read", "read-batched"))
+    assert all(each["subscription"]["delivery p50, ms"] > 0 for each in rounds)
 
 
 def test_an_interrupted_comparison_leaves_nothing_behind(tmp_path: Path) -> None:

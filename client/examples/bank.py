@@ -41,6 +41,10 @@ class Account:
 
     def after(self, event: Event) -> "Account":
         """Return the account as it is after one more event."""
+        if event.is_tombstone:  # It moves no money, but the next append must expect its version.
+            return replace(self, version=event.version)
+        if event.erased:
+            raise ValueError(f"the balance of {event.stream} is unknown, because version {event.version} was erased")
         cents = json.loads(event.data)["cents"]
         if event.type == "Withdrawn":
             return replace(self, version=event.version, cents=self.cents - cents, transfers=self.transfers | {event.id})

@@ -40,6 +40,8 @@ def revenue_by_country(events: Iterable[Event]) -> Counter[str]:
     countries: dict[str, str] = {}
     revenue: Counter[str] = Counter()
     for event in events:
+        if event.is_tombstone or event.erased:  # Neither has the fields of its stream's events.
+            continue
         fields = json.loads(event.data)
         if event.type == "OrderPlaced":
             revenue[countries.get(fields["customer"], "unknown customer")] += fields["euros"]

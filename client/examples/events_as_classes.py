@@ -75,7 +75,8 @@ def main() -> None:
     with rewind.connect(parser.parse_args().servers) as store:
         store.append(stream, map(ORDERS.encode, happened), expected=NO_STREAM)
         for event in store.read(stream):
-            print(event.type, repr(ORDERS.decode(event)))
+            if not (event.is_tombstone or event.erased):  # Neither holds an object.
+                print(event.type, repr(ORDERS.decode(event)))
 
 
 if __name__ == "__main__":

@@ -59,7 +59,8 @@ def write(outbox: Path, event: Event) -> None:
 def handle(outbox: Path, delivery: Delivery) -> None:
     """Handle one event, and settle its delivery."""
     try:
-        write(outbox, delivery.event)
+        if not delivery.event.erased:  # A forgotten customer gets no letter. The filter leaves tombstones out.
+            write(outbox, delivery.event)
     except NoAddressError as error:
         delivery.park(error)
     except OSError:

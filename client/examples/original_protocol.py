@@ -47,16 +47,21 @@ def answer(store: rewind.Store, request: list[bytes]) -> list[bytes]:
             last = version_of(last_id, newest) if last_id else newest
             count = min(max(0, last - after), ANSWER_EVENTS_MAX)
             events = store.read(STREAM, after=after, limit=count)
-            frames = [frame for event in events for frame in (id_of(event.version), event.data)]
+            frames = [frame for event in events for frame in (id_of(event.version), data_of(event))]
             return frames if count == ANSWER_EVENTS_MAX else [*frames, b"END"]
         case _:
             raise ValueError("a request is PUBLISH and data, or QUERY and two IDs")
 
 
+def data_of(event: rewind.Event) -> bytes:
+    """Return an event's data. A tombstone is sent empty, like an erased event, because clients check for gaps."""
+    return b"" if event.is_tombstone else event.data
+
+
 def broadcast(subscription: rewind.Subscription, news: zmq.Socket[bytes]) -> None:
     """Publish each new event, until the subscription is closed."""
     for event in subscription:
-        news.send_multipart([id_of(event.version), id_of(event.version - 1), event.data])
+        news.send_multipart([id_of(event.version), id_of(event.version - 1), data_of(event)])
 
 
 def serve(store: rewind.Store, requests: zmq.Socket[bytes], news: zmq.Socket[bytes]) -> None:

@@ -23,6 +23,7 @@ from rewind import Event
 CONTEXT = "bank"
 PREFIX = "account-"
 SIGNS = {"Opened": 1, "Deposited": 1, "Withdrawn": -1}
+TYPES = [*SIGNS, "$deleted", "$erased"]  # A filter passes only the tombstones that it names.
 TRANSACTION_EVENTS_MAX = 1000  # each transaction waits for the disk, whatever its size
 
 SCHEMA = """
@@ -53,8 +54,11 @@ class Accounts:
         """Apply events and store the checkpoint that includes them, in one transaction."""
         with self._database:  # commits at the end, or rolls back on an error
             for event in events:
-                cents = SIGNS[event.type] * json.loads(event.data)["cents"]
-                self._database.execute(ADD, (event.stream.removeprefix(PREFIX), cents))
+                name = event.stream.removeprefix(PREFIX)
+                if event.is_tombstone:  # The account is to be forgotten, and its row is a copy.
+                    self._database.execute("DELETE FROM accounts WHERE name = ?", (name,))
+                elif not event.erased:
+                    self._database.execute(ADD, (name, SIGNS[event.type] * json.loads(event.data)["cents"]))
             if self._database.execute(MOVE_ON, (checkpoint, self.checkpoint)).rowcount != 1:
                 raise AnotherProjectionError("another program has moved this table on; let one of them keep it")
         self.checkpoint = checkpoint
@@ -63,7 +67,7 @@ class Accounts:
 def catch_up(accounts: Accounts, store: rewind.Store) -> int:
     """Apply all existing events, and return how many there were."""
     count = 0
-    events = store.read_all(after=accounts.checkpoint, types=SIGNS, prefix=PREFIX)
+    events = store.read_all(after=accounts.checkpoint, types=TYPES, prefix=PREFIX)
     while batch := list(islice(events, TRANSACTION_EVENTS_MAX)):
         accounts.take(batch, events.checkpoint)
         count += len(batch)
@@ -72,7 +76,7 @@ def catch_up(accounts: Accounts, store: rewind.Store) -> int:
 
 def follow(accounts: Accounts, store: rewind.Store) -> None:
     """Apply new events as they arrive, without end."""
-    with store.subscribe(after=accounts.checkpoint, types=SIGNS, prefix=PREFIX) as subscription:
+    with store.subscribe(after=accounts.checkpoint, types=TYPES, prefix=PREFIX) as subscription:
         while True:
             events = subscription.poll(max_events=TRANSACTION_EVENTS_MAX, timeout=1.0)
             checkpoint = subscription.checkpoint  # it also moves past the events that the filter leaves out

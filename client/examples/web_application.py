@@ -65,10 +65,13 @@ class ReadModel:
                     self._changed.notify_all()
 
     def _apply(self, event: Event) -> None:
+        if event.is_tombstone:  # The order is to be forgotten, and the read model is a copy.
+            self.orders.pop(event.stream.removeprefix(PREFIX), None)
+            return
         order = self.orders.setdefault(event.stream.removeprefix(PREFIX), Order())
         if event.type == "ReceiptIssued":
             order.receipts += 1
-        else:
+        elif not event.erased:
             with suppress(ValidationError):  # the consumer group parks it for an operator
                 order.paid_cents += Payment.model_validate_json(event.data).cents
 
@@ -82,6 +85,9 @@ async def issue_receipts(store: AsyncStore, group: AsyncGroup) -> None:
     """Append a receipt for each payment. A delivery may come twice, so the receipt's ID is derived from its cause."""
     async for delivery in group:
         cause = delivery.event
+        if cause.erased:
+            delivery.ack()
+            continue
         metadata = {"correlation_id": cause.metadata.get("correlation_id"), "causation_id": str(cause.id)}
         try:
             data = Payment.model_validate_json(cause.data).model_dump_json().encode()
@@ -103,7 +109,9 @@ async def lifespan(servers: str | None, _: FastAPI) -> AsyncGenerator[dict[str, 
     async with (
         rewind.connect_async(servers) as store,
         asyncio.TaskGroup() as tasks,
-        store.subscribe(types=["PaymentReceived", "ReceiptIssued"], prefix=PREFIX) as subscription,
+        store.subscribe(
+            types=["PaymentReceived", "ReceiptIssued", "$deleted", "$erased"], prefix=PREFIX
+        ) as subscription,
         store.group(GROUP, types=["PaymentReceived"], prefix=PREFIX) as group,
     ):
         tasks.create_task(model.follow(subscription))

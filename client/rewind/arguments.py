@@ -36,6 +36,8 @@ RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
 ITEMS_MAX = 1 << 16
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 AGE_MAX = timedelta(days=365_250)  # in microseconds, this still fits into 64 bits
+# This is the timestamp of the year 2000. Unix times are lower, until 2092 even in nanoseconds.
+TIMESTAMP_MIN = 946_684_800_000_000 << COUNTER_BITS
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -117,6 +119,11 @@ def check_until(until: object) -> int:
         return check_time(until, "until")
     if type(until) is not int or not 0 <= until <= TIMESTAMP_MAX:
         raise InvalidArgument(f"until {shown(until)} is not a time: give a datetime, or the timestamp of an event")
+    if 0 < until < TIMESTAMP_MIN:
+        raise InvalidArgument(
+            f"until {until} is too small for the timestamp of an event, which is not a Unix time: give a datetime, or "
+            "the timestamp of an event"
+        )
     return until
 
 

@@ -183,7 +183,7 @@ def test_one_order_is_refused_until_all_nodes_are_upgraded(make_world, upgraded)
         host.level = feature_levels.PROGRAM
     world.bootstrap().append("s")
 
-    for begin in (Subscriber, Reader, partial(Reader, ordered=False, until=1)):
+    for begin in (Subscriber, Reader, partial(Reader, ordered=False, until=0)):
         with pytest.raises(InvalidArgument, match="upgrade"):
             list(begin(world))
     assert [event.stream for event in Reader(world, ordered=False)] == ["s"]

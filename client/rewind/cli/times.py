@@ -5,30 +5,33 @@ a day of the year 1711, and it takes a fraction of a minute for one of a second.
 """
 
 import re
-from datetime import UTC, datetime
+from datetime import datetime
 
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import shown
-from rewind_cluster.util.formatting import ISO_TIME
+from rewind_cluster.util.formatting import ISO_TIME, parse_iso_time
 
 # This matches a fraction of more than six digits. Group 1 has the first six, unless they are all zero.
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
+# These would pass for times with an offset: a Unix time before a zone, and minutes behind a dash.
+_ONLY_LIKE_AN_OFFSET = re.compile(r"\d{9}.*|[-\d]{8,10}\D\d\d-\d+")
 
 
 def parse_time(given: str) -> datetime:
     """Return the time that a text names, to the microsecond. Raises `InvalidArgument`."""
-    if not ISO_TIME.fullmatch(given):
-        raise _invalid_time(given)
-    time = _from_iso(given)
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+    try:
+        return parse_iso_time(given)
+    except ValueError:
+        raise _invalid_time(given) from None
 
 
 def time_text(given: object) -> str:
     """Return a time as it is stored: unchanged if it has an offset, else in ISO with `Z`. Raises `InvalidArgument`."""
     if not isinstance(given, str):
         raise _invalid_time(given)
+    given = given.replace("z", "Z")
     time = _from_iso(given)
-    if time.tzinfo is not None:
+    if time.tzinfo is not None and not _ONLY_LIKE_AN_OFFSET.fullmatch(given):
         return given
     found = ISO_TIME.fullmatch(given)
     if not found:

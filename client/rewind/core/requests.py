@@ -183,6 +183,8 @@ class Request(Call):
             )
         except FrameError as error:
             self.error = ProtocolError(f"{self._text}: {error}")
+        except InvalidArgument as error:  # The answer shows that the caller's argument cannot be right.
+            self.error = error
         return True
 
     def refused(self, failed: Failed) -> bool:

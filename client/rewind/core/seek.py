@@ -9,9 +9,14 @@ from typing import NamedTuple
 
 from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import Request
+from rewind.errors import InvalidArgument
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels
 from rewind_cluster.ranges import FindTime, TimeIs
+
+# A reader may start at a position that a context is about to reach. One this far ahead is a mistake, such as a Unix
+# time, a timestamp or a date like 20270301, and would silently skip all events.
+POSITIONS_AHEAD_MAX = 10_000_000
 
 
 class SeekResult(NamedTuple):
@@ -42,8 +47,16 @@ def seek_position(
     position: int, origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int
 ) -> Request:
     """Return a request for the start at a position, which the context need not have reached."""
+
+    def start(newest: int, expired: int) -> SeekResult:
+        if position - newest > POSITIONS_AHEAD_MAX:
+            raise InvalidArgument(
+                f"after {position} counts as a position, and the newest is {newest}; for a time, give a datetime"
+            )
+        return SeekResult(position, newest, expired)
+
     request = get_position(origin, partition, consistency, timeout_us)
-    request.accept = lambda message, _: SeekResult(position, message.position, message.expired)
+    request.accept = lambda message, _: start(message.position, message.expired)
     return request
 
 

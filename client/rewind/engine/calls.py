@@ -335,7 +335,7 @@ class Calls:
             reverse=reverse,
             after=arguments.check_time(after) if isinstance(after, datetime) else None,
             until=None if until is None else arguments.check_until(until),
-            seek=self._seek_retained(after),
+            seek=self._seek(after) if type(after) is int else self._seek_retained(after),
             skip_expired=skip_expired,
         )
 

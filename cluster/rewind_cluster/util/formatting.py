@@ -9,18 +9,31 @@ MEGABYTE = 1_000_000
 DECIMALS_BELOW_GB = 100  # Larger sizes have three digits even without a decimal.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
+PLAIN_DATE_YEARS = range(1970, 2104)  # Eight digits with another year are some other number, such as a position.
 # The forms of ISO 8601 that commands accept. `datetime.fromisoformat` alone would misread some others.
 ISO_TIME = re.compile(
     r"""
     \d{4} (?: -\d\d-\d\d | \d{4} | -W\d\d(?:-\d)? | W\d\d\d? )
     (?:
         (?: [^-+.\d] | -(?=\d\d:\d\d:) )  # behind a date, "-02:00" is an offset
-        (?: [01]\d | 2[0-3] ) (?: :?\d\d (?: :?\d\d (?: [.,:] \d{1,6} (?P<below_microseconds>\d*) )? )? )?
+        (?: [01]\d | 2[0-3] ) (?! -\d+\Z )  # "14-15" means minutes, as in a file's name, and no offset
+        (?: :?\d\d (?: :?\d\d (?: [.,:] \d{1,6} (?P<below_microseconds>\d*) )? )? )?
         (?: [ ]?Z | [ ]?[-+]\d\d (?: :?\d\d (?: :?\d\d )? )? )?
     )?
     """,
     re.ASCII | re.VERBOSE,
 )
+
+
+def parse_iso_time(text: str) -> datetime:
+    """Return the time that a text names, to the microsecond, or raise `ValueError`. No offset means UTC."""
+    text = text.replace("z", "Z")  # RFC 3339 allows both.
+    if not ISO_TIME.fullmatch(text):
+        raise ValueError(text)
+    time = datetime.fromisoformat(text)
+    if text.isdigit() and time.year not in PLAIN_DATE_YEARS:
+        raise ValueError(text)
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
 
 
 def shown_time(time_us: int) -> str:

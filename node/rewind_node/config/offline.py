@@ -3,12 +3,11 @@
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 
 from rewind_cluster.clock import CLOCK_MAX, microseconds
 from rewind_cluster.names import shown
-from rewind_cluster.util.formatting import EPOCH, ISO_TIME, MICROSECOND
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND, parse_iso_time
 from rewind_node.config.options import NodeOptions, given_values
 from rewind_node.exits import UsageError
 
@@ -38,9 +37,7 @@ def check_owner(directory: Path) -> None:
 def parse_time_us(flag: str, text: str) -> int:
     """Return an ISO 8601 time as microseconds since 1970, or raise `UsageError`. No offset means UTC."""
     with suppress(ValueError):
-        if ISO_TIME.fullmatch(text):
-            time = datetime.fromisoformat(text)
-            time_us = ((time if time.tzinfo else time.replace(tzinfo=UTC)) - EPOCH) // MICROSECOND
-            if 0 < time_us < microseconds(CLOCK_MAX):
-                return time_us
+        time_us = (parse_iso_time(text) - EPOCH) // MICROSECOND
+        if 0 < time_us < microseconds(CLOCK_MAX):
+            return time_us
     raise UsageError(f"{flag}: {shown(text)} is not an ISO time between 1970 and 2103, such as 2026-12-20T04:00:00Z")

@@ -36,7 +36,7 @@ def _key(event: Event) -> OrderKey:
 def _cluster_time(world: World, ahead_ms: int) -> int:
     """Return the last timestamp of a microsecond, counted from the highest clock of the running hosts."""
     clocks = [current_timestamp(host, ahead_ms * 1000) for host in world.hosts if host.node is not None]
-    return max(clocks, default=0) | COUNTER_MAX
+    return max(clocks) | COUNTER_MAX if clocks else 0
 
 
 def _as_datetime(timestamp: int) -> datetime:

@@ -280,7 +280,7 @@ def tail(options: Options, after: str, types: str | None, prefix: str, ordered: 
                     _print_live(options, event, subscription)
         except EventsDeleted as error:
             click.echo(f"rewind: to resume from here: --after {error.checkpoint}, or --skip-expired", err=True)
-            raise
+            raise EventsDeleted(str(error).replace("this error's checkpoint", "that checkpoint")) from None
         except KeyboardInterrupt:
             click.echo(f"rewind: to resume from here: --after {subscription.checkpoint}", err=True)
             raise

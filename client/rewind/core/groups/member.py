@@ -161,7 +161,7 @@ class LocalMember:
         self.end(
             EventsDeleted(
                 f"{self._description}: events of partition {partition} expired before they were processed: move the "
-                f"group on with `rewind group reset {self.group}`, or give skip_expired=True"
+                f"group on with `rewind group reset {self.group} --to start` in its context, or give skip_expired=True"
             )
         )
 

@@ -158,7 +158,7 @@ class Watermark:
             self._next_warning_us = now_us + WARN_AGAIN_US
             lacks_leader = not all(map(self._resolver.has_leader, stalled))
             logger.warning(
-                "%s for %s, which %s %s for %.0f s; ordered=False does not wait",
+                "%s for %s, which %s %s for %.0f s; only ordered readers wait",
                 "1 event waits" if count == 1 else f"{count} events wait",
                 partition_list(sorted(stalled)),
                 "has" if len(stalled) == 1 else "have",

@@ -1,5 +1,7 @@
 """Lossless parsing of JSON values, and their canonical compact encoding.
 
+Event data is *minified* instead of encoded again: it loses only the white space between its tokens.
+
 A number that a double cannot hold, or a duplicate key, is refused. So is nesting beyond a fixed depth, because the
 depth at which Python's parsers fail varies with the caller and the version.
 """
@@ -8,7 +10,9 @@ import json
 import re
 import sys
 from array import array
+from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -28,6 +32,8 @@ ITEMS_MAX = DATA_BYTES_MAX // 2 + METADATA_BYTES_MAX + 100
 # together. So no time is spent on stripping its comments.
 QUOTES_MAX = 4 * ITEMS_MAX
 
+NEGATIVE_ZERO = re.compile(rb"-0(?![.\w])")  # Only a float can hold it. This may also match within a string.
+
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # +1 and -1 as signed bytes
 _NON_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
 # The extensions to JSON are comments and trailing commas.
@@ -40,6 +46,10 @@ _TRAILING_COMMA = re.compile(rb'("(?:[^"\\]++|\\.)*")|,(?=\s*[}\]])', re.DOTALL)
 
 def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
     """Parse a JSON value. Raises `InvalidArgument` if it is invalid or cannot be parsed without loss."""
+    return _load(text, nesting_max, _decode_signed if NEGATIVE_ZERO.search(text) else _decode)
+
+
+def _load(text: bytes, nesting_max: int, decode: Callable[[str], Any]) -> Any:
     if _is_deeper(text, nesting_max):
         raise InvalidArgument(f"it is nested more than {nesting_max} levels deep")
     if len(text) > DATA_BYTES_MAX and _outside_strings(text).count(b",") > ITEMS_MAX:  # fail before a slow parse
@@ -52,7 +62,7 @@ def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
             "import what `iconv -f WINDOWS-1252 -t UTF-8 FILE` prints"
         ) from None
     try:
-        return _decode(decoded)
+        return decode(decoded)
     except json.JSONDecodeError as error:
         location = f"column {error.colno}" if error.lineno == 1 else f"its line {error.lineno}, column {error.colno}"
         raise InvalidArgument(f"it is not JSON: {error.msg} at {location}") from None
@@ -67,15 +77,40 @@ def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
         raise InvalidArgument("it is nested too deeply for this version of Python") from None
 
 
-def load_typed(text: bytes) -> Any:
-    """Parse like `load`, but accept the comments and trailing commas of a file that was typed by hand."""
+def load_typed(text: bytes) -> tuple[Any, bytes]:
+    """Parse a text that may have comments and trailing commas. Return its value, and the text without those.
+
+    Unlike `load`, this rounds numbers to doubles, and takes -0 for 0. `field_texts` gives them as they are spelled.
+    """
     nesting_max = IMPORTED_NESTING_MAX + 1  # the line's own object is a level, too
     try:
-        return load(text, nesting_max)
+        return _load(text, nesting_max, _decode_rounded), text
     except InvalidArgument:
         if not _MAY_HAVE_EXTENSIONS.search(text) or text.count(b'"') > QUOTES_MAX:
             raise
-    return load(_TRAILING_COMMA.sub(_blank, _COMMENT.sub(_blank, text)), nesting_max)
+    text = _TRAILING_COMMA.sub(_blank, _COMMENT.sub(_blank, text))
+    return _load(text, nesting_max, _decode_rounded), text
+
+
+def field_texts(text: bytes) -> dict[str, msgspec.Raw]:
+    """Return the text of each field of an object that `load_typed` has returned. Raises `InvalidArgument`."""
+    try:
+        return _split(text)
+    except msgspec.DecodeError:  # Python's parser has accepted the text, and they differ only in this.
+        raise InvalidArgument(
+            "it has half of a surrogate pair, which UTF-8 cannot hold: give such data as data_base64"
+        ) from None
+
+
+def minified(data: bytes) -> bytes | None:
+    """Return data without the white space between its tokens, or None unless `load` can parse it."""
+    try:
+        text = msgspec.json.format(data, indent=-1)
+        if not is_compact(text):  # That check is much faster, and usually enough.
+            load(text)
+    except (InvalidArgument, ValueError, RecursionError):
+        return None
+    return text
 
 
 def compact(value: object) -> bytes:
@@ -142,9 +177,7 @@ def _repeated(pairs: list[tuple[str, Any]]) -> str:
 def _exact_float(text: str) -> float:
     number = float(text)
     if repr(number) != text and not _is_lossless(number, text):
-        raise InvalidArgument(
-            f"the number {shown(text)[1:-1]} would lose digits: give it as a text, or the data as data_base64"
-        )
+        raise InvalidArgument(f"the number {shown(text)[1:-1]} would lose digits: give it as a text")
     return number
 
 
@@ -170,7 +203,11 @@ def _no_constant(text: str) -> float:
 
 
 # Made once: `json.loads` and `json.dumps` would make them for each value.
-_decode = json.JSONDecoder(object_pairs_hook=unique_keys, parse_float=_exact_float, parse_constant=_no_constant).decode
+_decoder = partial(json.JSONDecoder, object_pairs_hook=unique_keys, parse_constant=_no_constant)
+_decode_rounded = _decoder().decode
+_decode = _decoder(parse_float=_exact_float).decode
+_decode_signed = _decoder(parse_float=_exact_float, parse_int=lambda text: -0.0 if text == "-0" else int(text)).decode
+_split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _read_back = msgspec.json.Decoder(float_hook=_shortest_float).decode
 _rewrite = msgspec.json.Encoder().encode

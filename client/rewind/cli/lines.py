@@ -2,10 +2,11 @@
 
     {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata" or "metadata_base64"?}
 
-`data` is a JSON value, stored as its compact encoding in UTF-8. Stored bytes of any other form are exported as
-`data_base64`. If they are JSON, `data` is added for people and their tools. An import then stores `data_base64`, and
-refuses a line whose `data` differs from it. So an export imports to the same bytes, and a line is never stored with a
-changed meaning. Metadata that JSON would change is written only as `metadata_base64`, which holds its msgpack.
+`data` is a JSON value. It is stored and exported as it is spelled, without the white space between tokens. Bytes that
+are not in the *compact* form, which Python would write, are exported as `data_base64`, because tools and earlier
+releases respell JSON. If they are JSON, `data` is added for people and their tools. An import then stores
+`data_base64`, and refuses a line whose `data` differs from it. So an export imports to the same bytes, and a line is
+never stored with a changed meaning. Metadata that JSON would change is written only as `metadata_base64`, its msgpack.
 
 `time` is kept in the metadata, under `time`: unchanged if it has a UTC offset, otherwise in ISO format with `Z`,
 because no offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is
@@ -20,7 +21,7 @@ import binascii
 import json
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache
 from hashlib import blake2b
@@ -28,9 +29,21 @@ from typing import Any, cast
 from uuid import UUID
 
 import msgpack
+import msgspec
 
 from rewind.arguments import check_mark, check_marks, check_stream, check_type
-from rewind.cli.json_values import IMPORTED_NESTING_MAX, compact, is_compact, is_same, load, load_typed, unique_keys
+from rewind.cli.json_values import (
+    IMPORTED_NESTING_MAX,
+    NEGATIVE_ZERO,
+    compact,
+    field_texts,
+    is_compact,
+    is_same,
+    load,
+    load_typed,
+    minified,
+    unique_keys,
+)
 from rewind.cli.times import cut_to_microseconds, is_stored_unchanged, time_text
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event, NewEvent
@@ -43,7 +56,7 @@ from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX
 FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata", "metadata_base64")
 # A line with all of these is taken for the output of `rewind read` or `tail`, and is called *printed* below.
 LOCATION_FIELDS = frozenset(("version", "timestamp", "position", "partition"))
-PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint", "erased"))
+PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint", "erased", "is_tombstone"))
 TIME = "time"
 TIME_BYTES = 48  # the size of a time in packed metadata, with its key
 SMALL_MAP = 0x80  # msgpack's "fixmap" header; the number of pairs, up to 15, is added to it
@@ -57,6 +70,7 @@ class Line:
     """One line's event. `id` is None if the line has none. Only the output of `read` and `tail` has a `version`.
 
     `has_local_time`: its time has no offset, so its derived ID ignores digits below the microsecond.
+    `respelled`: the line as releases before 0.4.0 stored it, if that differs. The ID is derived from that form.
     """
 
     stream: str
@@ -66,10 +80,11 @@ class Line:
     metadata: dict[str, Any] | PackedMetadata | None
     version: int | None = None
     has_local_time: bool = False
+    respelled: "Line | None" = None
 
     def event(self, ordinal: int) -> NewEvent:
         """Return the event to append. `ordinal` is its number among its stream's lines, from 1."""
-        given = self.id if self.id is not None else self._derived_id(ordinal)
+        given = self.id if self.id is not None else (self.respelled or self)._derived_id(ordinal)  # noqa: SLF001
         return NewEvent(self.type, self.data, given, cast("dict[str, Any] | None", self.metadata))
 
     def _derived_id(self, ordinal: int) -> UUID:
@@ -102,7 +117,7 @@ def parse_line(text: bytes) -> Line | dict[str, int]:
 
 
 def _parse_line(text: bytes) -> Line | dict[str, int]:
-    fields = load_typed(text)
+    fields, text = load_typed(text)
     if not isinstance(fields, dict):
         raise InvalidArgument("it is not a JSON object")
     fields = {name: value for name, value in fields.items() if value is not None or name == "data"}
@@ -114,15 +129,34 @@ def _parse_line(text: bytes) -> Line | dict[str, int]:
         raise InvalidArgument(f"its version {shown(fields['version'])} is not a number")
     metadata = _metadata(fields, is_printed=is_printed)
     is_time_stored = isinstance(metadata, dict) and TIME in metadata and TIME not in fields.get("metadata", ())
-    return Line(
+    texts = field_texts(text)
+    line = Line(
         check_stream(fields["stream"]),
         check_type(fields["type"]),
-        _data(fields),
+        _data(fields, texts),
         _id(fields.get("id")),
         metadata,
         fields["version"] if is_printed else None,
-        is_time_stored and time_text(fields[TIME]) != fields[TIME],
+        is_time_stored and time_text(fields[TIME]) != fields[TIME].replace("z", "Z"),
     )
+    return _as_spelled(line, fields, texts)
+
+
+def _as_spelled(line: Line, fields: dict[str, Any], texts: dict[str, msgspec.Raw]) -> Line:
+    """Give a line its data as it is spelled and its negative zeros, or refuse metadata that would be rounded."""
+    data, metadata = line.data, line.metadata
+    if "data_base64" not in fields:
+        data = msgspec.json.format(texts["data"], indent=-1)
+        if len(data) > DATA_BYTES_MAX:  # Only the compact form fits, so it is stored if it has the same value.
+            data = _check_size(compact(load(data, IMPORTED_NESTING_MAX)))
+    if isinstance(metadata, dict) and "metadata" in fields:
+        exact = load(bytes(texts["metadata"]), IMPORTED_NESTING_MAX)
+        if NEGATIVE_ZERO.search(texts["metadata"]):
+            metadata = metadata | exact
+            pack_metadata(metadata)
+    if data == line.data and metadata is line.metadata:
+        return line
+    return replace(line, data=data, metadata=metadata, respelled=line)
 
 
 def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:
@@ -141,18 +175,20 @@ def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:
             raise InvalidArgument(f"it has no {name!r}")
 
 
-def _data(fields: dict[str, Any]) -> bytes:
+def _data(fields: dict[str, Any], texts: dict[str, msgspec.Raw]) -> bytes:
+    """Return a line's exact bytes, or else its data in the compact form."""
     if "data_base64" in fields:
-        data = _decoded(fields)
-    elif "data" in fields:
-        try:
-            data = compact(fields["data"])
-        except UnicodeEncodeError:
-            raise InvalidArgument(
-                "its data has half of a surrogate pair, which UTF-8 cannot hold: give the data as data_base64"
-            ) from None
-    else:
+        exact = {"data": load(bytes(texts["data"]), IMPORTED_NESTING_MAX)} if "data" in fields else {}
+        return _check_size(_decoded(fields | exact))
+    if "data" not in fields:
         raise InvalidArgument("it has neither 'data' nor 'data_base64'")
+    try:
+        return compact(fields["data"])
+    except ValueError:  # A number is beyond the range of a double.
+        return msgspec.json.format(texts["data"], indent=-1)
+
+
+def _check_size(data: bytes) -> bytes:
     if len(data) > DATA_BYTES_MAX:
         raise InvalidArgument(f"its data of {len(data)} bytes is over the limit of {DATA_BYTES_MAX}")
     return data
@@ -232,7 +268,7 @@ def is_stored(new: NewEvent, event: Event) -> bool:
 
     Times are compared only if both have one, because exports of version 0.1.0, and copies made from them, have none.
     """
-    if (new.type, new.data) != (event.type, event.data):
+    if new.type != event.type or not (new.data == event.data or _is_respelled(new.data, event.data)):
         return False
     metadata = json_metadata(event.packed_metadata)
     if metadata is None or isinstance(new.metadata, PackedMetadata):
@@ -246,19 +282,22 @@ def is_stored(new: NewEvent, event: Event) -> bool:
     return is_same(expected, metadata)
 
 
+def _is_respelled(one: bytes, other: bytes) -> bool:
+    """Return whether data differs only in how numbers and strings are spelled, which earlier releases did not keep."""
+    if minified(one) != one or minified(other) != other:
+        return False
+    return compact(json.loads(one)) == compact(json.loads(other))
+
+
 # ── export ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 def data_fields(data: bytes) -> dict[str, Any]:
     """Return `data` where it is JSON, and `data_base64` unless a compact encoding of that gives the same bytes."""
     if is_compact(data):
-        return {"data": json.loads(data)}
-    fields: dict[str, Any] = {}
-    with suppress(InvalidArgument, ValueError):
-        value = load(data)
-        compact(value)  # This raises if the value cannot be written as UTF-8.
-        fields["data"] = value
-    return {**fields, "data_base64": base64.b64encode(data).decode()}
+        return {"data": msgspec.Raw(data)}
+    text = minified(data)
+    return ({} if text is None else {"data": msgspec.Raw(text)}) | {"data_base64": base64.b64encode(data).decode()}
 
 
 def export_line(event: Event) -> bytes:
@@ -328,6 +367,9 @@ def _second_text(seconds: int) -> bytes:
 
 def dump(fields: object) -> bytes:
     """Return a line of JSON in UTF-8, without a newline. Lone surrogates are written as JSON escapes."""
+    if isinstance(fields, dict) and isinstance(data := fields.get("data"), msgspec.Raw):
+        # Python's encoder cannot copy JSON text. Quotes within strings are escaped, so the first match is the field.
+        return dump({**fields, "data": 0}).replace(b'"data":0', b'"data":%b' % data, 1)
     return _dump(fields).encode("utf-8", "backslashreplace")
 
 

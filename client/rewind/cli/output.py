@@ -11,10 +11,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from rewind.cli.json_values import compact, load
+from rewind.cli.json_values import minified
 from rewind.cli.lines import data_fields, json_metadata, metadata_fields
 from rewind.cli.terminal import EscapingConsole, EscapingTable
-from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind_cluster.util.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
@@ -60,6 +59,7 @@ def event_fields(event: Event) -> dict[str, Any]:
         "position": event.position,
         "partition": event.partition,
         **({"erased": True} if event.erased else {}),
+        **({"is_tombstone": True} if event.is_tombstone else {}),
     }
 
 
@@ -84,8 +84,8 @@ def format_data(data: bytes) -> str:
         return f"<{len(data)} bytes>"
     if escape_text(text) == text:
         return text
-    with suppress(InvalidArgument, ValueError):
-        return escape_text(compact(load(data)).decode())  # JSON of several lines
+    if (one_line := minified(data)) is not None:
+        return escape_text(one_line.decode())  # JSON of several lines
     return "'" + escape_text(text.replace("\\", "\\\\")) + "'"
 
 

@@ -43,6 +43,7 @@ def test_erase_prints_its_tombstone_and_read_marks_the_erased_events(run):
     assert list(result) == ["operation", "stream", "versions", "version", "partition", "position", "time", "token"]
     assert (result["operation"], result["versions"], result["version"]) == ("erase", [1, 3], 4)
     assert [line.get("erased") for line in lines(run("--json", "read", "person"))] == [True, None, True, None]
+    assert [line.get("is_tombstone") for line in lines(run("--json", "read", "person"))] == [None, None, None, True]
 
 
 def test_read_shows_what_a_truncation_has_left(run):

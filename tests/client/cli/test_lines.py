@@ -11,7 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rewind.cli.json_values import IMPORTED_NESTING_MAX, compact, is_compact
-from rewind.cli.lines import data_fields, export_line, is_stored, parse_line
+from rewind.cli.lines import data_fields, dump, export_line, is_stored, parse_line
 from rewind.cli.times import time_text
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -78,7 +78,7 @@ def test_exported_metadata_is_imported_to_the_same_metadata(metadata: dict[str, 
     ],
 )
 def test_data_is_shown_as_json_and_its_bytes_where_they_would_be_lost(data: bytes, fields: dict[str, Any]) -> None:
-    assert data_fields(data) == fields
+    assert json.loads(dump(data_fields(data))) == fields
 
 
 @pytest.mark.parametrize(
@@ -230,13 +230,15 @@ def test_a_given_id_is_kept() -> None:
     ],
 )
 def test_a_number_is_taken_however_its_double_is_written(text: str, stored: bytes) -> None:
-    assert parse_line(line().replace(b"1}", text.encode() + b"}")).data == stored
+    parsed = parse_line(line(metadata={"a": 1}).replace(b"1", text.encode()))
+
+    assert (parsed.data, compact(parsed.metadata["a"])) == (text.encode(), stored)
 
 
 @pytest.mark.parametrize("text", ["9007199254740993.0", "12345678901234.567", "1e-400", "17.1000000000000001"])
-def test_a_number_with_more_digits_than_a_double_keeps_is_refused(text: str) -> None:
+def test_a_number_with_more_digits_than_a_double_keeps_is_refused_in_metadata(text: str) -> None:
     with pytest.raises(RewindError, match="would lose digits"):
-        parse_line(line().replace(b"1}", text.encode() + b"}"))
+        parse_line(line(metadata={"a": 1}).replace(b"1}", text.encode() + b"}"))
 
 
 def test_null_means_absent_except_for_data() -> None:
@@ -327,8 +329,8 @@ def test_data_that_python_would_write_otherwise_is_not_compact(data: bytes) -> N
         b'{"stream":"s","type":"T","data":1,"data_base64":""}',
         b'{"stream":"s","type":"T","data":{"a":1,"a":2}}',
         b'{"stream":"s","type":"T","data":NaN}',
-        b'{"stream":"s","type":"T","data":1e999}',
-        b'{"stream":"s","type":"T","data":0.12345678901234567890}',
+        b'{"stream":"s","type":"T","data":1,"metadata":{"a":1e999}}',
+        b'{"stream":"s","type":"T","data":1,"metadata":{"a":0.12345678901234567890}}',
         b'{"stream":"s","type":"T","data":"\\ud800"}',
         b"[" * 100_000,
         line(data_base64="!", data=1),

@@ -7,7 +7,7 @@ its own clock to it: so a client's writes are stamped later than everything it h
 subscriptions are in `rewind_cluster.ranges`, consumer groups in `rewind_cluster.group_messages`.
 """
 
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import Any
 
 import msgspec
@@ -460,19 +460,31 @@ class LogIs:
     bootstrap_record: bytes
 
 
+class BackupProblem(StrEnum):
+    """What a backup run has found, and reports for the status."""
+
+    DAMAGE = "damage"
+    ROLLBACK = "rollback"
+    COPY = "copy"
+    NO_ROOM = "no-room"
+
+
 @message(CLIENT_CODEC, 46)
 class NoteBackup:
-    """Reports that a backup holds everything up to `timestamp`."""
+    """Reports that a backup holds everything up to `timestamp`, or a `BackupProblem` at the timestamp `found_at`."""
 
     request: int
     timestamp: int
+    problem: str = ""
+    found_at: int = 0
 
 
 @message(CLIENT_CODEC, 47)
 class BackupNoted:
-    """The node has recorded the recovery point."""
+    """The node has recorded the report. `running_since_us`: it has run without a break since then, by its clock."""
 
     request: int
+    running_since_us: int | None = None
 
 
 @message(CLIENT_CODEC, 50)

@@ -146,6 +146,14 @@ class MembersReport(Struct, array_like=True, frozen=True):
     members: Number
 
 
+class BackupProblemReport(Struct, array_like=True, frozen=True):
+    """A problem that a backup run of this cluster has found at a timestamp. `kind` is a `BackupProblem`."""
+
+    cluster_id: Text
+    timestamp: Number
+    kind: Text
+
+
 class ActivityReport(Struct, array_like=True, frozen=True):
     """A node's load over the last minute."""
 
@@ -169,6 +177,7 @@ class PeerStatus:
     `backup`: the timestamp of the newest recovery point that it knows of, 0 for none.
     `deletions`: the deleted data that it waits for as a leader, or may still have in its files.
     `retention_time_us`: the time against which it measures the age of events.
+    `backup_problem`: what a backup run has found since the newest recovery point.
     """
 
     cluster_id: str
@@ -189,6 +198,7 @@ class PeerStatus:
     backup: int = 0
     deletions: DeletionsReport | None = None
     retention_time_us: int = 0
+    backup_problem: BackupProblemReport | None = None
 
 
 @message(PEER_CODEC, 21)

@@ -24,12 +24,15 @@ class BackupRequests:
             self._throttle.queue_log_read(client, message)
 
     def note_backup(self, client: Client, message: NoteBackup) -> None:
-        """Store a recovery point. It has its own commit, which is cheap because a backup reports rarely."""
+        """Store a recovery point or a problem. It has its own commit, which is cheap because reports are rare."""
         state = self._state
         if self._check_level(client, message.request):
             state.last_backup.record(message.timestamp, state.wall_us)
+            if message.problem:
+                state.last_backup.record_problem(state.cluster_id, message.found_at, message.problem, state.wall_us)
             state.store.commit()
-            state.outbox.send(client, BackupNoted(message.request))
+            state.last_backup.observe_clock(state.wall_us)
+            state.outbox.send(client, BackupNoted(message.request, state.last_backup.running_since_us))
 
     def _check_level(self, client: Client, request: int) -> bool:
         """Return whether the cluster's feature level allows backups. If not, send the refusal."""

@@ -37,6 +37,7 @@ from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import (
     PEER_CODEC,
     ActivityReport,
+    BackupProblemReport,
     GroupReport,
     MembersReport,
     PeerHello,
@@ -147,6 +148,7 @@ class PeerReport:
     backup: int
     deletions: DeletionsReport
     retention_time_us: int
+    backup_problem: BackupProblemReport | None
 
     @property
     def supports_lookups(self) -> bool:
@@ -391,6 +393,7 @@ def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
         message.backup,
         message.deletions or DeletionsReport(),
         message.retention_time_us,
+        message.backup_problem,
     )
 
 

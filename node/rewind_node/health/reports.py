@@ -45,6 +45,7 @@ def report(state: State) -> PeerStatus:
         state.last_backup.timestamp(state.wall_us),
         state.deletions,
         state.retention_time_us,
+        state.last_backup.problem(state.cluster_id, state.wall_us),
     )
 
 
@@ -76,6 +77,8 @@ def receive(state: State, sender: str, received: PeerReport) -> None:
             received.replicas[number] = infer_in_sync(row, previous.replicas if previous else (), voters)
     state.peers.reports[sender] = received
     state.last_backup.adopt(received.backup, state.wall_us)
+    if received.backup_problem is not None:
+        state.last_backup.adopt_problem(received.backup_problem, state.wall_us)
     if state.peers.is_up(sender):  # otherwise this node cannot send to the leader, so the confirmation is already stale
         _record_confirmations(state, received.replicas)
 
@@ -105,6 +108,7 @@ class Reporter:
         state = self._state
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
         state.activity.advance(state.now_us)
+        state.last_backup.observe_clock(state.wall_us)
         state.metrics.backup_age = state.last_backup.age_s(state.wall_us)
         max_age_us = state.map.settings.backup_max_age_us if state.map else None
         state.metrics.backup_max_age = None if max_age_us is None else max_age_us // 1_000_000

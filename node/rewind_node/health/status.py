@@ -17,7 +17,7 @@ from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, R
 from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.connections.peers import PeerReport, report_of
 from rewind_node.health.attention import SAFE_REPLICAS, DomainRisks, attention, domain_risks, redundancy_notes
-from rewind_node.health.backup_age import backup_attention, backup_status
+from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
 from rewind_node.health.deletions import deletions_attention, deletions_status
 from rewind_node.health.group_report import group_rows
 from rewind_node.health.origin import origin
@@ -85,6 +85,7 @@ def status(state: State) -> Status:
         "notes": [
             *redundancy_notes(nodes, replicas),
             *risks.notes,
+            *backup_notes(state),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],
         "nodes": nodes,

@@ -4,18 +4,31 @@ A *recovery point* is a time up to which a backup has every event of every parti
 
 It is kept in each node's own table, not in a log, so that a backup of an idle cluster does not make the logs grow.
 Nodes also learn it from each other's reports, so a node that was down or has a new disk catches up.
+
+A *problem* that a run has found, such as damage, is kept and passed on in the same way. A later recovery point ends it.
 """
+
+from contextlib import suppress
+
+import msgspec
 
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, microseconds
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.peer_messages import BackupProblemReport
 from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
 BACKUP_KEY = "backup"
+PROBLEM_KEY = "backup-problem"
+BREAK_US = 10_000_000  # The clock is read each second, so after a longer step the machine may have been restored.
 
 
 class LastBackup:
-    """The timestamp of the newest recovery point, as one node knows it."""
+    """The newest recovery point and the newest problem, as one node knows them.
+
+    The node has run without a break since `running_since_us`, so it was not rolled back after that time. A backup run
+    needs that to tell a rollback from a copy of the cluster.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -24,6 +37,12 @@ class LastBackup:
         except DamagedError:
             stored = None  # The other nodes' reports replace it.
         self._timestamp: int = U64.unpack(stored)[0] if stored else 0
+        self._problem: BackupProblemReport | None = None
+        with suppress(DamagedError):
+            if stored := store.node_value(PROBLEM_KEY):
+                self._problem = msgspec.msgpack.decode(stored, type=BackupProblemReport)
+        self.running_since_us: int | None = None
+        self._observed_us = 0
 
     def timestamp(self, wall_us: int) -> int:
         """Return the timestamp, or 0 if there is none.
@@ -40,7 +59,7 @@ class LastBackup:
 
     def record(self, timestamp: int, wall_us: int) -> None:
         """Keep a recovery point that a backup reports, capped at this node's wall clock."""
-        self.adopt(min(timestamp, ((wall_us + 1) << COUNTER_BITS) - 1), wall_us)
+        self.adopt(_capped(timestamp, wall_us), wall_us)
 
     def adopt(self, timestamp: int, wall_us: int) -> None:
         """Keep a recovery point if it is newer than the known one, and not in the future.
@@ -50,3 +69,32 @@ class LastBackup:
         if timestamp > self.timestamp(wall_us) and microseconds(timestamp) <= wall_us:
             self._timestamp = timestamp
             self._store.put_node_value(BACKUP_KEY, U64.pack(timestamp))
+
+    def problem(self, cluster_id: str, wall_us: int) -> BackupProblemReport | None:
+        """Return the problem that was found after the newest recovery point. A recovered cluster inherits none."""
+        problem = self._problem
+        if problem is None or problem.cluster_id != cluster_id or problem.timestamp <= self.timestamp(wall_us):
+            return None
+        return problem if microseconds(problem.timestamp) <= wall_us + CLOCK_AHEAD_MAX_US else None
+
+    def record_problem(self, cluster_id: str, timestamp: int, kind: str, wall_us: int) -> None:
+        """Keep a problem that a backup reports, with its timestamp capped at this node's wall clock."""
+        self.adopt_problem(BackupProblemReport(cluster_id, _capped(timestamp, wall_us), kind), wall_us)
+
+    def adopt_problem(self, problem: BackupProblemReport, wall_us: int) -> None:
+        """Keep a problem if it is newer than the known one and the recovery point, and not in the future."""
+        known = self.problem(problem.cluster_id, wall_us)
+        newest = known.timestamp if known else self.timestamp(wall_us)
+        if problem.timestamp > newest and microseconds(problem.timestamp) <= wall_us:
+            self._problem = problem
+            self._store.put_node_value(PROBLEM_KEY, msgspec.msgpack.encode(problem))
+
+    def observe_clock(self, wall_us: int) -> None:
+        """Update `running_since_us`. A step of the clock is a break, as after a snapshot that included the memory."""
+        if self.running_since_us is None or abs(wall_us - self._observed_us) > BREAK_US:
+            self.running_since_us = wall_us
+        self._observed_us = wall_us
+
+
+def _capped(timestamp: int, wall_us: int) -> int:
+    return min(timestamp, ((wall_us + 1) << COUNTER_BITS) - 1)

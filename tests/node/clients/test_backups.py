@@ -223,3 +223,54 @@ def test_backups_and_their_setting_wait_until_all_nodes_are_upgraded(make_cluste
     ]
 
     assert {response.text for response, _ in responses} == {"n3 cannot do this yet: upgrade first"}
+
+
+def backup_lines(cluster, key):
+    return [sum("backup" in line for line in status(host.state)[key]) for host in cluster.hosts]
+
+
+@pytest.mark.parametrize(
+    ("problem", "max_age", "key"),
+    [
+        ("damage", "1h", "attention"),
+        ("unknown", "1h", "attention"),
+        ("copy", "never", "notes"),
+        ("no-room", "1h", "notes"),
+    ],
+)
+def test_a_problem_is_in_every_status_until_a_later_recovery_point(cluster, client, problem, max_age, key):
+    host = cluster.leader(CONTROL)
+    client.ask(host, Operate, "set", {"name": "backup-max-age", "value": max_age}, False, client.deadline_us)
+    found_us = cluster.now_us
+
+    client.ask(host, NoteBackup, 0, problem, found_us << COUNTER_BITS)
+    note(client, host, found_us - 1)
+    cluster.turns(1100)
+    during = {each: backup_lines(cluster, each) for each in ("attention", "notes")}
+    note(client, host, found_us + 1)
+    cluster.turns(1100)
+
+    assert during == {"attention": [0] * 3, "notes": [0] * 3} | {key: [1] * 3}
+    assert backup_lines(cluster, key) == [0] * 3
+
+
+def test_a_problem_survives_a_crash_but_no_change_of_the_cluster_id(cluster, client):
+    host = cluster.hosts[0]
+    client.ask(host, NoteBackup, 0, "rollback", YEAR_US << COUNTER_BITS)
+
+    for each in cluster.hosts:
+        each.crash()
+    cluster.start().until(lambda: backup_lines(cluster, "notes") == [1] * 3)
+
+    assert host.state.last_backup.problem("another", cluster.now_us) is None
+
+
+def test_a_node_tells_since_when_it_has_run_without_a_step_of_its_clock(cluster, client):
+    host, started_us = cluster.hosts[0], cluster.now_us
+    cluster.turns(11_000)
+
+    steady, _ = client.ask(host, NoteBackup, 0)
+    host.state.last_backup.observe_clock(YEAR_US)
+    stepped, _ = client.ask(host, NoteBackup, 0)
+
+    assert steady.running_since_us <= started_us < stepped.running_since_us

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from rewind.backup.runtime import OnProgress, Progress, Runtime, Steps, wait
 from rewind.backup.source import READS_IN_FLIGHT, LogChunk, LogCut, Source
 from rewind_cluster.backups.errors import BackupError
-from rewind_cluster.backups.repository import Repository
+from rewind_cluster.backups.repository import Repository, StoredFile
 from rewind_cluster.backups.writer import ChainWriter
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
@@ -20,19 +20,16 @@ from rewind_cluster.names import CONTROL
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from rewind_cluster.backups.names import FileName
-
 
 class Copier:
     """The copier into one chain. After an error it must not be used again.
 
-    `base` is the chain's last file before the copy, and `written` has the files that were added since.
+    `written` has the files that it has added.
     """
 
     def __init__(self, runtime: Runtime, source: Source, repository: Repository, writer: ChainWriter) -> None:
         self.writer = writer
-        self.base = writer.last
-        self.written: list[FileName] = []
+        self.written: list[StoredFile] = []
         self.stored_bytes = 0
         self._runtime = runtime
         self._source = source
@@ -96,6 +93,11 @@ class Copier:
         yield from self._write_file(cut.time_us)
         yield from self._finish_write()
 
+    def abandon(self) -> Steps[None]:
+        """Wait for the write in progress after an error, whatever its result."""
+        if self._write is not None:
+            yield self._write
+
     def _add(self, partition: int, chunk: LogChunk) -> None:
         try:
             self.writer.add(partition, chunk.data)
@@ -119,7 +121,7 @@ class Copier:
         yield from self._finish_write()
         file = self.writer.finish(until_us, self._bootstrap_record)
         self._write = self._runtime.call(partial(self._repository.write, file.name.path, file.data))
-        self.written.append(file.name)
+        self.written.append(StoredFile(file.name.path, len(file.data)))
         self.stored_bytes += len(file.data)
 
     def _finish_write(self) -> Steps[None]:

@@ -10,46 +10,114 @@ This detects a rollback, because a rolled-back cluster holds new elections and g
 
 The *cut* (the cluster's time, and the end of each log) must be taken after the repository was listed. Otherwise a
 concurrent run's newer file would look like a rollback.
+
+A copy of a cluster, started from its disks, has the same ID too. If both write to one repository, each fails this check
+at the other's files. It is no rollback if the cluster's nodes have run without a break since before such a file's time.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
+from heapq import nlargest
 
 from rewind.backup.runtime import Runtime, Steps, wait
 from rewind.backup.source import READS_IN_FLIGHT, LogCut, Source
+from rewind.errors import RewindError
 from rewind_cluster.backups.chains import Chain
 from rewind_cluster.backups.entries import split_entries
-from rewind_cluster.backups.errors import BackupError, DamagedFileError
+from rewind_cluster.backups.errors import BackupError, DamagedFileError, UnreadableFileError
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import LogEnd
-from rewind_cluster.backups.names import FileName
+from rewind_cluster.backups.names import FileName, chain_start_us
 from rewind_cluster.backups.reader import BackupFile, read_header
 from rewind_cluster.backups.repository import Repository
+from rewind_cluster.client_messages import BackupProblem
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.util.formatting import shown_time
 
+BRANCHES_CHECKED = 4  # A copy's branch is among the newest, because the first run that meets it stops writing.
+UNREADABLE_FILES_MAX = 8  # An archived chain has thousands of files, and each attempt is a request.
+
 
 class RolledBackError(BackupError):
-    """The cluster has lost entries that the backup holds."""
+    """The cluster lacks entries that the backup holds. `file` ends with them, and is None for a difference in time."""
 
-    def __init__(self, evidence: str) -> None:
+    def __init__(self, evidence: str, file: FileName | None = None) -> None:
         super().__init__(
             f"the cluster was rolled back: {evidence}; the backup may be the only copy of the lost events, so it is "
-            'left as it is: follow "All machines were rolled back" in deploy/RECOVERY.md'
+            'left as it is: follow "All machines were rolled back" in deploy/RECOVERY.md, unless a copy of the cluster '
+            'has used this repository: then see "Copies of a cluster" in deploy/BACKUP.md'
+        )
+        self.evidence = evidence
+        self.file = file
+
+
+class ClusterCopyError(RolledBackError):
+    """Two clusters with one ID use the same repository."""
+
+    def __str__(self) -> str:
+        assert self.file is not None
+        return (
+            f"a copy of the cluster writes to this repository, or this cluster is the copy: {self.file.path} came from "
+            f"another cluster with the same ID while this one was running ({self.evidence}); do not restore it, and "
+            'follow "Copies of a cluster" in deploy/BACKUP.md'
         )
 
 
-def open_newest_file(
-    runtime: Runtime, repository: Repository, chain: Chain, keys: Sequence[BackupKey]
-) -> Steps[BackupFile | None]:
-    """Open a chain's newest file whose table is intact, even if an earlier file is missing. Raises `WrongKeyError`."""
-    for name in sorted(chain.sizes, reverse=True):
-        try:
-            return (yield from wait(runtime.call(partial(_open, repository, name, chain.sizes[name], keys))))
-        except DamagedFileError:
-            continue
-    return None
+def diagnose(source: Source, error: RolledBackError) -> Steps[RolledBackError]:
+    """Tell a rollback from a copy of the cluster, report it to the nodes, and return the error to raise."""
+    if error.file is not None and (since_us := (yield from source.running_since_us())) is not None:
+        with suppress(RewindError):
+            # A file from the future means that the clocks were rolled back too.
+            if since_us < (error.file.time_us or chain_start_us(error.file.chain)) < (yield from source.cut()).time_us:
+                yield from source.report_problem(BackupProblem.COPY)
+                return ClusterCopyError(error.evidence, error.file)
+    yield from source.report_problem(BackupProblem.ROLLBACK)
+    return error
+
+
+class HistoryChecker:
+    """The check of stored chains against the cluster's logs."""
+
+    def __init__(self, runtime: Runtime, source: Source, repository: Repository, keys: Sequence[BackupKey]) -> None:
+        self._runtime = runtime
+        self._source = source
+        self._repository = repository
+        self._keys = keys
+
+    def check(self, chain: Chain, cut: LogCut) -> Steps[BackupFile | None]:
+        """Check that the logs continue a chain's newest branches, and return its newest file whose table is intact.
+
+        Raises `RolledBackError`, or `WrongKeyError` or `UnreadableFileError` if the chain cannot be compared.
+        """
+        if (newest := (yield from self._open_newest(chain))) is None:
+            return None
+        yield from check_logs(self._source, cut, newest.table.ends, newest.name)
+        parents = {name.parent for name in chain.sizes}
+        last_files = (name for name in chain.sizes if name.id not in parents and name < newest.name)
+        for name in nlargest(BRANCHES_CHECKED, last_files):
+            with suppress(DamagedFileError):
+                yield from check_logs(self._source, cut, (yield from self._open(chain, name)).table.ends, name)
+        return newest
+
+    def _open_newest(self, chain: Chain) -> Steps[BackupFile | None]:
+        unreadable: list[UnreadableFileError] = []
+        for name in sorted(chain.sizes, reverse=True):
+            try:
+                return (yield from self._open(chain, name))
+            except UnreadableFileError as error:
+                unreadable.append(error)
+                if len(unreadable) == UNREADABLE_FILES_MAX:
+                    break
+            except DamagedFileError:
+                continue
+        if unreadable:
+            raise unreadable[0]
+        return None
+
+    def _open(self, chain: Chain, name: FileName) -> Steps[BackupFile]:
+        return wait(self._runtime.call(partial(_open, self._repository, name, chain.sizes[name], self._keys)))
 
 
 def _open(repository: Repository, name: FileName, size: int, keys: Sequence[BackupKey]) -> BackupFile:
@@ -64,13 +132,13 @@ def check_time(cut: LogCut, backup_time_us: int) -> None:
         raise RolledBackError(f"its time is {shown_time(cut.time_us)}, and the backup's {shown_time(backup_time_us)}")
 
 
-def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd]) -> Steps[None]:
+def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd], file: FileName | None = None) -> Steps[None]:
     """Raise `RolledBackError` unless each log reaches the backup's last entry, and has the same entry there."""
     if len(ends) != len(cut.indexes):
         raise RolledBackError(f"it has {len(cut.indexes) - 1} partitions, and the backup {len(ends) - 1}")
     for partition, (end, index) in enumerate(zip(ends, cut.indexes, strict=True)):
         if index < end.index:
-            raise RolledBackError(f"partition {partition} ends at entry {index}, and its backup at {end.index}")
+            raise RolledBackError(f"partition {partition} ends at entry {index}, and its backup at {end.index}", file)
     used = [(partition, end) for partition, end in enumerate(ends) if end.index]
     for start in range(0, len(used), READS_IN_FLIGHT):
         batch = used[start : start + READS_IN_FLIGHT]
@@ -78,7 +146,7 @@ def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd]) -> Steps[Non
         for (partition, end), read in zip(batch, reads, strict=True):
             entry = _first_entry(partition, (yield from wait(read)).data)
             if not (yield from _is_same_history(source, partition, entry, end)):
-                raise RolledBackError(f"entry {end.index} of partition {partition} differs from the backup's")
+                raise RolledBackError(f"entry {end.index} of partition {partition} differs from the backup's", file)
 
 
 def _is_same_history(source: Source, partition: int, entry: Entry, end: LogEnd) -> Steps[bool]:

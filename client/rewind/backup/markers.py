@@ -22,19 +22,24 @@ def marker_path(chain: Chain, result: str, wall_us: int) -> str:
     return f"{chain.folder}{result}-{wall_us}"
 
 
+def is_marker(path: str) -> bool:
+    """Return whether a path is that of a marker."""
+    return bool(_MARKER.fullmatch(path))
+
+
 def marker_paths(chain: Chain) -> list[str]:
     """Return the paths of a chain's markers."""
-    return [file.path for file in chain.others if _MARKER.fullmatch(file.path)]
+    return [file.path for file in chain.others if is_marker(file.path)]
 
 
 def is_marked_damaged(chain: Chain) -> bool:
-    """Return whether a verification has found damage in a chain."""
+    """Return whether a verification or a run has found damage in a chain."""
     return bool(_times_us(chain, DAMAGED))
 
 
 def is_known_damaged(chain: Chain) -> bool:
-    """Return whether a listing shows that a chain lacks a file, or has failed a verification."""
-    return bool(chain.holes) or is_marked_damaged(chain)
+    """Return whether a listing shows that a chain lacks a file, has an empty one, or has failed a verification."""
+    return bool(chain.holes) or 0 in chain.sizes.values() or is_marked_damaged(chain)
 
 
 def is_recently_verified(chain: Chain, wall_us: int) -> bool:

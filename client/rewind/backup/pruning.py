@@ -4,23 +4,30 @@ A *chain* is a full backup with its increments, and a *recovery point* is a time
 These rules keep the last good copy, also while other runs work in the same repository:
 
 1. A run lists the chains *before* it chooses its own recovery point. That point is therefore later than any in the
-   chains that the run deletes.
+   chains that the run deletes. A run that prunes first, to make room, lists again instead (`covered_chains`).
 2. Only chains older than the *successor* are deleted. That is the newest chain which is complete, old enough and not
    known to be damaged. It must have passed a verification within the last day, and its files must still be readable.
 3. A chain is deleted only if the cluster's logs continue it, because after a rollback it may hold lost events.
 4. Files are deleted newest first, so what a crash leaves is a valid, shorter chain.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from rewind.backup import markers
-from rewind.backup.history import RolledBackError, check_logs, open_newest_file
+from rewind.backup.history import HistoryChecker, RolledBackError
 from rewind.backup.runtime import Runtime, Steps, wait
 from rewind.backup.source import LogCut, Source
+from rewind.backup.verification import list_chains
 from rewind_cluster.backups.chains import Chain
-from rewind_cluster.backups.errors import NewerFormatError, RepositoryError, WrongKeyError
+from rewind_cluster.backups.errors import (
+    NewerFormatError,
+    RepositoryError,
+    RepositoryFullError,
+    UnreadableFileError,
+    WrongKeyError,
+)
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.repository import Repository
 
@@ -49,9 +56,8 @@ class Pruner:
         warn: Callable[[str], None],
     ) -> None:
         self._runtime = runtime
-        self._source = source
         self._repository = repository
-        self._keys = keys
+        self._history = HistoryChecker(runtime, source, repository, keys)
         self._warn = warn
 
     def prune(self, chains: Sequence[Chain], successor: Chain, cut: LogCut) -> Steps[list[str]]:
@@ -69,9 +75,37 @@ class Pruner:
         for chain in older:
             if chain in continued:
                 with self._warning_if_kept(chain):
-                    yield from self._delete(chain)
-                    pruned.append(chain.name)
+                    if (yield from self._delete(chain)):
+                        pruned.append(chain.name)
         return pruned
+
+    def covered_chains(self, chains: Sequence[Chain], successor: Chain) -> Steps[list[Chain]]:
+        """Return the chains without those older ones in which a run may have reported a point after the successor's.
+
+        No run reports a point in a chain once a newer one is complete, so a listing after that has them all.
+        """
+        covered = list(chains)
+        for chain in chains[: chains.index(successor)]:
+            if ((yield from self._list_again(chain)).listed_until_us or 0) > (successor.until_us or 0):
+                covered.remove(chain)
+        return covered
+
+    def discard(self, unfinished: Sequence[Chain], cut: LogCut) -> Steps[None]:
+        """Delete unfinished full backups, which have no recovery point, to make room.
+
+        Another run may be about to complete one. So each is marked as damaged first, and then listed again. Either
+        that listing shows it complete, or the other run sees the marker before it relies on the chain.
+        """
+        for chain in unfinished:
+            with self._warning_if_kept(chain):
+                yield from self._history.check(chain, cut)
+                marker = markers.marker_path(chain, markers.DAMAGED, self._runtime.wall_us())
+                with suppress(RepositoryFullError):  # Then the other run cannot write either.
+                    yield from wait(self._runtime.call(partial(self._repository.write, marker, b"")))
+                if (listed := (yield from self._list_again(chain))).listed_until_us:
+                    yield from self._delete_files([marker])
+                else:
+                    yield from self._delete(listed)
 
     @contextmanager
     def _warning_if_kept(self, chain: Chain) -> Iterator[None]:
@@ -84,23 +118,49 @@ class Pruner:
                 f"chain {chain.name} is not pruned, because it cannot be compared with the cluster without its "
                 f"secret: add that to the key file, or delete the folder {chain.folder}"
             )
+        except UnreadableFileError as error:
+            self._warn(
+                f"chain {chain.name} is not pruned, because it cannot be compared with the cluster: {error}; "
+                f"make it readable, or delete the folder {chain.folder}"
+            )
         except (NewerFormatError, RepositoryError) as error:
             self._warn(f"chain {chain.name} is not pruned: {error}")
 
     def _check_history(self, chain: Chain, continued: Sequence[Chain], cut: LogCut) -> Steps[None]:
         """Raise unless the cluster's logs continue a chain. They are known to continue the newer chains `continued`."""
         try:
-            file = yield from open_newest_file(self._runtime, self._repository, chain, self._keys)
-        except WrongKeyError:
+            yield from self._history.check(chain, cut)
+        except (UnreadableFileError, WrongKeyError):
             # The chain cannot be read, but it passes if it has the first recovery point of a chain in `continued`.
-            # The run that wrote this point to both chains had both secrets, and compared the logs then.
+            # The run that wrote this point to both chains could read both, and compared the logs then.
             times_us = {name.time_us for name in chain.sizes} - {0}
             if not any(each.first_point_us in times_us for each in continued):
                 raise
-        else:
-            if file is not None:
-                yield from check_logs(self._source, cut, file.table.ends)
 
-    def _delete(self, chain: Chain) -> Steps[None]:
-        for path in (*(name.path for name in sorted(chain.sizes, reverse=True)), *markers.marker_paths(chain)):
+    def _delete(self, chain: Chain) -> Steps[bool]:
+        """Delete a chain's files. Return whether its bytes are gone, and warn if not."""
+        yield from self._delete_files(name.path for name in sorted(chain.sizes, reverse=True))
+        left = yield from self._list_again(chain)  # Another run may have added a file before it saw the newer chain.
+        yield from self._delete_files(name.path for name in sorted(left.sizes, reverse=True))
+        if left.sizes.keys() & chain.sizes.keys():
+            raise RepositoryError(f"{self._repository.url} still lists its files after their deletion")
+        yield from self._delete_files(markers.marker_paths(left))
+        try:
+            hidden = yield from wait(self._runtime.call(partial(self._repository.hidden_files, chain.folder)))
+        except RepositoryError:
+            return True  # Pruning must work without the permission to list versions. A purge does need it.
+        yield from self._delete_files(file.path for file in hidden if file.is_temporary)
+        if kept := [file for file in hidden if not file.is_temporary]:
+            self._warn(
+                f"chain {chain.name} was deleted, but the storage keeps {len(kept):,} of its files: "
+                f"{kept[0].path} is {kept[0].text}"
+            )
+        return not kept
+
+    def _delete_files(self, paths: Iterable[str]) -> Steps[None]:
+        for path in paths:
             yield from wait(self._runtime.call(partial(self._repository.delete, path)))
+
+    def _list_again(self, chain: Chain) -> Steps[Chain]:
+        found = yield from list_chains(self._runtime, self._repository, chain.folder)
+        return found[0] if found else Chain(chain.cluster_id, chain.name, ())

@@ -5,40 +5,55 @@ to which all logs are final. Once the logs are stored up to a cut, that time is 
 `listed_until_us` is set only if it is complete. *Markers* are empty files in a chain's folder, which record that a
 verification has found it intact or damaged.
 
-An increment (1) lists the repository, (2) takes a cut, (3) checks that the logs continue the backup, (4) copies up to
-the cut, (5) lists again and reports the recovery point only if its chain is still the newest complete one, and (6)
-prunes. There are no locks. Concurrent runs make branches of a chain, each a valid backup, and step 5 keeps a run from
-reporting a point in a chain that another run is pruning. Steps 1 to 3 together are the *survey*.
+An increment (1) lists the repository, (2) takes a cut, (3) checks that the chain is intact and that the logs continue
+it, (4) copies up to the cut, (5) lists again and reports the recovery point only if its chain is still the newest
+complete one and has all its files, and (6) prunes. There are no locks. Concurrent runs make branches of a chain, each a
+valid backup, and step 5 keeps a run from reporting a point in a chain that another run is pruning. Steps 1 to 3
+together are the *survey*. A repeating run shortens it while nobody else changes the repository.
+
+A lack of room stops as little as possible. A run also prunes before a full backup, and when an increment does not fit.
+A full backup that does not fit is deleted again, and the previous chain gets an increment instead.
 
 Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from rewind.backup import markers
 from rewind.backup.copying import Copier
-from rewind.backup.history import check_logs, check_time, open_newest_file
+from rewind.backup.history import RolledBackError, check_logs, check_time, diagnose
 from rewind.backup.pruning import Pruner, choose_successor
 from rewind.backup.runtime import Progress, Runtime, Steps, wait
 from rewind.backup.source import LogCut, Source
 from rewind.backup.summary import summarize
-from rewind.backup.verification import Verifier, list_chains
+from rewind.backup.survey import Survey, Surveyor
+from rewind.backup.verification import Verifier
 from rewind_cluster.backups.chains import Chain, chains_in
-from rewind_cluster.backups.errors import BackupError, NewerFormatError, RepositoryError, WrongKeyError
+from rewind_cluster.backups.errors import (
+    BackupError,
+    DamagedFileError,
+    NewerFormatError,
+    RepositoryError,
+    RepositoryFullError,
+    UnreadableFileError,
+    UnreadableFolderError,
+    WrongKeyError,
+)
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.names import new_chain
-from rewind_cluster.backups.reader import BackupFile
-from rewind_cluster.backups.repository import Repository
+from rewind_cluster.backups.repository import Repository, StoredFile
 from rewind_cluster.backups.writer import ChainWriter
+from rewind_cluster.client_messages import BackupProblem
 from rewind_cluster.util.formatting import shown_time
 
 FULL_EVERY_DEFAULT_US = 14 * 86_400 * 1_000_000
 INTERIM_INTERVAL_US = 60 * 1_000_000  # Increments go on at this interval during a full backup or a verification.
-LISTING_INTERVAL_US = 3600 * 1_000_000  # Listing all files takes long, so a repeating run does it only this often.
-ATTEMPTS_MAX = 5  # An attempt is repeated only if another run completes a chain during it.
+LISTING_INTERVAL_US = 3600 * 1_000_000  # A repeating run lists the older chains only this often.
+ATTEMPTS_MAX = 6  # A run needs up to three, and one more whenever a chain is replaced or damaged during one.
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,107 +92,98 @@ class Listener(Protocol):
         """Receive the progress of a copy or a verification."""
 
 
-class _Survey(NamedTuple):
-    """The result of steps 1 to 3.
+@dataclass(slots=True)
+class _Run:
+    """What a run has done so far. `copied` is its finished full backup, and `failure` the error of a failed one."""
 
-    `current` is the last file of the newest complete chain, and `unfinished` that of an interrupted full backup. Each
-    is None if there is no such chain that can be continued.
-    """
-
-    cluster_id: str
-    chains: list[Chain]
-    cut: LogCut
-    current: BackupFile | None
-    unfinished: BackupFile | None
+    full: bool
+    copied: Copier | None = None
+    failure: RepositoryError | None = None
+    has_made_room: bool = False
+    pruned: list[str] = field(default_factory=list)
 
 
 class Backup:
-    """The backup of one cluster to one repository. `run` may be called repeatedly, also after an error."""
+    """The backup of one cluster to one repository. `run` may be called repeatedly, also after an error.
+
+    `started_chain` is the last chain that it has started.
+    """
 
     def __init__(
         self, runtime: Runtime, source: Source, repository: Repository, policy: Policy, listener: Listener
     ) -> None:
+        self.started_chain = ""
         self._runtime = runtime
         self._source = source
         self._repository = repository
         self._policy = policy
         self._listener = listener
+        self._surveyor = Surveyor(runtime, source, repository, policy.keys)
+        self._pruner = Pruner(runtime, source, repository, policy.keys, listener.warn)
+        self._files: set[StoredFile] = set()  # The current chain must have these files.
         self._current: ChainWriter | None = None  # It continues the newest complete chain, and is None while in use.
         self._interim_us = 0  # The next increment during long work is due at this monotonic time.
         self._listing_us = 0  # Increments need no survey until this monotonic time.
 
-    def run(self, *, full: bool = False) -> Steps[None]:
-        """Reach and report a recovery point, or raise `BackupError` or `RewindError`. `full` starts a new chain.
+    def run(
+        self,
+        *,
+        full: bool = False,
+        resume: str = "",
+        before_report: Callable[[RecoveryPoint], Steps[None]] | None = None,
+    ) -> Steps[None]:
+        """Reach and report a recovery point, or raise `BackupError` or `RewindError`.
 
-        Only an increment reports a recovery point. So a full backup takes two passes of the loop: the first writes the
-        new chain, and the second surveys again and adds an increment. `copied` is the full backup, once it is written.
+        `full` starts a new chain. It resumes no unfinished one except `resume`, because that may hold deleted data. If
+        the repository refuses a full backup, an increment is reported before the error is raised.
         """
-        if not full and self._runtime.monotonic_us() < self._listing_us and (yield from self._continue_current()):
-            return
-        self._listing_us = 0
-        copied: Copier | None = None
+        run = _Run(full)
+        try:
+            if not full and self._runtime.monotonic_us() < self._listing_us:
+                with suppress(DamagedFileError, RepositoryFullError, UnreadableFolderError):  # A survey handles these.
+                    if (yield from self._is_unchanged()) and (yield from self._continue_current()):
+                        return
+            point = yield from self._reach_point(run, resume)
+        except RolledBackError as error:
+            raise (yield from diagnose(self._source, error)) from None
+        if before_report is not None:
+            yield from before_report(point)
+        yield from self._report(point)
+        if run.failure is not None:
+            yield from self._report_failure(run.failure, full=full)
+
+    def _reach_point(self, run: _Run, resume: str) -> Steps[RecoveryPoint]:
+        """Return a new recovery point.
+
+        Only an increment gives one. So a full backup takes two passes of the loop: the first writes the new chain, and
+        the second surveys again and adds an increment.
+        """
         for attempt in range(ATTEMPTS_MAX):
-            survey = yield from self._survey(full=full and copied is None)
+            survey = yield from self._survey(full=run.full and run.copied is None)
             if not attempt:
                 self._warn_about_clocks(survey.cut)
-            if copied is None and (full or self._is_full_backup_due(survey)):
-                copied = yield from self._full_backup(survey)
-            elif self._current is None:
-                raise BackupError(f"{self._repository.url} does not return the chain just written: check the storage")
-            elif point := (yield from self._increment(survey.cut)):
-                yield from self._finish(survey, _with_full_backup(point, copied))
-                return
+            if run.copied is None and run.failure is None and (run.full or self._is_full_backup_due(survey)):
+                if run.full and survey.unfinished and survey.unfinished.chain.name != resume:
+                    survey.unfinished = None
+                yield from self._try_full_backup(run, survey)
+            elif point := (yield from self._try_increment(run, survey)):
+                return point
             del survey  # A long listing should be in memory only once.
-        raise BackupError(f"other runs keep starting new chains in {self._repository.url}: run one backup at a time")
+        raise BackupError(
+            f"the newest chain in {self._repository.url} keeps changing: run one backup at a time, or check the storage"
+        )
 
-    # The survey.
-
-    def _survey(self, *, full: bool) -> Steps[_Survey]:
-        """List the chains, take a cut, check the history, and set the current chain."""
-        self._current = None
+    def _survey(self, *, full: bool) -> Steps[Survey]:
+        """Make a survey, set the current chain, and report any damage to the nodes."""
+        self._current, self._files, self._listing_us = None, set(), 0
         self._interim_us = self._runtime.monotonic_us() + INTERIM_INTERVAL_US
-        cluster_id = yield from self._source.connect()
-        listed = yield from list_chains(self._runtime, self._repository, cluster_id)
-        chains = [chain for chain in listed if chain.sizes or markers.marker_paths(chain)]
-        cut = yield from self._source.cut()
-        complete = [chain for chain in chains if chain.listed_until_us]
-        unfinished = yield from self._check_unfinished(chains, cut)
-        current = yield from self._check_complete(complete, cut, may_lack_key=full or unfinished is not None)
-        check_time(cut, max((max(chain.start_us, chain.listed_until_us or 0) for chain in chains), default=0))
-        if current is not None:
-            self._current = ChainWriter.after(current, self._runtime.random_bytes)
-        return _Survey(cluster_id, chains, cut, current, unfinished)
-
-    def _check_unfinished(self, chains: Sequence[Chain], cut: LogCut) -> Steps[BackupFile | None]:
-        """Return the last file of an interrupted full backup, if that can be resumed."""
-        if not chains or chains[-1].listed_until_us:
-            return None
-        try:
-            file = yield from open_newest_file(self._runtime, self._repository, chains[-1], self._policy.keys)
-        except WrongKeyError:
-            return None
-        if file is None:
-            return None
-        yield from check_logs(self._source, cut, file.table.ends)
-        return file if _is_intact(chains[-1], file) and file.key == self._key else None
-
-    def _check_complete(self, chains: Sequence[Chain], cut: LogCut, *, may_lack_key: bool) -> Steps[BackupFile | None]:
-        """Check the history against the newest file that can be read. Return it if increments can continue it.
-
-        `may_lack_key`: a new chain is written anyway, so a chain whose secret is missing is skipped, not an error.
-        """
-        for chain in reversed(chains):
-            try:
-                file = yield from open_newest_file(self._runtime, self._repository, chain, self._policy.keys)
-            except WrongKeyError as error:
-                if may_lack_key:
-                    continue
-                raise WrongKeyError(f"{error}; to start a new chain without that secret, add --full") from None
-            if file is not None:
-                yield from check_logs(self._source, cut, file.table.ends)
-                meets_key_policy = file.key is not None or not self._policy.keys
-                return file if chain is chains[-1] and _is_intact(chain, file) and meets_key_policy else None
-        return None
+        survey = yield from self._surveyor.survey(full=full)
+        if survey.current is not None:
+            self._current = survey.current.writer(self._runtime.random_bytes)
+            self._files = {StoredFile(name.path, size) for name, size in survey.current.chain.sizes.items()}
+        if survey.damage:
+            yield from self._source.report_problem(BackupProblem.DAMAGE)
+        return survey
 
     @property
     def _key(self) -> BackupKey | None:
@@ -189,12 +195,12 @@ class Backup:
 
     # Full backups.
 
-    def _is_full_backup_due(self, survey: _Survey) -> bool:
-        if survey.current is None or survey.unfinished is not None or survey.current.key != self._key:
+    def _is_full_backup_due(self, survey: Survey) -> bool:
+        if survey.current is None or survey.unfinished is not None or survey.current.file.key != self._key:
             return True
         return self._now_us(survey.cut) >= self._next_full_us(survey)
 
-    def _next_full_us(self, survey: _Survey) -> int:
+    def _next_full_us(self, survey: Survey) -> int:
         """Return when the current chain is old enough to be replaced.
 
         Its age counts from its first recovery point. Otherwise a slow full backup would be followed by the next one.
@@ -202,23 +208,29 @@ class Backup:
         newest = next(chain for chain in reversed(survey.chains) if chain.first_point_us)
         return (newest.first_point_us or 0) + self._policy.full_every_us
 
-    def _full_backup(self, survey: _Survey) -> Steps[Copier]:
-        """Write or resume a new chain up to its first recovery point, which is not reported."""
-        cut, random_bytes = survey.cut, self._runtime.random_bytes
-        if survey.current is None and (replaced := [chain for chain in survey.chains if chain.listed_until_us]):
-            self._listener.warn(f"chain {replaced[-1].name} is damaged or has another key, so a new chain is written")
-        if survey.current is not None and self._key is not None and survey.current.key != self._key:
-            self._listener.warn(
-                f"the new chain needs the new secret {self._key.id}: update the copies of the backup key that you "
-                "keep outside the cluster"
-            )
+    def _try_full_backup(self, run: _Run, survey: Survey) -> Steps[None]:
+        """Prune, and then write a full backup. Set `run.copied`, or `run.failure` if the repository refuses it."""
+        self._warn_about_new_chain(survey)
+        yield from self._prune_early(run, survey)
         if survey.unfinished is not None:
-            writer = ChainWriter.after(survey.unfinished, random_bytes)
+            writer = survey.unfinished.writer(self._runtime.random_bytes)
         else:
-            name = new_chain(cut.time_us, random_bytes)
-            writer = ChainWriter(survey.cluster_id, name, len(cut.indexes) - 1, self._key, random_bytes)
+            cut, random_bytes = survey.cut, self._runtime.random_bytes
+            self.started_chain = new_chain(cut.time_us, random_bytes)
+            writer = ChainWriter(survey.cluster_id, self.started_chain, len(cut.indexes) - 1, self._key, random_bytes)
             writer.gone_before_us = yield from self._source.gone_before_us()
         copier = Copier(self._runtime, self._source, self._repository, writer)
+        try:
+            yield from self._full_backup(survey, copier)
+        except RepositoryError as error:
+            yield from copier.abandon()
+            run.failure = error.with_traceback(None)  # The traceback would keep the file in memory.
+        else:
+            run.copied = copier
+
+    def _full_backup(self, survey: Survey, copier: Copier) -> Steps[None]:
+        """Write a new chain up to its first recovery point, which is not reported."""
+        cut, writer = survey.cut, copier.writer
         yield from copier.copy(cut, self._during_long_work)
         # The previous chain gets the new one's first recovery point too, so that it ends where the new one begins.
         # Each copy may move on to a later cut, so the new chain catches up once more at the end.
@@ -230,7 +242,17 @@ class Backup:
             _, cut = yield from self._copy_increment(cut)
             cut = yield from copier.copy(cut, self._show_progress)
         yield from copier.write_recovery_point(cut)
-        return copier
+
+    def _report_failure(self, error: RepositoryError, *, full: bool) -> Steps[None]:
+        """Raise the error of a full backup. A lack of room for one that only its age has made due is a warning."""
+        self._listing_us = 0
+        if not isinstance(error, RepositoryFullError):
+            raise error
+        yield from self._source.report_problem(BackupProblem.NO_ROOM)
+        text = f"a full backup does not fit, so the previous chain was continued: {error}; make room, or lower --keep"
+        if full or self._current is None or self._current.key != self._key:
+            raise RepositoryFullError(text)
+        self._listener.warn(text)
 
     def _during_long_work(self, progress: Progress) -> Steps[None]:
         """Give the current chain an increment each minute, so that long work does not delay recovery points."""
@@ -244,6 +266,36 @@ class Backup:
         yield from ()  # This makes it a generator, as `OnProgress` requires.
 
     # Increments.
+
+    def _try_increment(self, run: _Run, survey: Survey) -> Steps[RecoveryPoint | None]:
+        """Add an increment and prune. Return the recovery point, or None if another survey is needed."""
+        if isinstance(run.failure, RepositoryFullError):
+            yield from self._discard_unfinished(survey)
+        if self._current is None or (run.copied and self._current.chain < run.copied.writer.chain):
+            detail = f" ({survey.damage})" if survey.damage else ""
+            text = f"{self._repository.url} does not return the chain just written{detail}: check the storage"
+            raise run.failure or BackupError(text)
+        try:
+            point = yield from self._increment(survey.cut)
+        except RepositoryFullError:
+            if run.has_made_room:
+                raise
+            run.has_made_room = True
+            yield from self._discard_unfinished(survey)
+            yield from self._prune_early(run, survey)
+            return None
+        return point and (yield from self._finish(run, survey, _with_full_backup(point, run.copied)))
+
+    def _is_unchanged(self) -> Steps[bool]:
+        """Return whether the current chain's last file is still the newest. Raise if its first is unreadable."""
+        if self._current is None or (last := self._current.last) is None:
+            return False
+        # The listing begins after the given path, so dropping that path's last character includes the file itself.
+        listing = partial(self._repository.list_files, last.cluster_id, last.path[:-1])
+        chains = chains_in((yield from wait(self._runtime.call(listing))))
+        yield from wait(self._runtime.call(partial(self._repository.read, min(self._files).path, 0, 1)))
+        names = [name for chain in chains for name in chain.sizes]
+        return names == [last] and not markers.is_marked_damaged(chains[0])
 
     def _continue_current(self) -> Steps[bool]:
         """Add an increment to the current chain without a survey. Return whether its recovery point was reported."""
@@ -275,39 +327,47 @@ class Backup:
     def _increment(self, cut: LogCut) -> Steps[RecoveryPoint | None]:
         """Continue the current chain to a cut. Return the recovery point, or None if it must not be reported.
 
-        It is None if the chain is no longer the newest complete one, lacks a file of this run, or is marked as damaged.
-        The *base* file is the chain's last file before this increment.
+        It is None if the chain is no longer the newest complete one, has a missing or resized file, or is marked as
+        damaged.
         """
         copier, cut = yield from self._copy_increment(cut)
-        writer, base = copier.writer, copier.base
-        assert base is not None
-        # Later files of this chain, its markers and all newer chains sort after the base file. The listing begins
-        # after the given path, so dropping that path's last character includes the base file itself.
-        listing = partial(self._repository.list_files, writer.cluster_id, base.path[:-1])
-        chains = chains_in((yield from wait(self._runtime.call(listing))))
-        newest = next((chain for chain in reversed(chains) if chain.listed_until_us), None)
-        own = {base, *copier.written}
-        if not newest or newest.name != writer.chain or own - newest.sizes.keys() or markers.is_marked_damaged(newest):
+        writer = copier.writer
+        if not (yield from self._is_still_current(copier)):
             return None
-        if newest is not chains[-1] or newest.sizes.keys() - own:
-            self._listing_us = 0  # Another run writes to this repository, so the next increment needs a survey.
         self._current = writer
         return RecoveryPoint(
             writer.cluster_id, writer.chain, cut.time_us, copier.events, copier.entry_bytes, copier.stored_bytes
         )
+
+    def _is_still_current(self, copier: Copier) -> Steps[bool]:
+        """List the current chain and all newer ones after an increment, and compare them with the known files."""
+        cluster_id, name = copier.writer.cluster_id, copier.writer.chain
+        listing = partial(self._repository.list_files, cluster_id, f"{cluster_id}/{name}/")
+        listed = set((yield from wait(self._runtime.call(listing))))
+        others = chains_in(listed.difference(self._files, copier.written))  # Only these names need to be parsed.
+        if any(markers.is_marked_damaged(each) if each.name == name else each.listed_until_us for each in others):
+            return False
+        if not listed >= self._files:
+            return False
+        if missing := [file.path for file in copier.written if file not in listed]:
+            raise BackupError(
+                f"{self._repository.url} does not list {missing[0]} as it was just written: check the storage, which "
+                "must show new files at once"
+            )
+        if any(each.sizes for each in others):
+            self._listing_us = 0  # Another run writes to this repository, so the next increment needs a survey.
+        self._files.update(copier.written)
+        return True
 
     def _report(self, point: RecoveryPoint) -> Steps[None]:
         if not (yield from self._source.report(point.until_us)):
             self._listener.warn("no node confirmed the recovery point, so the status may show an older backup")
         self._listener.recovery_point(point)
 
-    # After the increment of a survey.
+    # Pruning. The *successor* is the chain that makes all older ones unnecessary, once it is verified.
 
-    def _finish(self, survey: _Survey, point: RecoveryPoint) -> Steps[None]:
-        """Prune, warn, report the recovery point, and schedule the next survey.
-
-        The *successor* is the chain that makes all older ones unnecessary. They are pruned only once it is verified.
-        """
+    def _finish(self, run: _Run, survey: Survey, point: RecoveryPoint) -> Steps[RecoveryPoint | None]:
+        """Schedule the next survey, prune and warn. Return the point, or None if its chain is no longer current."""
         now_us, keep_us = self._now_us(survey.cut), self._policy.keep_us
         # The next survey is due after the usual interval, or earlier if a full backup or a pruning becomes due.
         due_us = [now_us + LISTING_INTERVAL_US, self._next_full_us(survey)]
@@ -315,45 +375,89 @@ class Backup:
             prunable_us = (chain.first_point_us + keep_us for chain in survey.chains[1:] if chain.first_point_us)
             due_us += [time_us for time_us in prunable_us if time_us > now_us]
         self._listing_us = self._runtime.monotonic_us() + min(due_us) - now_us
-        successor = None if keep_us is None else choose_successor(survey.chains, now_us, keep_us)
-        if successor is not None and (yield from self._is_verified(successor, point)):
-            pruner = Pruner(self._runtime, self._source, self._repository, self._policy.keys, self._listener.warn)
-            point.pruned = yield from pruner.prune(survey.chains, successor, survey.cut)
-        yield from self._warn_about_keys([chain for chain in survey.chains if chain.name not in point.pruned])
-        if self._current is not None and self._current.last is not None:
-            point.until_us = self._current.last.time_us  # A long verification has added increments.
-        yield from self._report(point)
+        try:
+            successor = yield from self._verified_successor(survey)
+        except DamagedFileError as error:
+            raise BackupError(f"{error}; nothing is pruned, and the next run starts a new chain") from None
+        if self._current is None or self._current.last is None:
+            return None
+        if successor is not None:
+            run.pruned += yield from self._pruner.prune(survey.chains, successor, survey.cut)
+        yield from self._warn_about_old_chains(survey, run.pruned)
+        point.until_us = self._current.last.time_us  # A long verification has added increments.
+        point.pruned = run.pruned
+        return point
 
-    def _is_verified(self, chain: Chain, point: RecoveryPoint) -> Steps[bool]:
-        """Return whether a chain has passed a verification within the last day, and verify it if need be."""
+    def _prune_early(self, run: _Run, survey: Survey) -> Steps[None]:
+        """Prune to make room, before this run has a recovery point."""
+        try:
+            successor = yield from self._verified_successor(survey)
+        except DamagedFileError as error:
+            self._listener.warn(f"the newest chain is damaged: {error}")
+            return
+        if successor is not None:
+            chains = yield from self._pruner.covered_chains(survey.chains, successor)
+            run.pruned += yield from self._pruner.prune(chains, successor, survey.cut)
+
+    def _discard_unfinished(self, survey: Survey) -> Steps[None]:
+        """Delete unfinished chains to make room. Without a chain for increments, the one that can be resumed stays."""
+        kept = survey.unfinished.chain if survey.unfinished and not survey.current else None
+        unfinished = [chain for chain in survey.chains if not chain.listed_until_us and chain is not kept]
+        yield from self._pruner.discard(unfinished, survey.cut)
+        survey.chains = [chain for chain in survey.chains if chain not in unfinished]
+
+    def _verified_successor(self, survey: Survey) -> Steps[Chain | None]:
+        """Return the successor if it has passed a verification within the last day, and verify it if need be.
+
+        Raises `DamagedFileError` if that finds damage in the current chain.
+        """
+        keep_us = self._policy.keep_us
+        if keep_us is None or (chain := choose_successor(survey.chains, self._now_us(survey.cut), keep_us)) is None:
+            return None
         verifier = Verifier(self._runtime, self._repository, self._policy.keys, self._listener.warn)
         try:
             if markers.is_recently_verified(chain, self._runtime.wall_us()) and (yield from verifier.can_open(chain)):
-                return True
+                return chain
             verdict = yield from verifier.verify(chain, self._during_long_work)
         except (NewerFormatError, RepositoryError, WrongKeyError) as error:
             self._listener.warn(f"nothing is pruned, because chain {chain.name} cannot be verified: {error}")
-            return False
+            return None
         if verdict is None or not verdict.problems:
-            return verdict is not None  # Without a verdict, another run has pruned the chain meanwhile.
-        if chain.name == point.chain:
+            return verdict and chain  # Without a verdict, another run has pruned the chain meanwhile.
+        if survey.current is not None and chain.name == survey.current.chain.name:
             self._current = None
-            raise BackupError(f"{verdict.problems[0]}; nothing is pruned, and the next run starts a new chain")
+            yield from self._source.report_problem(BackupProblem.DAMAGE)
+            raise verdict.problems[0]
         self._listener.warn(f"nothing is pruned, because {verdict.problems[0]}")
-        return False
+        return None
 
-    def _warn_about_keys(self, chains: Sequence[Chain]) -> Steps[None]:
-        key_ids = {key.id for key in self._policy.keys}
-        for chain in chains:
-            try:
-                header = (yield from wait(self._runtime.call(partial(summarize, self._repository, chain)))).header
-            except (NewerFormatError, RepositoryError):
-                continue  # An old chain that cannot be read now, perhaps in cold storage, must not fail the run.
-            if header is not None and header.key_id is not None and header.key_id not in key_ids:
-                self._listener.warn(
-                    f"chain {chain.name} needs the secret {header.key_id}, which is not in the backup key: "
-                    "it cannot be restored without it"
-                )
+    # Warnings.
+
+    def _warn_about_new_chain(self, survey: Survey) -> None:
+        has_same_key = survey.current is not None and survey.current.file.key == self._key
+        if survey.damage:
+            self._listener.warn(f"the newest chain is damaged, so a new one is written: {survey.damage}")
+        elif self._key is not None and not has_same_key and any(chain.listed_until_us for chain in survey.chains):
+            self._listener.warn(
+                f"the new chain needs the new secret {self._key.id}: update the copies of the backup key that you "
+                "keep outside the cluster"
+            )
+
+    def _warn_about_old_chains(self, survey: Survey, pruned: Sequence[str]) -> Steps[None]:
+        """Warn about the chains that cannot be read, with this key or at all. They must not fail the run."""
+        for error in survey.unreadable:
+            self._listener.warn(str(error))
+        key_ids = {None, *(key.id for key in self._policy.keys)}
+        for chain in (each for each in survey.chains if each.name not in pruned):
+            with suppress(RepositoryError):
+                summary = yield from wait(self._runtime.call(partial(summarize, self._repository, chain)))
+                if isinstance(summary.error, UnreadableFileError):
+                    self._listener.warn(f"an older chain cannot be restored: {summary.error}")
+                elif summary.header is not None and summary.header.key_id not in key_ids:
+                    self._listener.warn(
+                        f"chain {chain.name} needs the secret {summary.header.key_id}, which is not in the backup key: "
+                        "it cannot be restored without it"
+                    )
 
     def _warn_about_clocks(self, cut: LogCut) -> None:
         wall_us = self._runtime.wall_us()
@@ -362,11 +466,6 @@ class Backup:
                 f"the cluster's time is {shown_time(cut.time_us)}, and this machine's {shown_time(wall_us)}: "
                 "correct the wrong clock; the earlier one counts for --keep and --full-every"
             )
-
-
-def _is_intact(chain: Chain, newest_readable: BackupFile) -> bool:
-    """Return whether no damage is known in a chain, given the newest of its files that could be opened."""
-    return newest_readable.name == chain.head and not markers.is_known_damaged(chain)
 
 
 def _with_full_backup(point: RecoveryPoint, full_backup: Copier | None) -> RecoveryPoint:

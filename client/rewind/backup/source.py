@@ -6,6 +6,7 @@ Methods that return `Steps` are generators, which yield the futures that they wa
 
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import NamedTuple
 
 from rewind.backup.runtime import Runtime, Steps, wait
@@ -14,9 +15,10 @@ from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.deletions import deletions_request, gone_before
 from rewind.core.request_types import get_map
 from rewind.core.requests import Request, RequestTarget
+from rewind.errors import RewindError
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels
-from rewind_cluster.client_messages import BackupNoted, LogIs, NoteBackup, ReadLog
+from rewind_cluster.client_messages import BackupNoted, BackupProblem, LogIs, NoteBackup, ReadLog
 from rewind_cluster.clock import COUNTER_BITS, microseconds
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTROL
@@ -103,27 +105,40 @@ class Source:
         return self._runtime.send(request)
 
     def report(self, time_us: int) -> Steps[bool]:
-        """Report a recovery point to all nodes, and return whether one has stored it.
+        """Report a recovery point to all nodes, and return whether one has stored it."""
+        return any((yield from self._note(((time_us + 1) << COUNTER_BITS) - 1)))
 
-        Only the leaders are waited for, because any other node may be down. It later learns the point from its peers.
+    def report_problem(self, problem: BackupProblem) -> Steps[None]:
+        """Try to report a problem, which the status shows until a recovery point of a later cut."""
+        with suppress(RewindError):
+            yield from self._note(0, problem, (yield from self.cut()).timestamp)
+
+    def running_since_us(self) -> Steps[int | None]:
+        """Return the time since which all leaders' nodes have run without a break, or None if one does not tell."""
+        answers = yield from self._note(0)
+        times_us = [each.running_since_us for each in answers if each and each.running_since_us is not None]
+        return max(times_us, default=None) if len(times_us) == len(answers) else None
+
+    def _note(self, timestamp: int, problem: str = "", found_at: int = 0) -> Steps[list[BackupNoted | None]]:
+        """Send a `NoteBackup` to all nodes, and return the leaders' answers, with None for each failure.
+
+        Only the leaders are waited for, because any other node may be down. It later gets the report from its peers.
         """
         routing = self._core.routing
         leaders = {routing.leader(partition).node_id for partition in (CONTROL, *routing.partitions)}
-        timestamp = ((time_us + 1) << COUNTER_BITS) - 1
-        sent = {node_id: self._runtime.send(_report_request(node_id, timestamp)) for node_id in routing.addresses}
-        awaited = [future for node_id, future in sent.items() if node_id in leaders]
+        awaited = []
+        for node_id in list(routing.addresses):
+            request = Request(
+                "reporting the state of the backup",
+                REPORT_TIMEOUT_US,
+                lambda number, _: NoteBackup(number, timestamp, problem, found_at),
+                BackupNoted,
+                lambda answer, _: answer,
+                level=feature_levels.V0_3,
+            )
+            request.node_id = node_id
+            future = self._runtime.send(request)
+            if node_id in leaders:
+                awaited.append(future)
         yield from awaited  # Unlike `wait`, this waits for each future without raising its error.
-        return any(future.exception() is None for future in awaited)
-
-
-def _report_request(node_id: str, timestamp: int) -> Request:
-    request = Request(
-        "reporting a recovery point",
-        REPORT_TIMEOUT_US,
-        lambda number, _: NoteBackup(number, timestamp),
-        BackupNoted,
-        lambda *_: True,
-        level=feature_levels.V0_3,
-    )
-    request.node_id = node_id
-    return request
+        return [None if future.exception() else future.result() for future in awaited]

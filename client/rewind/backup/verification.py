@@ -5,11 +5,12 @@ Methods that return `Steps` are generators, which yield the futures that they wa
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from rewind.backup import markers
+from rewind.backup.damage import find_damage
 from rewind.backup.runtime import OnProgress, Progress, Runtime, Steps, wait
 from rewind_cluster.backups.chains import Chain, chains_in
 from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, RepositoryError
@@ -17,7 +18,7 @@ from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.backups.names import NO_PARENT, FileName
 from rewind_cluster.backups.reader import BackupFile, read_header, renamed_files
-from rewind_cluster.backups.repository import Repository
+from rewind_cluster.backups.repository import OnUnreadable, Repository
 
 
 @dataclass(slots=True)
@@ -30,16 +31,18 @@ class Verdict:
     problems: list[DamagedFileError] = field(default_factory=list)
 
 
-def list_chains(runtime: Runtime, repository: Repository, folder: str) -> Steps[list[Chain]]:
-    """Return the chains below a folder, oldest first.
+def list_chains(
+    runtime: Runtime, repository: Repository, folder: str, on_unreadable: OnUnreadable = lambda _: None
+) -> Steps[list[Chain]]:
+    """Return the chains below a folder, oldest first, without those that cannot be listed.
 
     A listing is not atomic: it can miss a concurrent run's new file, and show the one after it. So it is repeated if it
     has a hole.
     """
-    chains = chains_in((yield from wait(runtime.call(partial(repository.list_files, folder)))))
+    chains = chains_in((yield from wait(runtime.call(partial(repository.list_files, folder, "", on_unreadable)))))
     if any(chain.holes for chain in chains):
         del chains  # A long listing should be in memory only once.
-        chains = chains_in((yield from wait(runtime.call(partial(repository.list_files, folder)))))
+        chains = chains_in((yield from wait(runtime.call(partial(repository.list_files, folder, "", lambda _: None)))))
     return chains
 
 
@@ -60,9 +63,8 @@ class Verifier:
         Raises `WrongKeyError`, `NewerFormatError` and `RepositoryError`, which are not damage and leave no marker.
         """
         verdict = Verdict(chain)
-        yield from self._read_files(verdict, on_progress)
-        vanished = [problem.path for problem in verdict.problems if isinstance(problem, MissingFileError)]
-        if vanished and (yield from self._is_being_pruned(chain, vanished)):
+        yield from self._read_files(verdict, sorted(chain.sizes), on_progress)
+        if (yield from self._is_being_pruned(verdict)):
             return None
         # A renamed last file leaves no hole, because no child names it. So headers are compared with file names.
         renamed = yield from wait(self._runtime.call(partial(renamed_files, self._repository, chain)))
@@ -71,14 +73,26 @@ class Verifier:
         yield from self._leave_marker(verdict)
         return verdict
 
+    def verify_point(self, chain: Chain, point: FileName, on_progress: OnProgress) -> Steps[Verdict | None]:
+        """Verify only the files that a recovery point needs, as `verify` does. Only damage leaves a marker."""
+        verdict = Verdict(chain)
+        yield from self._read_files(verdict, chain.path_to(point), on_progress)
+        if (yield from self._is_being_pruned(verdict)):
+            return None
+        if verdict.problems:
+            yield from self._leave_marker(verdict)
+        return verdict
+
     def can_open(self, chain: Chain) -> Steps[bool]:
-        """Return whether the files of a complete chain's full backup have their headers and sizes.
+        """Return whether a complete chain's files have their sizes, and those of its full backup their headers.
 
         A marker alone proves little: the files may have been replaced since, their secret may be lost, and anybody who
         may write to the repository can make one. Raises as `verify` does.
         """
 
         def open_files() -> None:
+            if error := find_damage(self._repository, chain):
+                raise error
             point = next(name for name in chain.reachable if name.time_us)
             BackupFile(self._repository, point, self._keys, chain.sizes[point])
             for name in chain.path_to(point)[:-1]:
@@ -90,16 +104,17 @@ class Verifier:
             return False
         return True
 
-    def _read_files(self, verdict: Verdict, on_progress: OnProgress) -> Steps[None]:
-        """Read all files, also those after a damaged one, so that one verification names them all."""
+    def _read_files(self, verdict: Verdict, names: Sequence[FileName], on_progress: OnProgress) -> Steps[None]:
+        """Read these files, also those after a damaged one, so that one verification names them all."""
         chain = verdict.chain
-        children = Counter(name.parent for name in chain.sizes)
+        children = Counter(name.parent for name in names)
         # A file's entries must continue its parent's, so the parent's last entry of each log (its `ends`) is needed.
         # `intact` has them by file ID, for files with no damage up to them, until all their children have been read.
         # A file can have several children, because concurrent runs make branches.
         intact: dict[str, Sequence[LogEnd]] = {}
-        done, total = 0, chain.stored_bytes
-        for name, size in sorted(chain.sizes.items()):
+        done, total = 0, sum(chain.sizes[name] for name in names)
+        for name in names:
+            size = chain.sizes[name]
             parent_ends = intact.get(name.parent)
             children[name.parent] -= 1
             if not children[name.parent]:
@@ -127,8 +142,11 @@ class Verifier:
                 pass
         return file
 
-    def _is_being_pruned(self, chain: Chain, vanished: Iterable[str]) -> Steps[bool]:
+    def _is_being_pruned(self, verdict: Verdict) -> Steps[bool]:
         """Return whether files have vanished as pruning deletes them: from the end of a chain that has a successor."""
+        chain = verdict.chain
+        if not (vanished := [problem.path for problem in verdict.problems if isinstance(problem, MissingFileError)]):
+            return False
         chains = yield from list_chains(self._runtime, self._repository, chain.cluster_id)
         left = {name.path for each in chains if each.name == chain.name for name in each.sizes if name in chain.sizes}
         has_successor = any(each.name > chain.name and each.until_us for each in chains)

@@ -6,13 +6,15 @@ A *chain* is a full backup with its increments, and a *recovery point* is a time
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import datetime
 from pathlib import Path
 
 import click
 
 from rewind.cli.options import Options, pass_options
-from rewind.errors import RewindError
+from rewind.cli.times import parse_time
+from rewind.errors import InvalidArgument, RewindError
 from rewind_cluster.backups.errors import BackupError
 from rewind_cluster.backups.keys import VARIABLE, BackupKey, read_backup_keys
 from rewind_cluster.backups.repository import Repository
@@ -20,6 +22,7 @@ from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import shown
 from rewind_cluster.settings import UNITS_US
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 from rewind_cluster.util.terminal import escape_text
 
 DURATION = re.compile(r"([0-9]{1,6})([smhd])")
@@ -42,20 +45,41 @@ def _interval_us(context: click.Context, parameter: click.Parameter, text: str |
     return duration_us
 
 
-def _read_keys(_context: click.Context, _parameter: click.Parameter, path: str | None) -> tuple[BackupKey, ...]:
+def _time(_context: click.Context, _parameter: click.Parameter, text: str | None) -> datetime | None:
+    with suppress(InvalidArgument):
+        if (time := None if text is None else parse_time(text)) is None or time > EPOCH:
+            return time
+    raise click.BadParameter(f"{shown(text)} is not an ISO time such as 2026-05-01T12:00:00Z")
+
+
+def _read_keys(path: Path | None) -> tuple[BackupKey, ...]:
     try:
-        return () if path is None else read_backup_keys(Path(path))
+        return () if path is None else read_backup_keys(path)
     except InvalidArgumentError as error:
         raise RewindError(str(error)) from None
 
 
+def _keys_for_writing(options: Options, key_file: Path | None, *, no_encryption: bool) -> tuple[BackupKey, ...]:
+    keys = _read_keys(key_file)
+    if keys and no_encryption:
+        raise click.UsageError(f"--no-encryption does not go with --backup-key or {VARIABLE}")
+    if options.target.credentials is not None and not keys and not no_encryption:
+        raise click.UsageError(
+            "a backup holds all events: give --backup-key FILE (`rewind-node key FILE` makes one), or --no-encryption"
+        )
+    return keys
+
+
+_no_encryption_option = click.option(
+    "--no-encryption", is_flag=True, help="Write an unencrypted backup of a cluster that has credentials."
+)
 _key_option = click.option(
     "--backup-key",
-    "keys",
+    "key_file",
     envvar=VARIABLE,
     show_envvar=True,
     metavar="FILE",
-    callback=_read_keys,
+    type=Path,
     help="The key file that encrypts the backup; `rewind-node key FILE` makes one.",
 )
 
@@ -85,7 +109,7 @@ def _warn_if_in_data_directory(url: str) -> None:
 
 @click.group()
 def backup() -> None:
-    """Back up the cluster, and list and verify backups.
+    """Back up the cluster, and list, verify and purge backups.
 
     URL is the repository: an existing directory, or s3://BUCKET/PREFIX with the usual AWS_* variables.
     `rewind-node restore` restores a backup.
@@ -119,7 +143,7 @@ def backup() -> None:
     help="Delete a chain once a newer, verified one reaches this far back.  [default: delete nothing]",
 )
 @_key_option
-@click.option("--no-encryption", is_flag=True, help="Write an unencrypted backup of a cluster that has credentials.")
+@_no_encryption_option
 @pass_options
 def run(
     options: Options,
@@ -129,20 +153,15 @@ def run(
     full: bool,
     full_every_us: int,
     keep_us: int | None,
-    keys: tuple[BackupKey, ...],
+    key_file: Path | None,
     no_encryption: bool,
 ) -> None:
     """Copy what is new to a repository, up to a recovery point.
 
     The recovery point holds everything that was acknowledged before the run began. An interrupted run is harmless, and
-    an interrupted full backup is resumed.
+    the next run without --full resumes an interrupted full backup.
     """
-    if keys and no_encryption:
-        raise click.UsageError(f"--no-encryption does not go with --backup-key or {VARIABLE}")
-    if options.target.credentials is not None and not keys and not no_encryption:
-        raise click.UsageError(
-            "a backup holds all events: give --backup-key FILE (`rewind-node key FILE` makes one), or --no-encryption"
-        )
+    keys = _keys_for_writing(options, key_file, no_encryption=no_encryption)
     with _opened(url) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
 
@@ -151,7 +170,44 @@ def run(
         if every_us is None:
             backup_work.run_once(options, repository, policy, full=full)
         else:
-            backup_work.run_repeatedly(options, repository, policy, every_us, full=full)
+            rereadable = key_file if key_file and key_file.is_file() else None  # A pipe can be read only once.
+            backup_work.run_repeatedly(options, repository, policy, every_us, full=full, key_file=rereadable)
+
+
+@backup.command()
+@click.argument("url")
+@click.option(
+    "--before", metavar="TIME", callback=_time, help="Wait only for what was deleted before this time.  [default: now]"
+)
+@click.option(
+    "--ignore",
+    "ignored",
+    metavar="NAME",
+    multiple=True,
+    help="A file or folder at the top of the repository that has none of this cluster's data. May be repeated.",
+)
+@_key_option
+@_no_encryption_option
+@pass_options
+def purge(
+    options: Options,
+    url: str,
+    *,
+    before: datetime | None,
+    ignored: tuple[str, ...],
+    key_file: Path | None,
+    no_encryption: bool,
+) -> None:
+    """Remove deleted and erased data from a repository, and with it all older recovery points.
+
+    Waits until the data is gone from the nodes, takes and verifies a full backup, and deletes the cluster's other
+    chains. If anything else in the repository may still hold the data, it names that and exits with 1.
+    """
+    keys = _keys_for_writing(options, key_file, no_encryption=no_encryption)
+    with _opened(url) as repository:
+        from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
+
+        backup_work.purge(options, repository, keys, before, ignored)
 
 
 @backup.command("list")
@@ -168,17 +224,24 @@ def list_chains(options: Options, url: str) -> None:
 @backup.command()
 @click.argument("url")
 @click.option("--cluster", "cluster_id", metavar="ID", help="Only this cluster's chains.  [default: all]")
+@click.option("--latest", is_flag=True, help="Only what a restore to the newest recovery point would use.")
+@click.option("--until", metavar="TIME", callback=_time, help="Only what a restore to this time would use.")
 @_key_option
 @pass_options
-def verify(options: Options, url: str, cluster_id: str | None, keys: tuple[BackupKey, ...]) -> int:
+def verify(
+    options: Options, url: str, *, cluster_id: str | None, latest: bool, until: datetime | None, key_file: Path | None
+) -> int:
     """Read and check every byte of a repository. Needs no node.
 
-    Exits with 1 if a file is damaged or missing, or if there is no backup. The result is left in each chain's folder,
-    so after damage the next run starts a new chain.
+    Exits with 1 if a file is damaged, missing or unreadable, or if there is no backup. The result is left in each
+    chain's folder, so after damage the next run starts a new chain.
     """
+    keys, until_us = _read_keys(key_file), None if until is None else (until - EPOCH) // MICROSECOND
+    if latest and until:
+        raise click.UsageError("--latest does not go with --until")
     if cluster_id is not None and not CLUSTER_ID.fullmatch(cluster_id):
         raise click.UsageError(f"{shown(cluster_id)} is not a cluster ID; `rewind backup list` shows them")
     with _opened(url) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
 
-        return backup_work.verify_chains(options, repository, cluster_id or "", keys)
+        return backup_work.verify_chains(options, repository, cluster_id or "", keys, until_us=until_us, latest=latest)

@@ -9,28 +9,40 @@ import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
 from typing import Any, NoReturn
 
 import click
 from rich.live import Live
 from rich.text import Text
 
+from rewind.backup.audit import Audit
+from rewind.backup.purging import Purge
 from rewind.backup.run import Backup, RecoveryPoint
 from rewind.backup.run import Policy as Policy  # noqa: PLC0414 - the commands must not import the extra by themselves
-from rewind.backup.runtime import Progress, Steps, drive
+from rewind.backup.runtime import Progress, drive
 from rewind.backup.source import Source
 from rewind.backup.summary import Summary, summarize
 from rewind.backup.threaded import ThreadedRuntime
-from rewind.backup.verification import Verdict, Verifier, list_chains
+from rewind.backup.verification import Verdict, list_chains
 from rewind.blocking.store import Store
+from rewind.cli.deletions import wait_until_gone
 from rewind.cli.options import Options, print_json
-from rewind.cli.output import result_console, text_table
+from rewind.cli.output import format_time, result_console, text_table
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
-from rewind_cluster.backups.errors import BackupError, NewerFormatError, WrongKeyError
-from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.errors import (
+    BackupError,
+    NewerFormatError,
+    UnreadableFileError,
+    UnreadableFolderError,
+)
+from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.repository import Repository
+from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_cluster.util.terminal import escape_text
 
@@ -47,10 +59,12 @@ class Printer:
         self._as_json = options.as_json
         self._console = EscapingConsole(stderr=True)
         self._live: Live | None = None
+        self._warnings: set[str] = set()
         self._began_s = self._shown_s = time.monotonic()
 
     def begin(self) -> None:
         """Start to time a run."""
+        self._warnings.clear()
         self._began_s = self._shown_s = time.monotonic()
 
     def recovery_point(self, point: RecoveryPoint) -> None:
@@ -67,9 +81,25 @@ class Printer:
         for chain in point.pruned:
             click.echo(f"pruned chain {chain}")
 
+    def verdict(self, verdict: Verdict) -> None:
+        """Print the result of a chain's verification."""
+        self.close()
+        chain, until = verdict.chain, _time(verdict.until_us)
+        if self._as_json:
+            problems = [{"file": problem.path, "text": problem.text} for problem in verdict.problems]
+            fields = {"cluster_id": chain.cluster_id, "chain": chain.name, "ok": not problems, "until": until}
+            print_json({**fields, "events": verdict.events, "problems": problems})
+            return
+        for problem in verdict.problems:
+            click.echo(escape_text(str(problem)))
+        extent = f"restorable until {until}, {verdict.events:,} events" if until else "no recovery point"
+        click.echo(f"{chain.cluster_id}/{chain.name}: {'damaged' if verdict.problems else 'ok'}, {extent}")
+
     def warn(self, text: str) -> None:
-        """Print a warning."""
-        self.error(f"warning: {text}")
+        """Print a warning, unless this run has printed it."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self.error(f"warning: {text}")
 
     def error(self, text: str) -> None:
         """Print an error that does not end the command."""
@@ -126,17 +156,26 @@ class _BackupStore(Store):
     """A store without a context, whose connections a backup uses."""
 
     @contextmanager
-    def backup(self, repository: Repository, policy: Policy, printer: Printer) -> Iterator[Backup]:
-        """Yield a backup of this store's cluster."""
-        with closing(ThreadedRuntime(self._engine)) as runtime, closing(printer):
-            source = Source(runtime, self._engine.core, self._target.timeout_us)
-            yield Backup(runtime, source, repository, policy, printer)
+    def source(self) -> Iterator[tuple[ThreadedRuntime, Source]]:
+        """Yield a runtime, and this store's cluster as the source of a backup."""
+        with closing(ThreadedRuntime(self._engine)) as runtime:
+            yield runtime, Source(runtime, self._engine.core, self._target.timeout_us)
+
+
+@contextmanager
+def _connected(options: Options, printer: Printer) -> Iterator[tuple[ThreadedRuntime, Source]]:
+    with _BackupStore(options.target) as store, store.source() as connection, closing(printer):
+        yield connection
 
 
 def run_once(options: Options, repository: Repository, policy: Policy, *, full: bool) -> None:
-    """Back up once, up to a new recovery point."""
-    with _BackupStore(options.target) as store, store.backup(repository, policy, Printer(options)) as backup:
-        drive(backup.run(full=full))
+    """Back up once, up to a new recovery point. Replacing all chains is checked like a purge."""
+    if full and policy.keep_us == 0:
+        _purge(options, repository, policy, (), tolerates_unrelated=True)
+        return
+    printer = Printer(options)
+    with _connected(options, printer) as (runtime, source):
+        drive(Backup(runtime, source, repository, policy, printer).run(full=full))
 
 
 class _Terminated(BaseException):
@@ -148,29 +187,44 @@ def _terminate(*_: object) -> NoReturn:
     raise _Terminated
 
 
-def run_repeatedly(options: Options, repository: Repository, policy: Policy, every_us: int, *, full: bool) -> None:
+def run_repeatedly(
+    options: Options, repository: Repository, policy: Policy, every_us: int, *, full: bool, key_file: Path | None
+) -> None:
     """Back up at each interval until SIGTERM. `full` applies until the first run has succeeded."""
-    printer = Printer(options)
+    printer, started_chain = Printer(options), ""
+    backup: Backup | None = None
     previous_handler = signal.signal(signal.SIGTERM, _terminate)
     try:
-        with suppress(_Terminated):
+        with suppress(_Terminated), ExitStack() as connection:
             while True:
                 next_s = time.monotonic() + every_us / 1e6
-                # The inner loop reuses one connection. After an error the outer loop connects again, because the
-                # addresses may lead to a restored cluster by then.
+                printer.begin()
+                if (keys := _current_keys(key_file, policy.keys, printer)) != policy.keys:
+                    policy, backup = replace(policy, keys=keys), None
                 try:
-                    with _BackupStore(options.target) as store, store.backup(repository, policy, printer) as backup:
-                        while True:
-                            next_s = time.monotonic() + every_us / 1e6
-                            printer.begin()
-                            drive(backup.run(full=full))
-                            full = False
-                            _sleep_until(next_s)
+                    if backup is None:
+                        connection.close()
+                        runtime, source = connection.enter_context(_connected(options, printer))
+                        backup = Backup(runtime, source, repository, policy, printer)
+                    drive(backup.run(full=full, resume=started_chain))
+                    full = False
                 except (BackupError, RewindError) as error:
                     printer.error(str(error))
+                    started_chain = (backup and backup.started_chain) or started_chain
+                    backup = None  # The next run connects again, because the addresses may lead to a restored cluster.
+                    connection.close()
                 _sleep_until(next_s)
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
+
+
+def _current_keys(path: Path | None, previous: Sequence[BackupKey], printer: Printer) -> Sequence[BackupKey]:
+    """Read the key file again. One that is missing or half copied must not stop the backups."""
+    try:
+        return read_backup_keys(path) if path else previous
+    except InvalidArgumentError as error:
+        printer.warn(f"{error}; the secrets that it had before are used")
+        return previous
 
 
 def _sleep_until(time_s: float) -> None:
@@ -178,13 +232,61 @@ def _sleep_until(time_s: float) -> None:
     time.sleep(max(0.0, time_s - time.monotonic()))
 
 
+# ── purge ────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def purge(
+    options: Options, repository: Repository, keys: Sequence[BackupKey], before: datetime | None, ignored: Sequence[str]
+) -> None:
+    """Wait until deleted data is gone from the nodes, and then remove it from a repository."""
+    drive(list_chains(ThreadedRuntime(), repository, ""))  # A wrong URL should fail before a long wait.
+    with options.cluster() as store:
+        found = store.deletions()
+        if before is not None and before > found.as_of:
+            raise click.UsageError(f"--before is in the future: the cluster's time is {format_time(found.as_of)}")
+        if found.gone_before < (limit := before or found.as_of):
+            click.echo(
+                "The nodes still have deleted data. To shorten the wait, lower the setting defrag-every.", err=True
+            )
+            wait_until_gone(store, found, limit)
+    gone_before_us = _purge(options, repository, Policy(keys, keep_us=0), ignored, tolerates_unrelated=False)
+    if not options.as_json:
+        place = repository.url + (f", except perhaps from {', '.join(ignored)}" if ignored else "")
+        click.echo(escape_text(f"All that was deleted before {shown_time(gone_before_us)} is gone from {place}."))
+
+
+def _purge(
+    options: Options, repository: Repository, policy: Policy, ignored: Sequence[str], *, tolerates_unrelated: bool
+) -> int:
+    """Replace all chains. Return the time before which deleted data is gone, or name its remains and raise."""
+    printer = Printer(options)
+    with _connected(options, printer) as (runtime, source):
+        work = Purge(runtime, source, repository, ignored)
+        backup = Backup(runtime, source, repository, policy, printer)
+        is_gone = drive(work.run(backup, tolerates_unrelated=tolerates_unrelated))
+    for path, text, _ in work.remains:
+        (printer.warn if is_gone else printer.error)(f"{path} {text}, and may hold deleted data")
+    if not is_gone:
+        raise BackupError(
+            f"the new backup is complete, but deleted data may be left in {repository.url}: remove what is named "
+            "above, and run `rewind backup purge`; its --ignore skips what you know to be unrelated"
+        )
+    return work.gone_before_us
+
+
 # ── list ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 def show_chains(options: Options, repository: Repository) -> None:
     """Print a repository's chains, oldest first."""
-    chains = drive(list_chains(ThreadedRuntime(), repository, ""))
+    printer = Printer(options)
+    unreadable: list[UnreadableFolderError] = []
+    chains = drive(list_chains(ThreadedRuntime(), repository, "", unreadable.append))
     summaries = [summarize(repository, chain) for chain in chains if chain.sizes]
+    if unreadable and not summaries:
+        raise unreadable[0]
+    for error in (*unreadable, *(summary.error for summary in summaries if summary.error)):
+        printer.warn(str(error))
     if options.as_json:
         for summary in summaries:
             print_json(_chain_fields(summary))
@@ -217,6 +319,7 @@ def _chain_fields(summary: Summary) -> dict[str, Any]:
 
 def _chain_cells(summary: Summary) -> Sequence[str]:
     chain, header = summary.chain, summary.header
+    fault = "unreadable" if isinstance(summary.error, NewerFormatError | UnreadableFileError) else "damaged"
     return (
         chain.cluster_id,
         chain.name,
@@ -225,7 +328,7 @@ def _chain_cells(summary: Summary) -> Sequence[str]:
         f"{len(chain.sizes):,}",
         _size(chain.stored_bytes),
         (header.key_id or "none") if header else "?",
-        ("ok" if chain.until_us else "unfinished") if summary.ok else "damaged",
+        ("ok" if chain.until_us else "unfinished") if summary.ok else fault,
     )
 
 
@@ -233,7 +336,7 @@ def _restore_lines(url: str, summaries: Sequence[Summary]) -> Iterator[str]:
     """Yield the command that restores each cluster to its newest recovery point."""
     complete = sorted((each for each in summaries if each.chain.until_us), key=lambda each: each.chain.until_us or 0)
     newest_by_cluster = {each.chain.cluster_id: each for each in complete}
-    for cluster_id, (chain, header, ok) in newest_by_cluster.items():
+    for cluster_id, (chain, header, ok, _) in newest_by_cluster.items():
         origin = f", which descends from {header.source_cluster}" if header and header.source_cluster else ""
         key = " --backup-key backup.key" if header and header.key_id else ""
         yield ""
@@ -249,42 +352,17 @@ def _restore_lines(url: str, summaries: Sequence[Summary]) -> Iterator[str]:
 # ── verify ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def verify_chains(options: Options, repository: Repository, cluster_id: str, keys: Sequence[BackupKey]) -> int:
-    """Verify the chains of one cluster, or of all with "". Return the exit code."""
-    printer, failed, has_recovery_point = Printer(options), False, False
-
-    def show_progress(progress: Progress) -> Steps[None]:
-        printer.progress(progress)
-        yield from ()  # This makes it a generator, which the verifier expects.
-
-    with closing(ThreadedRuntime()) as runtime, closing(printer):
-        verifier = Verifier(runtime, repository, keys, printer.warn)
-        for chain in drive(list_chains(runtime, repository, cluster_id)):
-            try:
-                verdict = drive(verifier.verify(chain, show_progress))
-            except (NewerFormatError, WrongKeyError) as error:  # Other chains may have another key or format.
-                printer.error(str(error))
-                failed = True
-                continue
-            if verdict is not None and (chain.sizes or verdict.problems):
-                printer.close()
-                _print_verdict(options, verdict)
-                failed |= bool(verdict.problems)
-                has_recovery_point |= verdict.until_us is not None
-    if not failed and not has_recovery_point:
-        whose = f" of cluster {cluster_id}" if cluster_id else ""
-        raise BackupError(f"there is no complete backup{whose} in {repository.url}")
-    return EXIT_DAMAGED if failed else 0
-
-
-def _print_verdict(options: Options, verdict: Verdict) -> None:
-    chain, until = verdict.chain, _time(verdict.until_us)
-    if options.as_json:
-        problems = [{"file": problem.path, "text": problem.text} for problem in verdict.problems]
-        fields = {"cluster_id": chain.cluster_id, "chain": chain.name, "ok": not problems, "until": until}
-        print_json({**fields, "events": verdict.events, "problems": problems})
-        return
-    for problem in verdict.problems:
-        click.echo(escape_text(str(problem)))
-    extent = f"restorable until {until}, {verdict.events:,} events" if until else "no recovery point"
-    click.echo(f"{chain.cluster_id}/{chain.name}: {'damaged' if verdict.problems else 'ok'}, {extent}")
+def verify_chains(
+    options: Options,
+    repository: Repository,
+    cluster_id: str,
+    keys: Sequence[BackupKey],
+    *,
+    until_us: int | None,
+    latest: bool,
+) -> int:
+    """Verify the chains of one cluster, or of all with "", or only what a restore would use. Return the exit code."""
+    with closing(ThreadedRuntime()) as runtime, closing(Printer(options)) as printer:
+        audit = Audit(runtime, repository, cluster_id, keys, printer)
+        passed = drive(audit.verify_restore(until_us) if latest or until_us else audit.verify_all())
+    return 0 if passed else EXIT_DAMAGED

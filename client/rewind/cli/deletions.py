@@ -31,7 +31,7 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
     """Show whether deleted, erased and expired events are gone from the files of all nodes.
 
     Exits with 1 while something that was deleted before TIME is not gone. A node removes deleted data at most once per
-    `defrag-every`: to speed it up, lower that with `rewind settings`. Backups are not covered.
+    `defrag-every`: to speed it up, lower that with `rewind settings`. For backups, see `rewind backup purge`.
     """
     try:
         limit = None if before is None else parse_time(before)
@@ -42,7 +42,7 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
         # The cluster's clock defines the present, because this machine's may be behind a recent deletion's time.
         limit = limit or found.as_of
         if wait:
-            found = _wait(store, found, limit)
+            found = wait_until_gone(store, found, limit)
     is_gone = limit <= found.gone_before
     if options.as_json:
         print_json({"gone_before": format_time(found.gone_before), "waiting": list(map(_fields, found.waiting))})
@@ -51,7 +51,7 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
     return 0 if is_gone else EXIT_NOT_GONE
 
 
-def _wait(store: Store, found: Deletions, limit: datetime) -> Deletions:
+def wait_until_gone(store: Store, found: Deletions, limit: datetime) -> Deletions:
     """Poll until all data deleted before `limit` is gone, even during outages. Print new reasons to wait to stderr."""
     printed: set[str] = set()
     pause_s = POLL_S_MIN

@@ -10,6 +10,7 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable
 from operator import attrgetter
+from zlib import crc32
 
 from rewind_cluster.backups.errors import MissingFileError
 from rewind_cluster.backups.names import FileName, chain_start_us, split_path
@@ -105,10 +106,19 @@ class Chain:
             path.append(self._by_id[path[-1].parent])
         return path[::-1]
 
+    def sizes_checksum(self, file: FileName | None) -> int:
+        """Return the checksum of the listed sizes of a reachable file and its ancestors, which its children record."""
+        return checksum_of_sizes(self.sizes[name] for name in self.path_to(file)) if file else 0
+
     def points_covering(self, time_us: int) -> list[FileName]:
         """Return the first reachable recovery point at or after a time, for each branch that has one."""
         later = self.reachable[bisect_left(self.reachable, time_us, key=attrgetter("time_us")) :]
         return [file for file in later if (parent := self.parent(file)) is None or parent.time_us < time_us]
+
+
+def checksum_of_sizes(sizes: Iterable[int], previous: int = 0) -> int:
+    """Return the checksum of the sizes of consecutive files, given that of the files before them."""
+    return crc32(b"".join(size.to_bytes(8) for size in sizes), previous)
 
 
 def chains_in(listing: Iterable[StoredFile]) -> list[Chain]:

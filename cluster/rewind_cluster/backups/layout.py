@@ -56,6 +56,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     entry_bytes: Number
     since_us: Time = 0
     gone_before_us: Time = 0
+    sizes_checksum: Number | None = None  # It covers the sizes of the files that this one continues.
 
     @property
     def source_cluster(self) -> str | None:

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from zstandard import ZstdCompressor
 
+from rewind_cluster.backups.chains import checksum_of_sizes
 from rewind_cluster.backups.entries import count_deletions, split_entries
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import (
@@ -61,6 +62,7 @@ class ChainWriter:
         self.events = 0
         self.entry_bytes = 0
         self.gone_before_us = 0
+        self.sizes_checksum: int | None = 0  # It covers the files up to `last`, and is None if they are unknown.
         self.last: FileName | None = None
         self._random_bytes = random_bytes
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
@@ -68,13 +70,13 @@ class ChainWriter:
         self._blocks_bytes = 0
 
     @classmethod
-    def after(cls, file: BackupFile, random_bytes: RandomBytes) -> "ChainWriter":
+    def after(cls, file: BackupFile, random_bytes: RandomBytes, sizes_checksum: int | None = None) -> "ChainWriter":
         """Return a writer that continues a chain after this file, with the same key."""
         writer = cls(file.name.cluster_id, file.name.chain, file.header.partitions, file.key, random_bytes)
         writer.ends = list(file.table.ends)
         writer.events, writer.entry_bytes = file.header.events, file.header.entry_bytes
         writer.gone_before_us = file.header.gone_before_us
-        writer.last = file.name
+        writer.last, writer.sizes_checksum = file.name, sizes_checksum
         return writer
 
     @property
@@ -135,6 +137,7 @@ class ChainWriter:
             entry_bytes=self.entry_bytes,
             since_us=microseconds(max(end.since for end in self.ends)),
             gone_before_us=self.gone_before_us,
+            sizes_checksum=self.sizes_checksum,
         )
         packed_header = header.pack()
         seal, offset = Seal(packed_header, header.salt, self.key), len(packed_header)
@@ -143,6 +146,8 @@ class ChainWriter:
             parts[place] = seal.close(offset, part)
             offset += len(parts[place])
         assert offset <= FILE_BYTES_MAX
+        if self.sizes_checksum is not None:
+            self.sizes_checksum = checksum_of_sizes([offset], self.sizes_checksum)
         self.last, self._blocks_bytes = name, 0
         return NewFile(name, header, b"".join([packed_header, *parts]))
 

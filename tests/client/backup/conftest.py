@@ -43,6 +43,8 @@ class Logs:
         self.clocks = [0] * (PARTITIONS + 1)
         self.ahead_us = [0] * (PARTITIONS + 1)  # of the leaders' wall clocks
         self.reported_us = 0
+        self.running_since_us = None
+        self._problem = 0, ""
         self.reads = 0
         self.term = 1
         self.gaps = {}  # by partition
@@ -52,6 +54,11 @@ class Logs:
             self.routing.addresses[f"n{partition}"] = f"host{partition}:7070"
             self.routing.learn_leader(partition, Leader(1, f"n{partition}"), reported_by="")
             self.append(partition)
+
+    @property
+    def problem(self):
+        """The problem that the status would show."""
+        return self._problem[1] if self._problem[0] > self.reported_us else ""
 
     def _read_clock(self, partition):
         wall = (self.model.now_us + self.ahead_us[partition]) << COUNTER_BITS
@@ -99,7 +106,9 @@ class Logs:
             return None
         if isinstance(message, NoteBackup):
             self.reported_us = max(self.reported_us, microseconds(message.timestamp))
-            return request.accept(BackupNoted(1), [])
+            if message.problem:
+                self._problem = microseconds(message.found_at), message.problem
+            return request.accept(BackupNoted(1, self.running_since_us), [])
         if isinstance(message, ReadLog):
             self.reads += 1
             entries = self._read(message.partition, message.first, message.last)
@@ -127,10 +136,10 @@ class Storage(MemoryRepository):
         if operation in self.refused:
             raise RepositoryError(f"memory: cannot {operation}: access denied")
 
-    def list_files(self, folder="", after=""):
+    def list_files(self, folder="", after="", on_unreadable=None):
         self._check("list")
         found = []
-        while page := super().list_files(folder, found[-1].path if found else after)[:PAGE_FILES]:
+        while page := super().list_files(folder, found[-1].path if found else after, on_unreadable)[:PAGE_FILES]:
             found += page
             self.between_pages()
         self.listings.append(len(found))

@@ -55,8 +55,10 @@ def test_a_corrupt_response_is_never_stored(model):
     assert [(verdict.problems, verdict.until_us) for verdict in model.verify()] in ([], [([], None)])
 
 
-def test_repeated_runs_list_only_their_last_files_except_hourly(model):
-    process = model.run()
+def test_repeated_runs_list_older_chains_only_hourly(model):
+    model.run()
+    process = model.run(full=True)
+    count = len(model.chains[1].sizes)
     model.repository.listings.clear()
 
     for _ in range(5):
@@ -65,8 +67,8 @@ def test_repeated_runs_list_only_their_last_files_except_hourly(model):
     model.advance(LISTING_INTERVAL_US)
     process.start().finish()
 
-    assert short == [2] * 5
-    assert model.repository.listings[5] == len(model.repository.files) - 1
+    assert short == [files for added in range(1, 6) for files in (1, count + added)]
+    assert model.repository.listings[10] == len(model.repository.files) - 1
 
 
 def test_a_repeating_run_starts_a_new_chain_and_prunes_on_time(model):
@@ -122,31 +124,39 @@ def test_the_previous_chain_gets_an_increment_each_minute_of_a_full_backup(model
 @pytest.mark.parametrize("full", [False, True])
 def test_an_interrupted_full_backup_is_resumed(model, full):
     model.logs.append(count=20)
-    model.process().start().run_until(lambda: len(model.repository.files) == 8)
+    model.process().start(full=full).run_until(lambda: len(model.repository.files) == 8)
     (chain,) = model.chains
     copied = summarize(model.repository, chain).header.events
 
-    point = model.run(full=full).point
+    model.logs.append()
+    point = model.process().start(full=full, resume=chain.name * full).finish().point
 
     assert (model.chain_names, point.is_full, point.events) == ([chain.name], True, 54 - copied)
     assert copied > 20
     model.assert_restorable(point.until_us)
 
 
-@pytest.mark.parametrize("fault", ["missing", "last is truncated", "verified as corrupt"])
+@pytest.mark.parametrize(
+    "fault", ["missing", "emptied", "resized", "unreadable", "last is truncated", "verified as corrupt"]
+)
 @pytest.mark.parametrize("repeating", [False, True])
 def test_a_damaged_chain_is_left_as_it_is_and_a_new_one_starts(model, fault, repeating):
     process = model.run()
-    first, *_, last = sorted(model.repository.files)
+    first, second, *_, last = sorted(model.repository.files)
     if fault == "missing":
         del model.repository.files[first]
+    elif fault == "emptied":
+        model.repository.files[second] = b""
+    elif fault == "resized":
+        model.repository.files[second] += b"\n"
+    elif fault == "unreadable":
+        model.repository.unreadable.add(first)
     elif fault == "last is truncated":
         model.repository.files[last] = model.repository.files[last][:-1]
     else:
         model.corrupt(first)
         model.verify()
     before = dict(model.repository.files)
-    model.advance(0 if fault == "verified as corrupt" else LISTING_INTERVAL_US)
 
     process = process.start().finish() if repeating else model.run()
 

@@ -102,11 +102,9 @@ OF_BACKUPS = (
         (
             Backup._increment,
             """
-            - if not newest or newest.name != writer.chain or own - newest.sizes.keys() or markers.is_marked_damaged(newest):
+            - if not (yield from self._is_still_current(copier)):
             -     return None
-            - if newest is not chains[-1] or newest.sizes.keys() - own:
-            -     self._listing_us = 0  # Another run writes to this repository, so the next increment needs a survey.
-            """,  # noqa: E501 - the patch quotes a full line of the source
+            """,
         ),
     ),
     _plant(
@@ -117,8 +115,8 @@ OF_BACKUPS = (
         (
             Backup._finish,
             """
-            + chains = yield from list_chains(self._runtime, self._repository, survey.cluster_id)
-            + survey = survey._replace(chains=chains)
+            + listing = partial(self._repository.list_files, survey.cluster_id)
+            + survey.chains = chains_in((yield from wait(self._runtime.call(listing))))
               now_us, keep_us = self._now_us(survey.cut), self._policy.keep_us
             """,
         ),
@@ -133,8 +131,7 @@ OF_BACKUPS = (
             """
               yield from copier.copy(cut, self._during_long_work)
             + if self._policy.keep_us == 0:
-            +     pruner = Pruner(self._runtime, self._source, self._repository, self._policy.keys, self._listener.warn)
-            +     yield from pruner.prune([*survey.chains, None], None, cut)
+            +     yield from self._pruner.prune([*survey.chains, None], None, cut)
             """,
         ),
     ),

@@ -178,11 +178,15 @@ class Backup:
         self._current, self._files, self._listing_us = None, set(), 0
         self._interim_us = self._runtime.monotonic_us() + INTERIM_INTERVAL_US
         survey = yield from self._surveyor.survey(full=full)
+        if damage := survey.damage:  # Another run may have pruned the chain after it was listed, so look again.
+            del survey
+            survey = yield from self._surveyor.survey(full=full)
+            if survey.damage:
+                survey.damage = damage  # The second survey may have seen only the first one's marker.
+                yield from self._source.report_problem(BackupProblem.DAMAGE)
         if survey.current is not None:
             self._current = survey.current.writer(self._runtime.random_bytes)
             self._files = {StoredFile(name.path, size) for name, size in survey.current.chain.sizes.items()}
-        if survey.damage:
-            yield from self._source.report_problem(BackupProblem.DAMAGE)
         return survey
 
     @property
@@ -224,7 +228,7 @@ class Backup:
             yield from self._full_backup(survey, copier)
         except RepositoryError as error:
             yield from copier.abandon()
-            run.failure = error.with_traceback(None)  # The traceback would keep the file in memory.
+            run.failure = error
         else:
             run.copied = copier
 

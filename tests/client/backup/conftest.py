@@ -10,6 +10,7 @@ from functools import cache
 
 import pytest
 
+from rewind.backup.purging import Purge
 from rewind.backup.run import Backup, Policy
 from rewind.backup.source import Source
 from rewind.backup.verification import Verifier, list_chains
@@ -20,7 +21,7 @@ from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import RepositoryError
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import BackupFile
-from rewind_cluster.backups.repository import MemoryRepository
+from rewind_cluster.backups.repository import HiddenFile, MemoryRepository
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import BackupNoted, GetMap, LogIs, NoteBackup, ReadLog
 from rewind_cluster.clock import COUNTER_BITS, microseconds
@@ -68,18 +69,21 @@ class Logs:
     def append(self, partition=None, count=1):
         """Add entries with one event each, by default to every data partition."""
         for number in self.routing.partitions if partition is None else [partition]:
-            log = self.entries[number]
             for _ in range(count):
-                entry = Entry.build(
-                    EntryKind.RECORDS,
-                    term=self.term,
-                    index=len(log) + 1,
-                    timestamp=self._read_clock(number),
-                    previous_digest=log[-1].digest if log else NO_DIGEST,
-                    body=b"confidential" + self.model.random.randbytes(8),
-                    event_count=1 if number else 0,
-                )
-                log.append(entry)
+                self.add(number, b"confidential" + self.model.random.randbytes(8), event_count=1 if number else 0)
+
+    def add(self, partition, body, **fields):
+        log = self.entries[partition]
+        entry = Entry.build(
+            EntryKind.RECORDS,
+            term=self.term,
+            index=len(log) + 1,
+            timestamp=self._read_clock(partition),
+            previous_digest=log[-1].digest if log else NO_DIGEST,
+            body=body,
+            **fields,
+        )
+        log.append(entry)
 
     def compact(self, partition, first, last):
         """Add an entry that stands for a snapshot, and let readers get a gap in place of some entries."""
@@ -124,11 +128,17 @@ class Logs:
 
 
 class Storage(MemoryRepository):
-    """A repository that lists in pages, and refuses the operations named in `refused`."""
+    """A repository that lists in pages, and refuses the operations named in `refused`.
+
+    Listings lack the paths in `unlisted`, to which `lists_late` adds each new file. With `interrupts_writes`, a write
+    leaves only a file in `temporary`. `written` keeps every file as it was written.
+    """
 
     def __init__(self):
         super().__init__()
-        self.refused = set()
+        self.refused, self.unlisted = set(), set()
+        self.lists_late = self.interrupts_writes = False
+        self.temporary, self.written = {}, {}
         self.listings = []  # the number of files in each
         self.between_pages = self.after_change = lambda: None
 
@@ -143,7 +153,11 @@ class Storage(MemoryRepository):
             found += page
             self.between_pages()
         self.listings.append(len(found))
-        return found
+        return [file for file in found if file.path not in self.unlisted]
+
+    def hidden_files(self, folder=""):
+        temporary = [HiddenFile(path, "temporary", True) for path in self.temporary if path.startswith(folder)]
+        return super().hidden_files(folder) + temporary
 
     def read(self, path, start, end):
         self._check("read")
@@ -151,11 +165,18 @@ class Storage(MemoryRepository):
 
     def write(self, path, data):
         self._check("write")
+        self.written[path] = data
+        if self.interrupts_writes:
+            self.temporary["/.".join(path.rsplit("/", 1))] = data
+            return
         super().write(path, data)
+        if self.lists_late:
+            self.unlisted.add(path)
         self.after_change()
 
     def delete(self, path):
         self._check("delete")
+        self.temporary.pop(path, None)
         super().delete(path)
         self.after_change()
 
@@ -267,6 +288,11 @@ class Model:
         """Append a little, and run a backup in a new process to its end."""
         self.logs.append()
         return self.process(**policy).start(full=full).finish()
+
+    def start_purge(self):
+        process = self.process(keep_us=0)
+        purge = Purge(process, Source(process, self.logs, 10_000_000), self.repository)
+        return process.start(purge.run(process.backup))
 
     def start_verify(self, keys=(), ahead_us=0):
         process = Process(self, ahead_us)

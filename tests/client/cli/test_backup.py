@@ -1,7 +1,9 @@
 """`rewind backup` against a node in this process, with a directory as the repository: output, errors and exit codes."""
 
 import json
+import os
 import shlex
+import shutil
 import subprocess
 import sys
 
@@ -156,6 +158,9 @@ def test_a_missing_key_is_one_line_and_no_damage(backup, repository, key, comman
         ("run ftp://host/path", 2, "a directory or s3://"),
         ("verify DIR --cluster ../..", 2, "not a cluster ID"),
         ("run DIR --backup-key DIR/none", 1, "the backup key"),
+        ("verify DIR --until yesterday", 2, "not an ISO time"),
+        ("verify DIR --latest --until 2026-01-01T00:00Z", 2, "does not go with"),
+        ("purge DIR --before 2999-01-01T00:00Z", 2, "in the future"),
         ("run DIR/none", 1, "not an existing directory"),
         ("list DIR/none", 1, "not an existing directory"),
     ],
@@ -198,3 +203,91 @@ def test_long_work_shows_progress(backup, repository, monkeypatch):
 
     assert "copying: 100 %" in "".join(backup("run", repository)[2])
     assert "verifying: 100 %" in "".join(backup("verify", repository)[2])
+
+
+def holders(repository, data):
+    return [path for path in repository.rglob("*") if path.is_file() and data in path.read_bytes()]
+
+
+def test_a_purge_waits_for_the_nodes_and_also_removes_what_killed_runs_have_left(cluster, backup, repository):
+    secret = os.urandom(20_000)  # Random bytes are not compressed.
+    with rewind.connect(cluster.url) as store:
+        store.append("person", rewind.NewEvent("Registered", secret))
+        backup("run", repository)
+        (file,) = holders(repository, secret)
+        for folder in (file.parent, file.parent.with_name("20200101T000000.000000Z-00000000")):
+            folder.mkdir(exist_ok=True)
+            shutil.copy(file, folder / ".writing-1")
+        assert run(["--servers", cluster.url, "settings", "defrag-every", "1s"]) == 0
+        store.erase("person", versions=rewind.ALL)
+
+    code, lines, _ = backup("purge", repository)
+
+    assert (code, holders(repository, secret)) == (0, [])
+    assert lines[-1].endswith(f"is gone from {repository}.")
+
+
+@pytest.mark.parametrize("command", ["purge", "run --full --keep 0s"])
+def test_a_purge_names_and_keeps_copies_of_old_files_and_fails(cluster, backup, repository, command):
+    backup("run", repository)
+    file = backup_files(repository)[0]
+    shutil.copytree(repository / cluster.id, repository / "saved")
+    shutil.copytree(repository / cluster.id, repository / ".trash")
+    shutil.copy(file, f"{file}.bak")
+
+    code, lines, errors = backup(*command.split(), repository)
+
+    assert (code, "pruned" in "".join(lines + errors)) == (1, False)
+    assert all(name in "".join(errors) for name in ("saved/", ".trash/", ".bak"))
+    assert list(repository.glob("saved/*/*"))
+
+
+def test_unrelated_files_fail_only_a_purge_that_does_not_ignore_them(backup, repository):
+    (repository / "export.jsonl").write_text("{}")
+    with MemoryCluster(partitions=1) as other:
+        assert run(["--servers", other.url, "backup", "run", str(repository)]) == 0
+    ignored = [f"--ignore={path.name}" for path in repository.iterdir()]
+
+    code, _, warnings = backup("run", repository, "--full", "--keep", "0s")
+
+    assert (code, len(warnings)) == (0, 2)
+    assert [backup("purge", repository, *ignored[:count])[0] for count in (1, 2)] == [1, 0]
+
+
+def test_verify_can_be_limited_to_what_a_restore_would_use(backup, repository):
+    old = backup("run", repository, "--json")[1][0]
+    backup("run", repository, "--full")
+    first_of_old, first_of_new = (min(folder.iterdir()) for folder in sorted(repository.glob("*/*")))
+    limits = [[], ["--latest"], ["--until", old["until"]], ["--until", "2999-01-01T00:00Z"]]
+    codes = []
+
+    for file in (first_of_old, first_of_new):
+        data = file.read_bytes()
+        file.write_bytes(bytes(len(data)))
+        codes.append([backup("verify", repository, *limit)[0] for limit in limits])
+        file.write_bytes(data)
+
+    assert codes == [[1, 0, 0, 1], [1, 1, 0, 1]]
+
+
+def test_verify_accepts_an_unencrypted_chain_only_before_an_encrypted_one(backup, repository, key):
+    backup("run", repository)
+    before = backup("verify", repository, "--backup-key", key)[0]
+    (warning,) = backup("run", repository, "--backup-key", key)[2]
+
+    code, lines, _ = backup("verify", repository, "--backup-key", key)
+
+    assert (before, code, len(lines), "damaged" in warning) == (1, 0, 2, False)
+
+
+def test_a_repeating_run_follows_its_key_file_and_outlasts_its_absence(backup, repository, key, monkeypatch):
+    def stop():
+        raise backup_work._Terminated
+
+    pauses = iter([lambda: [execute(["key", str(key), step]) for step in ("--add", "--swap")], key.unlink, stop])
+    monkeypatch.setattr(backup_work, "_sleep_until", lambda _: next(pauses)())
+
+    code, lines, _ = backup("run", repository, "--every", "1s", "--backup-key", key)
+
+    assert (code, [line.split()[0] for line in lines if " stored in " in line]) == (0, ["full", "full", "increment"])
+    assert len({chain["key_id"] for chain in backup("list", repository, "--json")[1]}) == 2

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 from importlib.resources import files
 from pathlib import Path
@@ -95,7 +95,9 @@ class Subscription:
         return page
 
     def _line(self) -> bytes:
-        return self.response.readline() or b"\n"
+        with suppress(http.client.IncompleteRead):
+            return self.response.readline() or b"\n"
+        return b"\n"
 
     def events(self, count: int) -> list[Any]:
         """Return the events of the next pages, until there are so many."""
@@ -156,7 +158,8 @@ class Caller:
     def subscribe(self, headers: Any = None, /, **query: Any) -> Iterator[Subscription]:
         connection = self.send("GET", "/v1/subscribe", None, headers, **query)
         with closing(connection), connection.getresponse() as response:
-            assert (response.status, response.headers["content-type"]) == (200, "text/event-stream"), response.read()
+            assert response.status == 200, response.read()
+            assert response.headers["content-type"] == "text/event-stream; charset=utf-8"
             yield Subscription(response)
 
     def subscribe_status(self, **query: Any) -> int:

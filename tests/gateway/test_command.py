@@ -88,7 +88,7 @@ def test_sigterm_ends_subscriptions_and_answers_the_request_in_progress(memory, 
             subscription.wait_for_end()
 
         assert answer_of(in_progress.getresponse(), "POST", "/v1/append").status == 200
-    assert (gateway.process.wait(), subscription.problem) == (0, None)
+    assert (gateway.process.wait(), subscription.problem["code"]) == (0, "Unavailable")
 
 
 @pytest.mark.slow

@@ -36,3 +36,44 @@ def test_a_range_with_deleted_events_is_an_error_unless_what_is_left_is_asked_fo
 def test_before_must_be_a_version(store, before):
     with pytest.raises(InvalidArgument, match="before"):
         store.read("s", reverse=True, before=before)
+
+
+def pages_backwards(caller, path, **query):
+    pages = [caller.get(path, reverse=True, **query).json]
+    while pages[-1]["more"] and len(pages) < 20:
+        before = pages[-1].get("before") or pages[-1]["events"][-1]["version"]
+        pages.append(caller.get(path, reverse=True, before=before, **query).json)
+    return [[event["data"] for event in page["events"]] for page in pages]
+
+
+@pytest.mark.parametrize(("limits", "query"), [({"page_bytes": 300}, {}), ({}, {"limit": 2})])
+def test_a_cut_reverse_page_says_so_and_the_next_one_continues(make_caller, store, limits, query):
+    caller = make_caller(**limits)
+    for number, stream in enumerate("sasbssc"):
+        store.append(stream, NewEvent("T", b"%d" % number))
+
+    assert pages_backwards(caller, "/v1/read", stream="s", **query) == [[5, 4], [2, 0]]
+    assert pages_backwards(caller, "/v1/read", stream="none", **query) == [[]]
+    assert pages_backwards(caller, "/v1/read-all", **query) == [[6, 5], [4, 3], [2, 1], [0]]
+
+
+def test_a_reverse_page_can_end_between_events_with_one_timestamp(caller, store):
+    result = store.append("s", NewEvent("T", b"1"))
+
+    def page_after(partition):
+        return caller.get("/v1/read-all", reverse=True, limit=1, before=f"{result.timestamp}-{partition}").json
+
+    assert page_after(9)["before"] == f"{result.timestamp}-9-{result.partition}"
+    assert (len(page_after(9)["events"]), page_after(result.partition)["events"]) == (1, [])
+
+
+def test_the_advice_for_a_truncated_stream_works_and_only_its_tombstone_is_marked(caller, store):
+    store.append("x=True", [NewEvent("$other", b"1")] * 3)
+    store.truncate_stream("x=True", 3)
+
+    detail = caller.get("/v1/read", stream="x=True").json["detail"]
+    events = caller.get("/v1/read", stream="x=True", after="start").json["events"]
+
+    assert ("give after=start" in detail, "'x=True'" in detail) == (True, True)
+    assert [event.get("is_tombstone") for event in events] == [None, True]
+    assert [event.is_tombstone for event in store.read("x=True", after=None)] == [False, True]

@@ -161,7 +161,7 @@ def test_a_page_of_a_stream_ends_at_its_limit_or_with_the_event_that_passes_its_
 
     assert [page(), page(after=3)] == [([1, 2, 3], True), ([4, 5], False)]
     assert page(limit=2) == ([1, 2], True)
-    assert page(reverse=True, limit=2) == ([5, 4], False)
+    assert page(reverse=True, limit=2) == ([5, 4], True)
 
 
 @pytest.mark.parametrize("ordered", [True, False])

@@ -82,3 +82,21 @@ def test_an_error_is_a_last_message_after_the_beginning_and_a_status_before_it(c
 
     assert subscription.problem["code"] == "ContextNotFound"
     assert caller.subscribe_status() == 404
+
+
+def test_one_stream_is_followed_by_its_versions(caller, store):
+    for stream in ("{o}1", "{o}10", "{o}1"):
+        store.append(stream, NewEvent("T", b"1"))
+
+    with (
+        caller.subscribe(stream="{o}1") as whole,
+        caller.subscribe(stream="{o}1", after="now") as live,
+        caller.subscribe({"Last-Event-ID": "1"}, stream="{o}1", after="now") as resumed,
+    ):
+        assert [each.page()["checkpoint"] for each in (whole, live, resumed)] == ["0", "2", "1"]
+        store.append("{o}1", NewEvent("T", b"1"))
+
+        assert [event["version"] for event in whole.events(3) + resumed.events(2)] == [1, 2, 3, 2, 3]
+        assert next(each for each in iter(live.page, None) if each["events"])["checkpoint"] == "3"
+    for wrong in ({"type": "T"}, {"prefix": "o"}, {"after": "-1"}, {"stream": ""}):
+        assert caller.subscribe_status(**{"stream": "s"} | wrong) == 400

@@ -6,7 +6,7 @@ loop, so no lock is needed.
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -147,10 +147,30 @@ class AsyncSubscription(AsyncIterator[Event]):
         if not self._engine.is_ours:  # A forked child must not end its parent's subscription.
             return
         self._engine.check_loop()
+        self._close()
+
+    def _close(self) -> None:
         self._closed = True
         if self._buffer is not None and self._state is not None:
             self._buffer.end(None)
             self._engine.run_in_core(partial(self._engine.core.subscriptions.remove, self._state))
+
+
+class SubscriptionControl:
+    """What the gateway needs, beyond the public calls, to bound the memory of a subscription that has begun."""
+
+    def __init__(self, subscription: AsyncSubscription) -> None:
+        self._subscription = subscription
+
+    def observe(self, on_batch: Callable[[Batch], None]) -> None:
+        """Have a function called after each batch that arrives."""
+        buffer = self._subscription._buffer  # noqa: SLF001
+        assert buffer is not None
+        buffer.on_batch = on_batch
+
+    def close(self) -> None:
+        """Close the subscription, from code that cannot await."""
+        self._subscription._close()  # noqa: SLF001
 
 
 class _AsyncBuffer:
@@ -160,6 +180,7 @@ class _AsyncBuffer:
         self.inner = inner
         # This weak reference's callback unsubscribes. `weakref.finalize` would keep the whole store alive.
         self.finalizer: weakref.ref[AsyncSubscription] | None = None
+        self.on_batch: Callable[[Batch], None] | None = None
         self._changed = asyncio.Event()
 
     def put(self, batch: Batch) -> None:
@@ -167,6 +188,8 @@ class _AsyncBuffer:
         # A batch without events matters only if it may release an event that the buffer holds back.
         if batch.rows.count or self.inner.is_holding:
             self._changed.set()
+        if self.on_batch is not None and not self.inner.ended:
+            self.on_batch(batch)
 
     def end(self, error: RewindError | None) -> None:
         self.inner.end(error)

@@ -42,9 +42,23 @@ logger = logging.getLogger("rewind.gateway")
     metavar="N",
     help="The most keys in use at once, and the most subscriptions.",
 )
+@click.option(
+    "--subscriber-memory",
+    type=click.IntRange(min=32),
+    default=512,
+    show_default=True,
+    metavar="MB",
+    help="The most memory for the events of all subscribers together.",
+)
 @click.pass_obj
 def gateway(
-    options: Options, listen: str, http_cert: str | None, http_key: str | None, insecure: bool, stores: int
+    options: Options,
+    listen: str,
+    http_cert: str | None,
+    http_key: str | None,
+    insecure: bool,
+    stores: int,
+    subscriber_memory: int,
 ) -> None:
     """Serve appends, reads and subscriptions over HTTP.
 
@@ -76,7 +90,13 @@ def gateway(
         host, port = listening.getsockname()[:2]
         url = f"{'https' if certificate else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
         import_module("rewind.gateway.server").run_gateway(
-            options.target, listening, certificate, partial(click.echo, url), stores=stores, insecure=insecure
+            options.target,
+            listening,
+            certificate,
+            partial(click.echo, url),
+            stores=stores,
+            subscribers_bytes=subscriber_memory * 1_000_000,
+            insecure=insecure,
         )
 
 

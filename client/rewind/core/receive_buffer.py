@@ -110,6 +110,7 @@ class ReceiveBuffer(BaseBuffer):
 
     def __init__(self, origin: Origin, positions: Mapping[int, int], on_consumed: Callable[[Batch], None]) -> None:
         super().__init__()
+        self._origin = origin
         self._cursor = Cursor(origin, dict(positions))
         self._on_consumed = on_consumed
         self._heads: dict[int, int | None] = dict.fromkeys(positions)
@@ -230,3 +231,5 @@ class ReceiveBuffer(BaseBuffer):
         self._progress.clear()
         self._queue.clear()
         self._last_batch.clear()
+        self._current = self._held = None
+        self._cursor = Cursor(self._origin, self._cursor.positions)

@@ -42,6 +42,7 @@ RECONNECT_MAX_MS = 500
 RESOLVE_INTERVAL_S = 2.5
 ENDPOINTS_MAX = 8  # this many of a name's endpoints are dialled at once, and others after the next lookup
 DRAIN_MESSAGES_MAX = 256  # the limit per socket and iteration, so that no socket starves the others
+DRAIN_BYTES_MAX = 4 * 1024 * 1024  # Consumers get large messages, and can cancel further ones, before those pile up.
 
 # Plain integers, because each operation on pyzmq's enums takes longer than a system call.
 _NO_WAIT = int(zmq.NOBLOCK)
@@ -269,6 +270,7 @@ class Sockets:
 
     def receive(self, link: Link, now_us: int) -> bool:
         """Give the core a link's messages, and return whether there may be more. The monitor is not polled."""
+        size = 0
         for _ in range(DRAIN_MESSAGES_MAX):
             # Receiving from an empty socket raises, which costs more than polling.
             if not zmq.zmq_poll(link.messages, _ZERO_TIMEOUT):
@@ -278,6 +280,8 @@ class Sockets:
             # link's keys.
             if self._connected.get(link.address) is link:
                 self._core.received(link.address, frames, now_us)
+            if (size := size + len(frames[-1])) >= DRAIN_BYTES_MAX:
+                break
         return True
 
     def _handle_event(self, link: Link, now_us: int) -> None:

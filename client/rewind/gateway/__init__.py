@@ -1,8 +1,9 @@
 """HTTP for other languages: `rewind gateway` serves the client's calls, and `rewind group push` posts events.
 
     server, connections   the listening socket, the limits of connections, and shutdown
-    application           routing, authentication and the size of requests
+    application           routing, authentication and the size of requests, with `encodings` for their bodies
     routes, subscribing   one function for each route, with `queries` and `bodies` for their input
+    pages, memory         events on their way to slow callers, and the memory of all subscribers
     stores                the callers' connections to the cluster
     event_json, problems  the JSON forms of events and errors
     push, service         the member of a consumer group, and the service that it posts to

@@ -1,7 +1,8 @@
 """The ASGI application: it finds a request's route, authenticates its caller, and bounds its body and its response."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -10,13 +11,14 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from rewind.aio.store import AsyncStore
 from rewind.errors import ContextNotFound, InvalidArgument, TooLarge, Unavailable
-from rewind.gateway import subscribing
+from rewind.gateway import encodings, subscribing
+from rewind.gateway.connections import LINGER_S, connection_of
 from rewind.gateway.limits import KIB, MIB, Limits, Quota
+from rewind.gateway.pages import PIECE_BYTES, Page, PageSender
 from rewind.gateway.problems import ProblemError, problem_of
 from rewind.gateway.queries import Query
 from rewind.gateway.routes import Route, json_routes
@@ -27,7 +29,6 @@ from rewind_cluster.names import shown
 
 JSON = "application/json"
 JSON_HEADERS = ((b"content-type", JSON.encode()), (b"cache-control", b"no-store"))
-SMALL_RESPONSE_BYTES = 64 * KIB  # A connection buffers this much in any case, so the quota ignores it.
 OK = b'{"status":"ok"}'
 
 Handler = Callable[[Request, Send], Awaitable[None]]
@@ -48,7 +49,8 @@ class Application:
         self._limits = limits
         self._stopping = stopping
         self._checks_host = checks_host
-        self._subscribers = subscribing.Subscribers(limits, stopping)
+        self._sender = PageSender(limits)
+        self._subscribers = subscribing.Subscribers(limits, self._sender, stopping)
         self._requests = Quota(limits.requests, "the gateway works on too many requests; try again")
         self._bodies = Quota(limits.all_bodies_bytes, "the gateway holds too many large requests; try again")
         self._pages = Quota(limits.all_pages_bytes, "the gateway holds too many pages for slow callers; try again")
@@ -73,7 +75,7 @@ class Application:
             problem = problem_of(error)
         else:
             return
-        await Response(problem.document, problem.status, problem.headers)(scope, receive, send)
+        await _refuse(request, send, problem)
 
     def _handler(self, request: Request) -> Handler:
         scope = request.scope
@@ -87,9 +89,12 @@ class Application:
             detail = f"there is no route {shown(scope['path'])}; /openapi.json lists them"
             raise ProblemError(HTTPStatus.NOT_FOUND, "BadRequest", detail)
         method, handler = self._handlers[scope["path"]]
-        if request.method != method:
+        allowed = ("GET", "HEAD") if method == "GET" else (method,)
+        if request.method not in allowed:
             detail = f"{scope['path']} takes {method}, not {shown(request.method)}"
-            raise ProblemError(HTTPStatus.METHOD_NOT_ALLOWED, "BadRequest", detail, extra_headers={"allow": method})
+            raise ProblemError(
+                HTTPStatus.METHOD_NOT_ALLOWED, "BadRequest", detail, extra_headers={"allow": ", ".join(allowed)}
+            )
         return handler
 
     async def _ready(self, _: Request, send: Send) -> None:
@@ -108,7 +113,11 @@ class Application:
             body = await self._body(request, take) if route.method == "POST" else bytearray()
             answer = await self._in_context(caller, query, lambda store: route.answer(store, query, body))
             body = bytearray()  # Free the body along with its quota, because sending the response may take long.
-        await self._send_json(send, answer)
+        if isinstance(answer, Page):
+            with caller.in_use():
+                await self._send_page(request, send, answer)
+        else:
+            await self._send_json(send, answer)
 
     async def _subscribe(self, request: Request, send: Send) -> None:
         caller = await self._stores.caller(self._key(request))
@@ -142,33 +151,84 @@ class Application:
     async def _body(self, request: Request, take: Callable[[int], None]) -> bytearray:
         # Requiring JSON prevents cross-site request forgery: a browser lets any web page post forms and plain text to
         # any address, but JSON only after a CORS preflight, which the gateway never grants.
-        if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
+        content_type, encoding = (request.headers.get(name, "") for name in ("content-type", "content-encoding"))
+        if content_type.partition(";")[0].strip().lower() != JSON:
             detail = f"send the body with the header Content-Type: {JSON}"
             raise ProblemError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BadRequest", detail)
-        self._check_size(int(request.headers.get("content-length", 0)))
+        self._check_size("the body", int(request.headers.get("content-length", 0)))
+        encodings.check_content_encoding(encoding)
+        body = await self._collect(request.stream(), take, "the body")
+        if encodings.is_gzip(body, encoding):
+            body = await self._collect(encodings.decompress(body), take, "the decompressed body")
+        text = encodings.as_utf8(body, content_type)
+        take(max(0, len(text) - len(body)))
+        return text
+
+    async def _collect(self, chunks: AsyncIterator[bytes], take: Callable[[int], None], name: str) -> bytearray:
         body = bytearray()
-        async for chunk in request.stream():
-            self._check_size(len(body) + len(chunk))
+        async for chunk in chunks:
+            self._check_size(name, len(body) + len(chunk))
             take(len(chunk))
             body += chunk
         return body
 
-    def _check_size(self, body_bytes: int) -> None:
+    def _check_size(self, name: str, body_bytes: int) -> None:
         if body_bytes > self._limits.body_bytes:
-            raise TooLarge(f"the body is over the limit of {self._limits.body_bytes / MIB:g} MiB; send fewer events")
+            raise TooLarge(f"{name} is over the limit of {self._limits.body_bytes / MIB:g} MiB; send fewer events")
 
     async def _send_json(self, send: Send, body: bytes) -> None:
-        headers = (*JSON_HEADERS, (b"content-length", b"%d" % len(body)))
-        start = {"type": "http.response.start", "status": 200, "headers": headers}
-        if len(body) <= SMALL_RESPONSE_BYTES:
-            await send(start)
+        if not _counted_bytes(body):
+            await _start_json(send, body)
             await send({"type": "http.response.body", "body": body})
             return
         with self._pages.share() as take:
-            take(2 * len(body))  # The connection's buffer holds a copy.
-            await send(start)
+            take(_counted_bytes(body))
+            await _start_json(send, body)
             await send({"type": "http.response.body", "body": body, "more_body": True})
             await send({"type": "http.response.body"})  # This waits until the buffer has drained.
+
+    async def _send_page(self, request: Request, send: Send, page: Page) -> None:
+        connection = connection_of(request.scope)
+        with self._pages.share() as take:
+            take(_counted_bytes(page.body))
+            await _start_json(send, page.body)
+            try:
+                async with asyncio.timeout(self._limits.request_s):
+                    await self._sender.send(page, connection, send)
+            except TimeoutError:
+                connection.reset()
+            await send({"type": "http.response.body"})
+
+
+def _counted_bytes(body: bytes) -> int:
+    """Return a response's share of the quota. A connection buffers a small one in any case."""
+    # The second half is a copy in the connection's buffer, or what a page remembers of its events.
+    return 0 if len(body) <= PIECE_BYTES else 2 * len(body)
+
+
+async def _start_json(send: Send, body: bytes) -> None:
+    headers = (*JSON_HEADERS, (b"content-length", b"%d" % len(body)))
+    await send({"type": "http.response.start", "status": 200, "headers": headers})
+
+
+async def _refuse(request: Request, send: Send, problem: ProblemError) -> None:
+    """Send a problem at once, but complete the response only when the caller has stopped sending.
+
+    Completing it may close the connection. Unread bytes would then reset it, and destroy the refusal (RFC 9112, 9.6).
+    """
+    connection, body = connection_of(request.scope), problem.document
+    fields = {**problem.headers, "content-length": str(len(body))}
+    if connection.is_receiving_body and "expect" in request.headers:
+        fields["connection"] = "close"  # The body may never come, and the next request would be taken for it.
+    headers = [(name.encode(), value.encode()) for name, value in fields.items()]
+    await send({"type": "http.response.start", "status": problem.status, "headers": headers})
+    await send({"type": "http.response.body", "body": body, "more_body": True})
+    with suppress(TimeoutError):
+        while connection.is_receiving_body:
+            async with asyncio.timeout(LINGER_S):
+                if (await request.receive())["type"] == "http.disconnect":
+                    break
+    await send({"type": "http.response.body"})
 
 
 def _check_host(header: str) -> None:

@@ -4,41 +4,44 @@ Data, metadata and marks are first taken as raw JSON. Data is never parsed, so i
 parsed once their size is checked, because Python objects can take twenty times the memory of their JSON.
 """
 
+import re
 from typing import Annotated, Any, Literal, TypeVar, cast
 from uuid import UUID
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from rewind.cli import json_values
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import ANY, NewEvent
+from rewind.gateway.queries import is_number
 from rewind.packing import PackedMetadata, pack_metadata
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
 # Valid metadata or marks are smaller than this as compact JSON, even if each character is a six-byte escape.
 OBJECT_BYTES_MAX = 512 * 1024
 ABSENT = Raw()
+# This is the first half of a pair without the second, or the second without the first.
+LONE_SURROGATE = re.compile(rb"\\ud(?:[89ab]\w\w(?!\\ud[c-f])|(?<!\\ud[89ab]\w\w\\ud)[c-f]\w\w)", re.IGNORECASE)
 
 T = TypeVar("T")
 
 
 def parse_body(body: bytes | bytearray, kind: type[T]) -> T:
-    """Return the struct in a body. Raises `InvalidArgument`."""
+    """Return the struct in a body, which is valid UTF-8. Raises `InvalidArgument`."""
     try:
-        if not body.isascii():
-            body.decode()  # `Raw` does not check that it holds UTF-8.
-    except UnicodeDecodeError as error:
-        raise InvalidArgument(f"the body is not UTF-8 at byte {error.start}; send binary data as data_base64") from None
-    return _decode("the body", body, kind)
-
-
-def _decode(name: str, text: bytes | bytearray, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(text, type=kind)
+        return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
-        raise InvalidArgument(f"{name} is invalid: {error}") from None
+        # Such data is not stored, because many JSON parsers would then fail on each page that contains it.
+        if half := LONE_SURROGATE.search(body.replace(rb"\\", b"  ")):  # An escaped backslash begins no escape.
+            raise InvalidArgument(
+                f"the body has the unpaired surrogate {half[0].decode()} at byte {half.start()}, which is half of a "
+                "character such as an emoji; repair the text, in JavaScript with toWellFormed(), or send the data as "
+                "data_base64"
+            ) from None
+        raise InvalidArgument(f"the body is invalid: {error}") from None
     except RecursionError:
-        raise InvalidArgument(f"{name} is nested too deeply") from None
+        raise InvalidArgument("the body is nested too deeply") from None
 
 
 def _object(name: str, raw: Raw) -> dict[str, Any] | None:
@@ -48,7 +51,19 @@ def _object(name: str, raw: Raw) -> dict[str, Any] | None:
     compact = msgspec.json.format(raw, indent=-1)
     if len(compact) > OBJECT_BYTES_MAX:
         raise TooLarge(f"{name} of {len(compact)} bytes is far over its limit; nothing was sent")
-    return None if compact == b"null" else _decode(name, compact, dict[str, Any])
+    try:
+        fields = json_values.load(compact)  # This refuses what it would have to round or to drop.
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name} is invalid: {str(error).removesuffix(', or the data as data_base64')}") from None
+    if fields is not None and not isinstance(fields, dict):
+        raise InvalidArgument(f"{name} is not a JSON object")
+    return fields
+
+
+def _marks(raw: Raw) -> dict[str, Any]:
+    """Parse marks, whose values are numbers or decimal text. The client checks them."""
+    marks = _object("marks", raw) or {}
+    return {name: int(value) if isinstance(value, str) and is_number(value) else value for name, value in marks.items()}
 
 
 class EventBody(Struct, forbid_unknown_fields=True, gc=False):
@@ -111,7 +126,7 @@ class AppendManyBody(Struct, forbid_unknown_fields=True):
         _check_count(sum(len(each.events) or 1 for each in self.appends))
         if any(each.idempotent for each in self.appends):
             raise InvalidArgument("idempotent is for /v1/append only; here, give expected or a mark")
-        return [each.arguments() for each in self.appends], _object("marks", self.marks)
+        return [each.arguments() for each in self.appends], _marks(self.marks)
 
 
 class DeleteBody(WriteBody, kw_only=True):

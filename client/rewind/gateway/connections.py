@@ -5,19 +5,27 @@ offers an upgrade to HTTP/2, as those of Java's `HttpClient` do.
 """
 
 import asyncio
+import re
+import socket
+import struct
+import sys
+from contextlib import suppress
 from enum import Enum, auto
 from http import HTTPStatus
 
 import h11
 import uvicorn
+from starlette.types import Scope
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from rewind.gateway import subscribing
 from rewind.gateway.limits import KIB, Limits
 from rewind.gateway.problems import MEDIA_TYPE, ProblemError
 
 LINGER_S = 2.0  # Closing while the caller still sends would reset the connection before it has read the refusal.
+UNSENT_BYTES_MAX = 64 * KIB  # Without this limit the kernel would keep megabytes for a caller that does not read.
+RESET_ON_CLOSE = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)  # This is a value of `SO_LINGER`.
+ABSOLUTE_TARGET = re.compile(rb"https?://([^/?#@]+)(/.*)", re.IGNORECASE)
 
 
 class _Phase(Enum):
@@ -30,7 +38,7 @@ class _Phase(Enum):
 
 
 class _Parser(h11.Connection):
-    """The HTTP parser, with a limit on the number of headers."""
+    """The HTTP parser, with a limit on the number of headers. It converts an absolute URL (RFC 9112, 3.2.2)."""
 
     def __init__(self, limits: Limits) -> None:
         super().__init__(h11.SERVER, limits.head_bytes)
@@ -40,24 +48,28 @@ class _Parser(h11.Connection):
         event = super().next_event()
         if type(event) is h11.Request and len(event.headers) > self._headers_max:
             raise h11.RemoteProtocolError("too many headers")
+        if type(event) is h11.Request and (url := ABSOLUTE_TARGET.fullmatch(event.target)):
+            headers = [(b"host", url[1]), *(each for each in event.headers if each[0] != b"host")]
+            return h11.Request(method=event.method, target=url[2], headers=headers, http_version=event.http_version)
         return event
 
 
 class Connection(H11Protocol):
-    """One HTTP client's connection. asyncio and uvicorn call the public methods, which override `H11Protocol`'s.
+    """One HTTP client's connection. asyncio and uvicorn call the methods that override `H11Protocol`'s.
 
     From the base class come `conn`, the parser, and `cycle`, the current request with its response. In the parser,
     `their_state` is the progress of the request, and `our_state` that of the response.
     """
 
     def __init__(self, config: uvicorn.Config, state: ServerState, limits: Limits) -> None:
-        super().__init__(config, state, {})
+        super().__init__(config, state, {"connection": self})
         self.conn = _Parser(limits)
         self._limits = limits
         self._phase: _Phase | None = None
         self._phase_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self.phase_began_s = 0.0
+        self.is_subscription = False
 
     @property
     def is_busy(self) -> bool:
@@ -65,8 +77,38 @@ class Connection(H11Protocol):
         return self.cycle is not None and not self.cycle.response_complete  # type: ignore[redundant-expr]
 
     @property
-    def _is_subscription(self) -> bool:
-        return self.is_busy and self.scope["path"] == subscribing.PATH
+    def is_receiving_body(self) -> bool:
+        """Whether the rest of a request's body is still to come."""
+        return self.conn.their_state is h11.SEND_BODY
+
+    @property
+    def is_dispensable(self) -> bool:
+        """Whether it waits for a request, or only discards the body of one that was refused."""
+        return not self.is_busy or (self.cycle.response_started and self.is_receiving_body)
+
+    async def drain(self) -> bool:
+        """Wait until the kernel has taken all that was written, and return whether the connection is still open."""
+        if self.flow.write_paused:
+            await self.flow.drain()
+        if self.transport.is_closing():
+            self.cycle.disconnected = True  # Uvicorn would learn of it only in the loop's next iteration.
+        return not self.cycle.disconnected
+
+    def break_off(self) -> None:
+        """Close after what was written, without completing the response."""
+        self.cycle.disconnected = True
+        self.transport.close()
+
+    def reset(self) -> None:
+        """Close at once. A response in progress ends with a TCP reset, because in HTTP/1.0 a close completes it."""
+        if self.is_busy:
+            self.cycle.disconnected = True
+            self._set_option(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+        self.transport.abort()
+
+    def _set_option(self, level: int, option: int, value: int | bytes) -> None:
+        with suppress(OSError):  # The socket is closed already, or the system lacks the option.
+            self._socket.setsockopt(level, option, value)
 
     @property
     def _pipelined_bytes(self) -> int:
@@ -75,6 +117,10 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
         """Start the timeout for the first request."""
         super().connection_made(transport)
+        self._socket = transport.get_extra_info("socket")
+        transport.set_write_buffer_limits(high=1, low=0)
+        if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
+            self._set_option(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
         self._enter(_Phase.RECEIVING, self._limits.request_s)
 
     def data_received(self, data: bytes) -> None:
@@ -90,6 +136,7 @@ class Connection(H11Protocol):
 
     def on_response_complete(self) -> None:
         """Start the timeout for the next request."""
+        self.is_subscription = False
         super().on_response_complete()
         self._update_phase()
 
@@ -112,12 +159,12 @@ class Connection(H11Protocol):
         """Cancel the `previous` timer, and return a new one that aborts the connection, unless `seconds` is None."""
         if previous is not None:
             previous.cancel()
-        return None if seconds is None else self.loop.call_later(seconds, self.transport.abort)
+        return None if seconds is None else self.loop.call_later(seconds, self.reset)
 
     def pause_writing(self) -> None:
         """Start the timeout within which the caller must read what is buffered."""
         super().pause_writing()
-        limit_s = self._limits.stalled_subscriber_s if self._is_subscription else self._limits.request_s
+        limit_s = self._limits.stalled_subscriber_s if self.is_subscription else self._limits.request_s
         self._stall_timer = self._abort_after(limit_s, self._stall_timer)
 
     def resume_writing(self) -> None:
@@ -149,10 +196,14 @@ class Connection(H11Protocol):
         self._enter(_Phase.REFUSED, LINGER_S)
 
     def shutdown(self) -> None:
-        """Close after the response in progress. A subscriber that does not read is not waited for."""
-        if self._is_subscription and self.transport.get_write_buffer_size():
-            self.transport.abort()
-        elif self.is_busy:
-            super().shutdown()
-        else:
+        """Close after the response in progress."""
+        if self.is_dispensable:
             self.transport.close()
+        else:
+            super().shutdown()
+
+
+def connection_of(scope: Scope) -> Connection:
+    """Return the connection of a request."""
+    connection: Connection = scope["state"]["connection"]
+    return connection

@@ -1,4 +1,4 @@
-"""The JSON of events, pages and append results, as the gateway and `rewind group push` send them.
+"""The JSON of events, marks and append results, as the gateway and `rewind group push` send them.
 
 An event's data is copied and not parsed, so its numbers and escapes keep their spelling. Only the white space between
 tokens is dropped, which also keeps each event on one line.
@@ -10,7 +10,10 @@ from typing import Any
 import msgspec
 
 from rewind.cli.lines import json_metadata, name_text, time_field
-from rewind.events import AppendResult, Event
+from rewind.events import TOMBSTONE_TYPES, AppendResult, Event
+
+SAFE_INTEGER_MAX = 2**53 - 1  # JavaScript rounds larger numbers.
+LINE_SEPARATORS = "\x85\u2028\u2029"  # JSON allows these in strings, but some HTTP libraries end a line at them.
 
 encode = msgspec.json.Encoder().encode
 
@@ -21,12 +24,13 @@ def event_json(event: Event, *, base64: bool) -> bytes:
     digits = packed_id.hex().encode()
     return (
         b'{"stream":%b,"version":%d,"type":%b,%b,"id":"%b-%b-%b-%b-%b",%b%b,"timestamp":"%d","position":%d,'
-        b'"partition":%d}'
+        b'"partition":%d%b}'
     ) % (
         name_text(stream), version, name_text(kind), _data_field(data, base64=base64),
         digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:],
         b'"metadata":{}' if packed_metadata is None else _metadata_fields(event, packed_metadata),
         time_field(timestamp), timestamp, position, partition,
+        b',"is_tombstone":true' if kind in TOMBSTONE_TYPES else b"",
     )  # fmt: skip
 
 
@@ -47,10 +51,16 @@ def _metadata_fields(event: Event, packed: bytes) -> bytes:
     return b'"metadata":' + encode(metadata) + (b',"erased":true' if event.erased else b"")
 
 
-def page_json(events: list[bytes], **fields: object) -> bytes:
-    """Return a page: events from `event_json`, and at least one further field."""
-    fields_without_opening_brace = encode(fields)[1:]
-    return b'{"events":[%b],%b' % (b",".join(events), fields_without_opening_brace)
+def on_one_line(text: bytes) -> bytes:
+    """Return compact JSON with escapes for the line separators of Unicode."""
+    for separator in LINE_SEPARATORS:
+        text = text.replace(separator.encode(), b"\\u%04x" % ord(separator))
+    return text
+
+
+def mark_json(value: int) -> int | str:
+    """Return the value of a mark: a number, or text if JavaScript would round it."""
+    return value if value <= SAFE_INTEGER_MAX else str(value)
 
 
 def result_fields(result: AppendResult | None) -> dict[str, Any]:

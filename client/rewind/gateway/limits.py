@@ -10,15 +10,18 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 from rewind.errors import Overloaded
+from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 
 KIB, MIB = 1024, 1024 * 1024
+MB = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of one gateway. Only `stores` is an option of the command; tests shorten the others."""
+    """The limits of one gateway. The first two are options of the command; tests shorten the others."""
 
     stores: int = 128  # This limits the keys in use, and separately the subscriptions.
+    subscribers_bytes: int = 512 * MB
     stores_opening: int = 4  # Each unknown key costs the nodes a handshake, so few are tried at once.
     store_idle_s: float = 60
     connections: int = 1024
@@ -38,6 +41,7 @@ class Limits:
     request_s: float = 30  # A caller has this long to send a request, and again to take a page.
     keep_alive_s: float = 75  # This is longer than the usual 60 s of a proxy, so that the proxy closes first.
     stalled_subscriber_s: float = 300
+    copy_age_s: float = COPY_AGE_MAX_US / 1e6  # Events that have waited this long for their caller are read again.
     ready_s: float = 5  # The gateway is ready for this long after a node has answered.
 
 

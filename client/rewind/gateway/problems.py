@@ -1,6 +1,7 @@
 """Problem documents (RFC 9457): the form of every error that the gateway answers with."""
 
 import logging
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -9,6 +10,7 @@ from typing import Any
 import msgspec
 
 from rewind import errors
+from rewind.gateway.event_json import mark_json, on_one_line
 from rewind_cluster.util.terminal import escape_error
 
 MEDIA_TYPE = "application/problem+json"
@@ -35,6 +37,25 @@ OUTCOME_UNKNOWN = (
     "any gateway: with expected, a mark or idempotent it takes effect once"
 )
 INTERNAL = "the gateway failed, and its log says why; the request may have taken effect"
+# The client's errors give advice in terms of Python. These are the same terms in a request.
+TERMS = {
+    "after=None": "after=start",
+    "idempotent=True": '"idempotent": true',
+    "force=True": '"force": true',
+    "force the deletion": 'send "force": true',
+    "=True": "=true",
+    "=False": "=false",
+    'consistency="any"': "consistency=any",
+    "give NOW": "give after=now",
+    "None for the start": "start",
+    "None for all": "leave it out for all",
+    "give ANY, NO_STREAM or a number from 1 on": "give the stream's version, or 0 for a new stream",
+    "rewind.ALL": '"all"',
+    "a datetime": "a time like 2025-03-01T12:00:00Z",
+    "append_many without a stream; give (stream, events, expected) once at least": "give appends, marks or both",
+}
+# A name in quotes is matched too, so that nothing within it is replaced.
+_TERM = re.compile("|".join((r"(?<!\w)'[^']*'", *map(re.escape, TERMS))))
 
 logger = logging.getLogger("rewind.gateway")
 
@@ -63,7 +84,8 @@ class ProblemError(Exception):
     def document(self) -> bytes:
         """The JSON, on one line."""
         fields = {"title": self.status.phrase, "status": self.status.value, "detail": escape_error(self.detail)}
-        return msgspec.json.encode({**self.attributes, **fields, "code": self.code, "retriable": self.retriable})
+        fields |= {"code": self.code, "retriable": self.retriable}
+        return on_one_line(msgspec.json.encode({**self.attributes, **fields}))
 
 
 def problem_of(error: Exception) -> ProblemError:
@@ -77,5 +99,8 @@ def problem_of(error: Exception) -> ProblemError:
         logger.error("a request failed", exc_info=error)
         return ProblemError(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal", INTERNAL)
     attributes = {name: value for name, value in vars(error).items() if value is not None and name[0] != "_"}
-    detail = OUTCOME_UNKNOWN if isinstance(error, errors.OutcomeUnknown) else str(error)
+    if isinstance(error, errors.StaleMark):
+        attributes |= {"value": mark_json(error.value), "actual": mark_json(error.actual)}
+    text = OUTCOME_UNKNOWN if isinstance(error, errors.OutcomeUnknown) else str(error)
+    detail = _TERM.sub(lambda found: TERMS.get(found[0], found[0]), text)
     return ProblemError(status, type(error).__name__, detail, attributes)

@@ -17,6 +17,20 @@ REPEATABLE = "type"
 DIGITS_MAX = 20  # A number of 64 bits has no more.
 
 
+def is_number(text: str) -> bool:
+    """Return whether a text is a whole number in decimal, without a sign."""
+    return text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX
+
+
+def parse_version(name: str, text: str) -> int | None:
+    """Return the version after which to read a stream. `start` gives None, for the events that are left."""
+    if text == "start":
+        return None
+    if not is_number(text):
+        raise InvalidArgument(f"{name} {shown(text)} is not a version: give 0 or more, or start for what is left")
+    return int(text)
+
+
 class Query:
     """The parameters of a request, of which only the `known` ones are allowed. All methods raise `InvalidArgument`."""
 
@@ -55,7 +69,7 @@ class Query:
         given = self.optional(name)
         if given is None:
             return default
-        if not (given.isascii() and given.isdigit() and len(given) <= DIGITS_MAX and lowest <= int(given) <= highest):
+        if not (is_number(given) and lowest <= int(given) <= highest):
             raise InvalidArgument(f"{name} {shown(given)} is not a number from {lowest} to {highest}")
         return int(given)
 

@@ -13,9 +13,11 @@ from rewind.core.feed import Now
 from rewind.errors import InvalidArgument
 from rewind.events import ALL, Event
 from rewind.gateway.bodies import AppendBody, AppendManyBody, DeleteBody, EraseBody, TruncateBody, parse_body
-from rewind.gateway.event_json import encode, event_json, page_json, result_fields
+from rewind.gateway.event_json import encode, mark_json, result_fields
 from rewind.gateway.limits import Limits, Slots
-from rewind.gateway.queries import Query
+from rewind.gateway.pages import Page
+from rewind.gateway.queries import Query, is_number, parse_version
+from rewind_cluster.names import shown
 
 PAGE_EVENTS_DEFAULT = 1000
 PAGE_EVENTS_MAX = 4096
@@ -26,14 +28,14 @@ class Route:
     """A route under `/v1/`. `answer` takes the store, the query and the body, and returns the response's JSON."""
 
     method: str
-    answer: Callable[[AsyncStore, Query, bytearray], Awaitable[bytes]]
+    answer: Callable[[AsyncStore, Query, bytearray], Awaitable[bytes | Page]]
     parameters: tuple[str, ...] = ()
 
 
 def json_routes(limits: Limits, timeout_s: float) -> dict[str, Route]:
     """Return the routes by their paths."""
     reads = _Reads(limits, timeout_s)
-    of_pages = ("after", "limit", "reverse", "consistency", "at_least", "base64")
+    of_pages = ("after", "before", "limit", "reverse", "consistency", "at_least", "base64")
     return {
         "/v1/append": Route("POST", _append),
         "/v1/append-many": Route("POST", _append_many),
@@ -79,18 +81,17 @@ async def _version(store: AsyncStore, query: Query, _: bytearray) -> bytes:
 
 
 async def _marks(store: AsyncStore, _: Query, __: bytearray) -> bytes:
-    return encode({"marks": await store.marks()})
+    return encode({"marks": {name: mark_json(value) for name, value in (await store.marks()).items()}})
 
 
-class _Page:
+class _ReadPage(Page):
     """A page that is being filled. It is full at `limit` events, or with the event that passes its size."""
 
-    def __init__(self, query: Query, limits: Limits) -> None:
+    def __init__(self, store: AsyncStore, query: Query, limits: Limits) -> None:
+        super().__init__(store, base64=query.flag("base64"))
         self.limit = query.number("limit", PAGE_EVENTS_DEFAULT, 1, PAGE_EVENTS_MAX)
         self.reverse = query.flag("reverse")
-        self.events: list[bytes] = []
-        self._base64 = query.flag("base64")
-        self._free_bytes = limits.page_bytes
+        self._size_max = limits.page_bytes
         self._seconds = limits.page_s
 
     async def fill(self, reader: AsyncIterator[Event], has_advanced: Callable[[], bool] = bool) -> bool:
@@ -98,23 +99,66 @@ class _Page:
 
         The page also ends when its time is up, but only if it has events or `has_advanced` says that the reader has
         passed filtered ones (the default says no). Otherwise an outage would look like an endless series of empty
-        pages, instead of an error. A reverse read has no next page, and so no time limit.
+        pages, instead of an error.
         """
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if self.reverse else self._seconds):
-                    return await self._take(reader) and not self.reverse
-            if self.events or has_advanced():
+                async with asyncio.timeout(self._seconds):
+                    return await self._take(reader)
+            if self.size or has_advanced():
                 return True
 
     async def _take(self, reader: AsyncIterator[Event]) -> bool:
         async for event in reader:
-            text = event_json(event, base64=self._base64)
-            self.events.append(text)
-            self._free_bytes -= len(text)
-            if self._free_bytes <= 0 or len(self.events) == self.limit:
+            self.add(event)
+            if self.size >= self._size_max or len(self.fingerprints) == self.limit:
                 return True
         return False
+
+
+class _ContextPage(_ReadPage):
+    """A page of a context. `until` and `read_limit` are for its read, and `next_page` has further fields."""
+
+    def __init__(self, store: AsyncStore, query: Query, limits: Limits) -> None:
+        super().__init__(store, query, limits)
+        if not self.reverse and query.optional("before") is not None:
+            raise InvalidArgument("before is for reverse=true; to end a read at a time, give until")
+        self.until = query.until()
+        self.read_limit = self.limit
+
+    @property
+    def next_page(self) -> dict[str, str]:
+        return {}
+
+
+class _ReverseContextPage(_ContextPage):
+    """A page of a context in reverse.
+
+    Events of different partitions can have the same timestamp. So `before`, the place between two pages, is the last
+    timestamp followed by the partitions whose events with it were sent.
+    """
+
+    def __init__(self, store: AsyncStore, query: Query, limits: Limits) -> None:
+        super().__init__(store, query, limits)
+        self._timestamp = 0
+        self._partitions: list[int] = []
+        if (before := query.optional("before")) is not None:
+            if "-" not in before or not all(map(is_number, before.split("-"))):
+                raise InvalidArgument(f"before {shown(before)} is not the field before of a page; give that unchanged")
+            self._timestamp, *self._partitions = map(int, before.split("-"))
+            self.until = self._timestamp
+            self.read_limit += len(self._partitions)
+
+    @property
+    def next_page(self) -> dict[str, str]:
+        return {"before": "-".join(map(str, (self._timestamp, *self._partitions)))}
+
+    def add(self, event: Event) -> None:
+        if event.timestamp != self._timestamp:
+            self._timestamp, self._partitions = event.timestamp, []
+        if event.partition not in self._partitions:
+            self._partitions.append(event.partition)
+            super().add(event)
 
 
 class _Reads:
@@ -125,29 +169,33 @@ class _Reads:
         self._stream_slots = Slots(limits.stream_reads, timeout_s, "reads of streams")
         self._context_slots = Slots(limits.context_reads, timeout_s, "reads of contexts")
 
-    async def read(self, store: AsyncStore, query: Query, _: bytearray) -> bytes:
-        page = _Page(query, self._limits)
+    async def read(self, store: AsyncStore, query: Query, _: bytearray) -> Page:
+        page = _ReadPage(store, query, self._limits)
+        after, before = parse_version("after", query.text("after", "0")), query.number("before", 0, lowest=1)
         async with self._stream_slots.slot():
             reader = store.read(
                 query.text("stream"),
-                after=query.number("after", 0),
+                after=after,
+                before=before or None,
                 limit=page.limit,
                 reverse=page.reverse,
                 consistency=_consistency(query),
                 at_least=query.optional("at_least"),
             )
             more = await page.fill(reader)
-        return page_json(page.events, more=more, token=reader.token)
+        final_version = (after or 0) + 1 if page.reverse else before - 1
+        return page.finish(more=more and page.last_version != final_version, token=reader.token)
 
-    async def read_all(self, store: AsyncStore, query: Query, _: bytearray) -> bytes:
-        page, after = _Page(query, self._limits), query.after()
+    async def read_all(self, store: AsyncStore, query: Query, _: bytearray) -> Page:
+        kind = _ReverseContextPage if query.flag("reverse") else _ContextPage
+        page, after = kind(store, query, self._limits), query.after()
         if isinstance(after, Now):
             raise InvalidArgument("after=now is for /v1/subscribe; a read from now on would be empty")
         async with self._context_slots.slot():
             reader = store.read_all(
                 after=after,
-                until=query.until(),
-                limit=page.limit,
+                until=page.until,
+                limit=page.read_limit,
                 types=query.types(),
                 prefix=query.text("prefix", ""),
                 reverse=page.reverse,
@@ -157,8 +205,8 @@ class _Reads:
                 at_least=query.optional("at_least"),
             )
             start = _checkpoint(reader)
-            more = await page.fill(reader, lambda: _checkpoint(reader) != start)
-        return page_json(page.events, more=more, checkpoint=reader.checkpoint)
+            more = await page.fill(reader, lambda: not page.reverse and _checkpoint(reader) != start)
+        return page.finish(more=more, checkpoint=reader.checkpoint, **(page.next_page if more else {}))
 
 
 def _consistency(query: Query) -> Consistency:

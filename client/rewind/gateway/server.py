@@ -98,7 +98,7 @@ class Gateway:
         """Return whether another connection fits. At the limit, close the one that has waited longest for a request."""
         if len(self._connections) + len(self._handshakes) < self._limits.connections:
             return True
-        waiting = [each for each in self._connections if not each.is_busy]
+        waiting = [each for each in self._connections if each.is_dispensable]
         # A TLS handshake can stall, so the oldest is cancelled if they outnumber the waiting connections.
         if self._certificate is not None and len(self._handshakes) > len(waiting):
             oldest = next(iter(self._handshakes))
@@ -156,6 +156,7 @@ def run_gateway(
     on_start: Callable[[], None],
     *,
     stores: int,
+    subscribers_bytes: int,
     insecure: bool,
 ) -> None:
     """Serve until SIGTERM or Ctrl-C. `on_start` is called once those signals are handled.
@@ -166,7 +167,7 @@ def run_gateway(
 
     async def serve() -> None:
         gateway, loop = (
-            Gateway(target, Limits(stores=stores), certificate, insecure=insecure),
+            Gateway(target, Limits(stores, subscribers_bytes), certificate, insecure=insecure),
             asyncio.get_running_loop(),
         )
         for number in (signal.SIGTERM, signal.SIGINT):

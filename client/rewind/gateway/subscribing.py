@@ -4,27 +4,36 @@ Each message is a *page*, a JSON object with a list of events. Its ID is the che
 that reconnects with `Last-Event-ID` gets each event once. The first message is sent at once, because a caller that
 starts at `now` has no ID to resume with before it.
 Heartbeats are empty pages and not comments, because `EventSource` does not show comments.
+
+A subscription has no regular end. Its last message is a problem. If reconnecting can help, the response also breaks
+off, because some clients reconnect only after an error of the connection.
 """
 
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
 
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Send
 
 from rewind.aio.store import AsyncStore
-from rewind.aio.subscription import AsyncSubscription
-from rewind.errors import RewindError
-from rewind.gateway.event_json import event_json, page_json
-from rewind.gateway.limits import Limits, Quota
+from rewind.aio.subscription import AsyncSubscription, SubscriptionControl
+from rewind.core.feed import Batch
+from rewind.errors import InvalidArgument, Overloaded, RewindError, Unavailable
+from rewind.gateway.connections import connection_of
+from rewind.gateway.limits import MB, Limits, Quota
+from rewind.gateway.memory import STALL_S, Account, Memory
+from rewind.gateway.pages import Page, PageSender
 from rewind.gateway.problems import problem_of
-from rewind.gateway.queries import Query
+from rewind.gateway.queries import Query, parse_version
+from rewind.tokens import parse_token
 
 PATH = "/v1/subscribe"
-PARAMETERS = ("after", "type", "prefix", "ordered", "skip_expired", "base64")
+PARAMETERS = ("after", "stream", "type", "prefix", "ordered", "skip_expired", "base64")
 HEADERS = (
-    (b"content-type", b"text/event-stream"),
+    (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store, no-transform"),
     (b"x-accel-buffering", b"no"),  # Without this, nginx holds messages back until its buffer is full.
 )
@@ -33,73 +42,234 @@ HEADERS = (
 CATCH_UP_POLL_S = 0.05
 
 
-class Subscribers:
-    """The subscriptions of a gateway. They all end when `stopping` is set."""
+class _ContextCursor:
+    """A subscriber's place in a context. `checkpoint` is known after the first `advance`."""
 
-    def __init__(self, limits: Limits, stopping: asyncio.Event) -> None:
-        self._limits = limits
-        self._stopping = stopping
-        refusal = f"the gateway serves {limits.stores} other subscriptions; try again, or raise its --stores"
-        self._quota = Quota(limits.stores, refusal)
-
-    async def serve(self, store: AsyncStore, query: Query, request: Request, send: Send) -> None:
-        """Send a subscription until it fails or either side ends it. Raises only before the response has begun."""
-        base64 = query.flag("base64")
-        subscription = store.subscribe(
-            after=request.headers.get("last-event-id") or query.after(),
+    def __init__(self, store: AsyncStore, query: Query, last_id: str) -> None:
+        self.checkpoint = last_id
+        self._after = last_id or query.after()
+        self._subscribe = partial(
+            store.subscribe,
             types=query.types(),
             prefix=query.text("prefix", ""),
             ordered=query.flag("ordered", default=True),
             skip_expired=query.flag("skip_expired"),
         )
+
+    async def subscribe(self) -> AsyncSubscription:
+        return await self._subscribe(after=self._after)
+
+    def advance(self, checkpoint: str, _: Page | None) -> None:
+        self._after = self.checkpoint = checkpoint
+
+
+class _StreamCursor:
+    """A subscriber's place in one stream. Its checkpoint is a version."""
+
+    def __init__(self, store: AsyncStore, query: Query, last_id: str) -> None:
+        if query.types() or query.optional("prefix"):
+            raise InvalidArgument("stream gives all events of one stream; leave type and prefix out")
+        query.flag("ordered")  # A stream is in order anyway.
+        self.checkpoint = last_id or query.text("after", "0")
+        self._parameter = "Last-Event-ID" if last_id else "after"
+        self._store = store
+        self._stream = query.text("stream")
+        self._skip_expired = query.flag("skip_expired")
+
+    async def subscribe(self) -> AsyncSubscription:
+        if self.checkpoint == "now":
+            self.checkpoint = str(await self._store.version(self._stream))
+        after = parse_version(self._parameter, self.checkpoint)
+        return await self._store.subscribe_stream(self._stream, after, skip_expired=self._skip_expired)
+
+    def advance(self, _: str, page: Page | None) -> None:
+        if page is not None:
+            self.checkpoint = str(page.last_version)
+
+
+class Subscribers:
+    """The subscriptions of a gateway. They all end when `stopping` is set."""
+
+    def __init__(self, limits: Limits, sender: PageSender, stopping: asyncio.Event) -> None:
+        self.limits = limits
+        self.sender = sender
+        self.memory = Memory(limits.subscribers_bytes)
+        self._stopping = stopping
+        self._timer: asyncio.TimerHandle | None = None
+        refusal = f"the gateway serves {limits.stores} other subscriptions; try again, or raise its --stores"
+        self._quota = Quota(limits.stores, refusal)
+
+    async def serve(self, store: AsyncStore, query: Query, request: Request, send: Send) -> None:
+        """Send a subscription until it fails or either side ends it. Raises only before the response has begun."""
+        subscriber = _Subscriber(self, store, query, request, send)
         with self._quota.share() as take:
             take(1)
             # A subscription begins without asking a node. So read from an arbitrary stream first: a missing permission
             # or context then fails while an HTTP error status can still be sent.
             await anext(store.read(PATH, limit=1, reverse=True, consistency="any"), None)
-            async with subscription:
+            await subscriber.begin()
+            try:
                 await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+                if request.method == "HEAD":
+                    await send({"type": "http.response.body"})
+                    return
                 await _until_first_ends(
-                    asyncio.create_task(self._send_pages(subscription, send, base64=base64)),
+                    sending := asyncio.create_task(subscriber.send_pages()),
                     asyncio.create_task(_disconnected(request.receive)),
                     asyncio.create_task(self._stopping.wait()),
                 )
-        await send({"type": "http.response.body"})
+            finally:
+                subscriber.close()
+            stopped = Unavailable("the gateway is shutting down; subscribe again after the last checkpoint")
+            await subscriber.end(stopped if sending.cancelled() else sending.result())
 
-    async def _send_pages(self, subscription: AsyncSubscription, send: Send, *, base64: bool) -> None:
-        events: list[bytes] = []
+    def enqueue(self, account: Account) -> None:
+        """Ask for a subscriber's admission."""
+        self.memory.enqueue(account, time.monotonic())
+        if self._timer is None:
+            self._balance_while_waiting()
+
+    def _balance_while_waiting(self) -> None:
+        self._timer = None
+        self.memory.balance(time.monotonic())
+        if self.memory.waiting:
+            self._timer = asyncio.get_running_loop().call_later(STALL_S / 4, self._balance_while_waiting)
+
+
+class _Subscriber:
+    """One response. It has a subscription only while it is admitted; see `rewind.gateway.memory`."""
+
+    def __init__(self, shared: Subscribers, store: AsyncStore, query: Query, request: Request, send: Send) -> None:
+        self._shared = shared
+        self._limits = shared.limits
+        self._memory = shared.memory
+        self._connection = connection_of(request.scope)
+        self._send = send
+        self._new_page = partial(Page, store, base64=query.flag("base64"), is_line=True)
+        kind = _ContextCursor if query.optional("stream") is None else _StreamCursor
+        self._cursor = kind(store, query, request.headers.get("last-event-id", ""))
+        self._account = Account(self, ())
+        self._admitted = asyncio.Event()
+        self._subscription: AsyncSubscription | None = None
+        self._caught_up = False
+        self._is_too_large = False
+        self._is_writing = False
+
+    async def begin(self) -> None:
+        """Find the start. Unless there is room, the subscription is closed again before the nodes learn of it."""
+        subscription = await self._cursor.subscribe()
+        self._cursor.advance(subscription.checkpoint, None)
+        self._account.partitions = tuple(parse_token("checkpoint", subscription.checkpoint)[1])
+        self._shared.enqueue(self._account)
+        self._adopt(subscription)
+
+    def _adopt(self, subscription: AsyncSubscription) -> None:
+        self._subscription = subscription
+        SubscriptionControl(subscription).observe(self._received)
+        if not self._admitted.is_set():
+            self.suspend()
+
+    def _received(self, batch: Batch) -> None:
+        self._memory.received(self._account, batch, time.monotonic())
+
+    def admit(self) -> None:
+        self._admitted.set()
+
+    def suspend(self, *, is_too_large: bool = False) -> None:
+        self._admitted.clear()
+        self._is_too_large |= is_too_large
+        subscription, self._subscription = self._subscription, None
+        if subscription is not None:
+            SubscriptionControl(subscription).close()
+
+    def drop(self) -> None:
+        self._connection.reset()
+
+    def close(self) -> None:
+        self.suspend()
+        self._memory.remove(self._account)
+
+    async def send_pages(self) -> Exception:
+        """Send pages until an error occurs, and return it."""
+        self._connection.is_subscription = True
         try:
+            await self._send_page(self._new_page())
             while True:
-                checkpoint, caught_up = subscription.checkpoint, subscription.caught_up
-                page = page_json(events, checkpoint=checkpoint, caught_up=caught_up)
-                await _send_message(send, b"id: %b\ndata: %b\n\n" % (checkpoint.encode(), page))
-                events = await self._next_page(subscription, base64=base64, caught_up=caught_up)
+                await self._send_page(await self._next_page() or self._new_page())
         except Exception as error:  # noqa: BLE001 - The status is sent, so any error must become a message.
-            await _send_message(send, b"event: problem\ndata: %b\n\n" % problem_of(error).document)
+            return error
 
-    async def _next_page(self, subscription: AsyncSubscription, *, base64: bool, caught_up: bool) -> list[bytes]:
-        """Wait for events and return those at hand. Return none if a heartbeat is due, or on catching up."""
+    async def _send_page(self, page: Page) -> None:
+        checkpoint = self._cursor.checkpoint
+        page.finish(b"id: %b\ndata: " % checkpoint.encode(), b"\n\n", checkpoint=checkpoint, caught_up=self._caught_up)
+        self._is_writing = True
+        await self._shared.sender.send(page, self._connection, self._send, self._on_piece)
+        self._is_writing = False
+        self._memory.message_taken(self._account)
+
+    def _on_piece(self) -> None:
+        self._account.written_s = time.monotonic()
+
+    async def end(self, error: Exception) -> None:
+        """End the response with an error."""
+        if self._is_writing or isinstance(error, ClientDisconnect):
+            self._connection.reset()
+            return
+        problem = problem_of(error)
+        may_resume = problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        message = b"event: problem\ndata: %b\n\n" % problem.document
+        await self._send({"type": "http.response.body", "body": message, "more_body": may_resume})
+        if may_resume:
+            self._connection.break_off()
+
+    async def _next_page(self) -> Page | None:
+        """Wait for events and return those at hand. Return None if a heartbeat is due, or on catching up."""
         heartbeat_s = time.monotonic() + self._limits.heartbeat_s
-        wait_s = self._limits.heartbeat_s if caught_up else CATCH_UP_POLL_S
-        while not (first := await subscription.poll(1, wait_s)):
-            left_s = heartbeat_s - time.monotonic()
-            if caught_up or subscription.caught_up or left_s <= 0:
-                return []
-            wait_s = min(2 * wait_s, left_s)
-        events = [event_json(first[0], base64=base64)]
-        size = len(events[0])
-        # Add the events that are already buffered: a timeout of 0 interrupts only a call that has to wait.
-        # An error can be ignored here, because the next poll raises it again.
-        with suppress(TimeoutError, RewindError):
-            async with asyncio.timeout(0):
-                while size < self._limits.message_bytes:
-                    events.append(text := event_json(await anext(subscription), base64=base64))
-                    size += len(text)
-        return events
+        was_caught_up = self._caught_up
+        wait_s = self._limits.heartbeat_s if was_caught_up else CATCH_UP_POLL_S
+        while self._caught_up == was_caught_up and (left_s := heartbeat_s - time.monotonic()) > 0:
+            if self._subscription is None:
+                await self._resume(left_s)
+            elif page := await self._poll(self._subscription, min(wait_s, left_s)):
+                return page
+            else:
+                wait_s *= 2
+        return None
 
+    async def _resume(self, wait_s: float) -> None:
+        """Wait for admission, and subscribe if it comes in time."""
+        if self._is_too_large:
+            raise Overloaded(
+                "the next appends of this subscription's partitions do not fit into the gateway's "
+                f"{self._limits.subscribers_bytes // MB} MB; raise its --subscriber-memory"
+            )
+        if not self._admitted.is_set():
+            self._shared.enqueue(self._account)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._admitted.wait()
+        if self._admitted.is_set():
+            self._adopt(await self._cursor.subscribe())
 
-async def _send_message(send: Send, message: bytes) -> None:
-    await send({"type": "http.response.body", "body": message, "more_body": True})
+    async def _poll(self, subscription: AsyncSubscription, wait_s: float) -> Page | None:
+        """Return a page if events come in time, and advance the cursor. A suspension may close the subscription."""
+        page = None
+        if first := await subscription.poll(1, wait_s):
+            page = self._new_page()
+            page.add(first[0])
+            # Add the events that are already buffered: a timeout of 0 interrupts only a call that has to wait.
+            # An error can be ignored here, because the next poll raises it again.
+            with suppress(TimeoutError, RewindError, StopAsyncIteration):
+                async with asyncio.timeout(0):
+                    while page.size < self._limits.message_bytes:
+                        page.add(await anext(subscription))
+        checkpoint = subscription.checkpoint
+        self._cursor.advance(checkpoint, page)
+        self._caught_up |= subscription.caught_up
+        if page is not None:
+            positions = parse_token("checkpoint", checkpoint)[1]
+            self._memory.message_made(self._account, page.size, positions, time.monotonic())
+        return page
 
 
 async def _disconnected(receive: Receive) -> None:

@@ -1,0 +1,105 @@
+"""Callers that stall: the memory that they hold together, and events that are erased while they wait."""
+
+import http.client
+import tracemalloc
+from contextlib import ExitStack, closing, contextmanager, suppress
+from urllib.parse import urlencode
+
+import pytest
+from gateways import Subscription
+
+from rewind import NewEvent
+from rewind.gateway import memory as accounting
+from rewind.gateway.limits import MB
+
+
+def large(size: int) -> NewEvent:
+    return NewEvent("T", b'"%b secret"' % (b"x" * size))
+
+
+@contextmanager
+def stalled(caller, path, **query):
+    """Yield a response whose connection has small buffers."""
+    with closing(http.client.HTTPConnection(*caller.address)) as connection:
+        connection.sock = caller.connect(stalling=True)
+        connection.request("GET", f"{path}?{urlencode(query)}")
+        with connection.getresponse() as response:
+            yield response
+
+
+def places(events):
+    return sorted((event["stream"], event["version"]) for event in events)
+
+
+@pytest.mark.parametrize("query", [{}, {"ordered": "false"}, {"stream": "s"}], ids=["ordered", "unordered", "stream"])
+def test_stalled_subscribers_share_one_limit_and_miss_nothing(make_caller, context, store, query):
+    caller = make_caller(subscribers_bytes=12 * MB)
+    store.append("s", [large(100_000)] * 15)
+
+    with ExitStack() as stack:
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+        slow = [
+            Subscription(stack.enter_context(stalled(caller, "/v1/subscribe", context=context, **query)))
+            for _ in range(12)
+        ]
+        begun = [each.events(1) for each in slow]
+        held_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        with caller.subscribe(**query) as active:
+            everything = active.events(15)
+
+        assert held_bytes < 14 * MB  # This includes the node's cache. Without a limit it is over 20 MB.
+        assert places(begun[0] + slow[0].events(14)) == places(everything) == [("s", n) for n in range(1, 16)]
+
+
+def test_subscribers_that_are_suspended_again_and_again_get_each_event_once(make_caller, store, monkeypatch):
+    monkeypatch.setattr(accounting, "TURN_S", 0)
+    caller = make_caller(subscribers_bytes=2 * MB)
+
+    with caller.subscribe() as first, caller.subscribe(ordered=False) as second, caller.subscribe(after="now") as third:
+        for number in range(10):
+            store.append(f"s{number}", [large(10_000)] * 6)
+
+        for each in (third, second, first):
+            assert places(each.events(60)) == sorted((event.stream, event.version) for event in store.read_all())
+
+
+def test_the_longest_stalled_subscriber_is_dropped_if_messages_leave_no_room(make_caller, context, store, monkeypatch):
+    monkeypatch.setattr(accounting, "DROP_S", 0)
+    caller = make_caller(subscribers_bytes=2 * MB)
+    store.append("s", large(800_000))
+
+    with stalled(caller, "/v1/subscribe", context=context) as response:
+        response.read(1000)
+        with caller.subscribe() as active:
+            assert len(active.events(1)) == 1
+
+        with pytest.raises(ConnectionResetError):
+            response.read()
+
+
+def test_a_subscriber_that_exceeds_the_limit_alone_is_told_the_option(make_caller, store):
+    store.append("s", large(800_000))
+
+    with make_caller(subscribers_bytes=MB).subscribe() as subscription:
+        subscription.wait_for_end()
+
+    assert "--subscriber-memory" in subscription.problem["detail"]
+
+
+@pytest.mark.parametrize("path", ["/v1/subscribe", "/v1/read-all"])
+@pytest.mark.parametrize("change", ["erase", "delete", "erase another"])
+def test_an_event_that_is_erased_while_its_page_waits_is_not_sent(make_caller, context, store, path, change):
+    store.append("s", [NewEvent("T", b"1"), large(400_000)])
+    received = b""
+
+    with stalled(make_caller(copy_age_s=0), path, context=context) as response, suppress(ConnectionResetError):
+        response.read(2000)
+        if change == "delete":
+            store.delete_stream("s")
+        else:
+            store.erase("s", [2 if change == "erase" else 1])
+        received = response.readline()
+
+    assert (b"secret" in received) == (change == "erase another")

@@ -73,6 +73,17 @@ def read_checkpoint(checkpoint: str, origin: Origin, partitions: Collection[int]
     return positions
 
 
+def read_stream_checkpoint(checkpoint: str, origin: Origin, partition: int) -> int:
+    """Return a checkpoint's position in the partition of a stream, or raise `InvalidArgument` if it has none there."""
+    positions = _read("checkpoint", checkpoint, origin)
+    if partition not in positions:
+        raise InvalidArgument(
+            f"checkpoint {shown(checkpoint)} has no position for the stream's partition, {partition}; give one that a "
+            "subscription to this stream returned"
+        )
+    return positions[partition]
+
+
 def _read(kind: str, text: object, origin: Origin, owner: str = "this") -> dict[int, int]:
     """Return the positions in `text`, which must be from `origin`.
 

@@ -337,6 +337,7 @@ class StreamIs:
 
     The events below `first_version` are missing, and the chunk skips them. Those below `truncated` were deleted, and
     the others have expired. `expired` is the context's low watermark: the position of its last expired event.
+    `truncated` is 1 if events beyond the request's `after` may have expired before they were deleted.
     """
 
     request: int

@@ -195,15 +195,21 @@ class ListGroups:
     context: int
     group: str | None
     deadline_us: int
+    stream: str = ""  # asks for `GroupsAre.unsettled`
 
 
 @message(CLIENT_CODEC, 67)
 class GroupsAre:
-    """The `groups` as `GroupRow`. If one group was asked for at its coordinator, also its `members` as `MemberRow`."""
+    """The `groups` as `GroupRow`. If one group was asked for at its coordinator, also its `members` as `MemberRow`.
+
+    If the request names a stream, `unsettled` has `[[first, last], …]` for each group: the group has settled all events
+    of that stream except those at these positions.
+    """
 
     request: int
     groups: list[Any]
     members: list[Any]
+    unsettled: list[Any] | None = None
 
 
 @message(CLIENT_CODEC, 68)

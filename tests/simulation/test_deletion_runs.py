@@ -20,11 +20,15 @@ from simulator.run import Outcome, run
 
 from rewind.backup.source import Source
 from rewind.core import expiry
+from rewind.core.fanout import SharedFeed
 from rewind.engine.deleting import StreamDeletion
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.append_validation import AppendValidator
 from rewind_node.partition.compaction import Compaction
+from rewind_node.partition.deletion_table import DeletionTable
+from rewind_node.partition.group_state import GroupState
 from rewind_node.partition.range_reader import RangeReader
+from rewind_node.partition.version_conflicts import Conflict
 
 
 def write(at_s: float, *streams: str) -> tuple[float, str, dict[str, Any]]:
@@ -133,8 +137,8 @@ MUTATIONS = {
         Change(
             AppendValidator._validate_deletion,
             """
-            - if validated.mismatch is None and version < request.version_needed:
-            + if validated.mismatch is None and version <= request.version_needed:
+            - if validated.mismatch is None and (is_outdated or version < request.version_needed):
+            + if validated.mismatch is None and (is_outdated or version <= request.version_needed):
             """,
         ),
     ),
@@ -161,7 +165,7 @@ MUTATIONS = {
     "a deletion does not wait for groups": (
         findings.GROUP_MISSES,
         Change(
-            StreamDeletion._wait_for_groups,
+            StreamDeletion._prepare,
             """
             - if not behind:
             + if True:
@@ -198,6 +202,70 @@ def test_a_planted_bug_is_found(name: str) -> None:
 
     with planted(Plant(name, "", "", 0, (), (change,))):
         outcome = run(made_plan())
+
+    assert kind in {finding.kind for finding in outcome.findings}
+
+
+def resuming_plan() -> Plan:
+    """Return a plan in which subscriptions rest while `cart-1` begins again, and `cart-2` expires and is truncated."""
+    pace = {"work_ms": 0, "open_ms": 300, "rest_ms": 10_000, "skip_expired": False}
+    follow = pace | {"ordered": False, "types": None, "after": "oldest", "window_bytes": 0, "by_version": True}
+    truncate = {"tombstone": "$truncated", "back": 0, "expected": "known"}
+    writes = [(0.95, "cart-1", 3), (0.95, "cart-2", 1), (0.95, "cart-3", 2), (1.3, "cart-2", 2), (1.7, "cart-2", 1)]
+    scheduled = [
+        (0.9, "join", pace | {"group": "billing", "window": 4, "failures": 0, "open_ms": 10_000}),
+        *((0.9, "follow", follow | {"stream": stream}) for stream in ("cart-1", "cart-2")),
+        *((at_s, "write", {"streams": {stream: count}, "expected": "any"}) for at_s, stream, count in writes),
+        (1.4, "remove", truncate | {"stream": "cart-3", "force": False}),
+        (2.1, "retain", {"max_age_ms": 0, "max_events": 1}),
+        (3.2, "retain", {"max_age_ms": 0, "max_events": 0}),
+        (3.3, "remove", truncate | {"stream": "cart-2", "force": True}),
+        (3.3, "write", {"streams": {"cart-1": 2}, "expected": "none"}),
+    ]
+    scheduled.sort(key=lambda each: each[0])
+    shape = replace(draw_plan(FIRST_SEED).shape, late_nodes=0, partitions=1, network=CALM, duration_us=3_500_000)
+    operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
+    return Plan(5, shape, (), tuple(operations))
+
+
+RESUMING_MUTATIONS = {
+    "a version beyond the end is awaited": (
+        findings.SUBSCRIPTION_MISSES,
+        Change(
+            SharedFeed._accept_chunk,
+            """
+            - if chunk.expired and chunk.version < follower.version:
+            + if chunk.version < follower.version and (chunk := StreamChunk([], chunk.position, False)).more:
+            """,
+        ),
+    ),
+    "a truncation hides expired events": (
+        findings.SUBSCRIPTION_MISSES,
+        Change(DeletionTable.apply, "- before = replace(before, expired_version=first - 1)\n+ pass"),
+    ),
+    "a repeated deletion is refused": (
+        findings.WRONG_ANSWER,
+        Change(
+            Conflict.answer, "- parts = self._as_earlier_deletion(reader, index) or self.parts\n+ parts = self.parts"
+        ),
+    ),
+    "a deletion waits for settled events": (
+        findings.WRONG_ANSWER,
+        Change(GroupState.unsettled_ranges, "- through, ranges = _union(0, spans)\n+ through, ranges = head, []"),
+    ),
+}
+
+
+def test_the_resuming_plan_is_clean() -> None:
+    assert not run(resuming_plan()).findings
+
+
+@pytest.mark.parametrize("name", RESUMING_MUTATIONS)
+def test_a_planted_bug_of_resuming_or_repeating_is_found(name: str) -> None:
+    kind, change = RESUMING_MUTATIONS[name]
+
+    with planted(Plant(name, "", "", 0, (), (change,))):
+        outcome = run(resuming_plan())
 
     assert kind in {finding.kind for finding in outcome.findings}
 

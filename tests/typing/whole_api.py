@@ -154,7 +154,8 @@ def subscribing(store: Store) -> None:
     has_reached(None, None)
     assert_type(store.subscribe_stream("order-1", after=3, from_leaders=True, timeout=1), Subscription)
     store.subscribe_stream("order-1", NOW)
-    store.subscribe_stream("order-1", after="checkpoint")  # type: ignore[arg-type]
+    store.subscribe_stream("order-1", after="checkpoint")
+    store.subscribe_stream("order-1", after=1.5)  # type: ignore[arg-type]
     store.subscribe(after="checkpoint")
     store.subscribe(after=None, ordered=True)
     assert_type(store.read_all(ordered=True, reverse=True, until=datetime.now(UTC)), ContextReader)

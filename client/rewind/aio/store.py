@@ -535,7 +535,7 @@ class AsyncStore:
     def subscribe_stream(
         self,
         stream: str,
-        after: int | Now | None = 0,
+        after: int | str | Now | None = 0,
         *,
         from_leaders: bool = False,
         timeout: float | None = None,
@@ -552,10 +552,11 @@ class AsyncStore:
         ['OrderPaid', 'OrderSent']
         """
         self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
         start_position = self._calls.subscribe_stream(
-            stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired
+            stream, old.convert("checkpoint", after), timeout, from_leaders=from_leaders, skip_expired=skip_expired
         )
-        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
+        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us, old))
 
     # ── consumer groups ─────────────────────────────────────────────────────────────────────────────────────────────
 

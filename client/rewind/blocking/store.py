@@ -264,9 +264,10 @@ class Store:
 
         Its version stays, and the next append continues after the tombstone. Returns the tombstone's result, or None if
         the stream does not exist. `expected` is that of `append`. The call first waits until every consumer group has
-        acknowledged or parked the events, unless `force` is true.
+        acknowledged or parked the events that it deletes, unless `force` is true.
 
-        Raises `GroupBehind`, and the errors of `append`. After `OutcomeUnknown`, call again.
+        Raises `GroupBehind`, and the errors of `append`. After `OutcomeUnknown`, call again: with an expected version,
+        a repetition from any process gets the first result. With `ANY` it is a new deletion.
 
         >>> added = store.append("cart-7", NewEvent("Added", b"{}"))
         >>> store.delete_stream("cart-7").version
@@ -551,7 +552,7 @@ class Store:
     def subscribe_stream(
         self,
         stream: str,
-        after: int | Now | None = 0,
+        after: int | str | Now | None = 0,
         *,
         from_leaders: bool = False,
         timeout: float | None = None,
@@ -565,6 +566,9 @@ class Store:
         Deleted events are skipped. At expired ones the iterator raises `EventsDeleted`, unless `skip_expired` is true;
         `after=None` starts with the first event that is left.
 
+        In a context with retention, resume with the subscription's `checkpoint` as `after`, because a stream that has
+        expired uses its versions again. Once events have expired there, a future version raises `EventsDeleted`.
+
         Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
 
         >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
@@ -574,9 +578,12 @@ class Store:
         ['OrderPaid', 'OrderSent']
         """
         self._engine.check_open()
-        return self._subscribe(
-            self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders, skip_expired=skip_expired)
+        old = self._calls.old_tokens(timeout)
+        start_position = self._calls.subscribe_stream(
+            stream, old.convert("checkpoint", after), timeout, from_leaders=from_leaders, skip_expired=skip_expired
         )
+        self._verify(old)
+        return self._subscribe(start_position)
 
     def _subscribe(self, start_position: StartPosition) -> Subscription:
         deadline_us = now_us() + start_position.timeout_us

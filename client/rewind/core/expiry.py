@@ -33,6 +33,15 @@ def check_overtaken(
     raise EventsDeleted(f"{text}: {advice}", checkpoint=make_token(origin, {**positions, **passed}))
 
 
+def stream_forgotten(stream: str, after: int, version: int, first_version: int) -> EventsDeleted:
+    """Return the error of a reader that is beyond the end of a stream, in a partition where events have expired."""
+    return EventsDeleted(
+        f"stream {stream!r} is at version {version}, below {after}: it may have expired, and its versions then start "
+        f"again at 1; give after={first_version - 1} to get the events that it has now",
+        first_version,
+    )
+
+
 def with_consumer_checkpoint(error: RewindError, checkpoint: str) -> RewindError:
     """Return the error that ends a subscription whose consumer is at `checkpoint`.
 

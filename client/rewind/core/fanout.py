@@ -19,10 +19,11 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import dropwhile
 from operator import attrgetter
 from typing import Any, Protocol
 
-from rewind.core.expiry import check_overtaken
+from rewind.core.expiry import check_overtaken, stream_forgotten
 from rewind.core.feed import MESSAGE_BYTES, Batch, SubscriptionState
 from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
 from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, get_position, read_chunk, read_range
@@ -101,13 +102,13 @@ class Follower:
     `version`: in a subscription to one stream, the version of the last delivered event.
     `head`: the partition's newest position when the subscription began, None until that is known.
 
-    A subscription to one stream is given a version to start after, not a position, so it selects by version at first.
+    A subscription to one stream is usually given a version to start after, so it selects by version at first.
     But versions can repeat: a stream whose events have all expired starts again at version 1. Two flags switch it to
     positions, which never repeat:
 
     - `has_reached_version`: the stream has had `version`, so all its events beyond `through` are wanted.
     - `reads_by_position`: catch-up reads use positions too. It is set once the first flag is and a read reports expired
-      events. Other subscriptions have it from the start.
+      events. Other subscriptions, and those that resume from a checkpoint, have it from the start.
     """
 
     __slots__ = (
@@ -134,8 +135,8 @@ class Follower:
         self.shared = shared
         self.through = subscription.positions[partition]
         self.version = subscription.version
-        self.has_reached_version = False
-        self.reads_by_position = not subscription.stream
+        self.reads_by_position = not subscription.stream or subscription.starts_at_checkpoint
+        self.has_reached_version = self.reads_by_position or self.through > 0
         self.head = subscription.newest.get(partition)
         self.buffered_bytes = 0  # delivered, but not consumed yet
         self.is_busy = False  # the follower is attached, or waits for something other than its consumer
@@ -149,17 +150,20 @@ class Follower:
         return [(event_filter.prefix, kind) for kind in event_filter.types or (None,)]
 
     def select(self, events: Sequence[Event]) -> list[Event]:
-        """Return the events that match its filter and were not delivered to it yet."""
+        """Return the events that match its filter and were not delivered to it yet. Call it in log order."""
         through, stream, prefix, types = (
             self.through,
             self.subscription.stream,
             self.subscription.event_filter.prefix,
             self.subscription.event_filter.types,
         )
-        if stream and self.has_reached_version:
-            return [event for event in events if event.stream == stream and event.position > through]
         if stream:
-            return [event for event in events if event.stream == stream and event.version > self.version]
+            own = [event for event in events if event.stream == stream and event.position > through]
+            if not self.has_reached_version:
+                own = list(dropwhile(lambda event: event.version < self.version, own))
+                self.has_reached_version = bool(own)
+                return own[1:] if own and own[0].version == self.version else own
+            return own
         return [
             event
             for event in events
@@ -371,7 +375,10 @@ class SharedFeed:
             return
         if self.subscription is None:
             self._start(follower, follower.head, now_us)
-        if follower.through < self._oldest:
+        # Only a read shows whether the stream still has the version at which a subscription starts.
+        if follower.through < self._oldest or (
+            not follower.reads_by_position and follower.through == 0 < follower.head
+        ):
             self._behind.append(follower)
         elif max(follower.through, self._through) < follower.head:
             self._ahead.append(follower)
@@ -427,7 +434,7 @@ class SharedFeed:
     def _read(self, follower: Follower, now_us: int) -> None:
         """Send a catch-up read for a follower that is behind the history, or wait until its budget has room."""
         subscription, partition = follower.subscription, follower.partition
-        consistency = ReadConsistency(fresh=False, at_least=self._oldest)
+        consistency = ReadConsistency(fresh=False, at_least=max(self._oldest, follower.head or 0))
         where = subscription.origin, partition
         budget_bytes = self._fanout.window(follower) * len(subscription.positions)
         if follower.budget.used >= budget_bytes:
@@ -487,6 +494,15 @@ class SharedFeed:
         subscription = follower.subscription
         if chunk.expired and follower.has_reached_version:
             follower.reads_by_position = True
+            return
+        if chunk.expired and chunk.version < follower.version:
+            if not subscription.skip_expired:
+                raise stream_forgotten(subscription.stream, follower.version, chunk.version, chunk.first_version)
+            logger.warning(
+                "stream %r is below version %d, so it may have expired; following it from its first event",
+                subscription.stream, follower.version,
+            )  # fmt: skip
+            follower.version = 0
             return
         # `first_version` is the stream's first event that is left. Versions below `truncated` were deleted, and those
         # between the two have expired. `StreamRead.accept` raises `EventsDeleted` if the event after `after` is gone.

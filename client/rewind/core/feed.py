@@ -32,7 +32,7 @@ from rewind.core.rows import EventList, Filter, Rows, accept_rows
 from rewind.core.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
-from rewind_cluster.client_messages import CLIENT_CODEC
+from rewind_cluster.client_messages import CLIENT_CODEC, VersionIs
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.ranges import WINDOW_BYTES_MAX, Consumed, EventsAre, Subscribe, Unsubscribe
 from rewind_cluster.wire import Frame
@@ -130,6 +130,7 @@ class SubscriptionState:
         self.stream = ""  # the stream's name, in a subscription to a single stream
         self.version = 0  # the version of that stream after which the subscription starts
         self.starts_at_oldest = False  # whether that stream's first events may have expired
+        self.starts_at_checkpoint = False  # whether only its position is known, and not that stream's version there
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
@@ -369,6 +370,7 @@ class StreamStartPosition(StartPosition):
     """The start position of a subscription to one stream: after `version`, or with None after its current version.
 
     `starts_at_oldest`: it starts at the first event that is left, although earlier ones may have expired.
+    `checkpoint`: it starts after this position instead.
     """
 
     def __init__(
@@ -381,35 +383,46 @@ class StreamStartPosition(StartPosition):
         *,
         from_leaders: bool,
         starts_at_oldest: bool = False,
+        checkpoint: int | None = None,
         skip_expired: bool = False,
     ) -> None:
         super().__init__(
             origin,
-            {partition: 0},
+            {partition: checkpoint or 0},
             Filter(None, stream),
             timeout_us,
             from_leaders=from_leaders,
             skip_expired=skip_expired,
         )
         self._starts_at_oldest = starts_at_oldest
+        self._starts_at_checkpoint = checkpoint is not None
         self._partition = partition
         self._stream = stream
         self._version = version
+        self._position_of_version = 0
 
     def requests(self) -> list[tuple[int, Request]]:
-        """Return the request for the stream's version, if that is needed."""
+        """Return the request for the stream's version or the one that validates the checkpoint, if that is needed."""
         if self._version is not None:
-            return []
+            return super().requests() if self._starts_at_checkpoint else []
         consistency = ReadConsistency(fresh=True, at_least=0)
-        return [
-            (self._partition, get_version(self._origin, self._partition, self._stream, consistency, self.timeout_us))
-        ]
+        request = get_version(self._origin, self._partition, self._stream, consistency, self.timeout_us)
+        request.accept = self._accept_version
+        return [(self._partition, request)]
+
+    def _accept_version(self, message: VersionIs, _: Sequence[Frame]) -> int:
+        """Keep the position too, because the stream may expire and reuse this version before it is read."""
+        self._position_of_version = message.position
+        return message.version
 
     def accept(self, partition: int, newest: int | SeekResult) -> None:
-        """Record the stream's version."""
+        """Record the stream's version, or validate the checkpoint."""
         assert partition == self._partition
+        if self._starts_at_checkpoint:
+            super().accept(partition, newest)
+            return
         assert isinstance(newest, int)
-        self._version = newest
+        self._version, self._positions[partition] = newest, self._position_of_version
 
     def subscription(self) -> SubscriptionState:
         """Return the subscription."""
@@ -417,4 +430,5 @@ class StreamStartPosition(StartPosition):
         subscription = super().subscription()
         subscription.stream, subscription.version = self._stream, self._version
         subscription.starts_at_oldest = self._starts_at_oldest
+        subscription.starts_at_checkpoint = self._starts_at_checkpoint
         return subscription

@@ -90,6 +90,8 @@ class _Operation:
         while not found:
             if ANY < self._expected < self._first_version - 1:
                 raise retry_unverifiable(self._stream, self._expected, self._first_version)
+            if ANY < self._expected < self._searched:
+                yield from self._check_not_erased()
             if self._expected not in (ANY, self._searched):
                 raise WrongExpectedVersion(self._stream, self._expected, self._searched)
             try:
@@ -130,6 +132,13 @@ class _Operation:
                 return True
         return False
 
+    def _check_not_erased(self) -> Steps[None]:
+        """Raise `EventsDeleted` if the event after `expected` is erased, because it may have been this append's."""
+        read = self._read(limit=1, after=self._expected)
+        while (request := read.next_request()) is not None:
+            if any(event.erased for event in read.accept((yield request))):
+                raise retry_unverifiable(self._stream, self._expected, self._first_version)
+
     def _first_result(self) -> Steps[AppendResult]:
         """Return the result of the stored events after `_searched`. Raises `DuplicateEventId` unless they are ours."""
         read = self._read(limit=len(self._ids))
@@ -148,10 +157,11 @@ class _Operation:
         last = stored[-1]
         return AppendResult(last.version, last.position, last.partition, last.timestamp, self.append.origin)
 
-    def _read(self, limit: int | None) -> StreamRead:
+    def _read(self, limit: int | None, after: int | None = None) -> StreamRead:
+        after = self._searched if after is None else after
         append, consistency = self.append, ReadConsistency(fresh=True, at_least=0)
         location = append.origin, append.partition, self._stream
-        return StreamRead(*location, consistency, append.timeout_us, after=self._searched, limit=limit, reverse=False)
+        return StreamRead(*location, consistency, append.timeout_us, after=after, limit=limit, reverse=False)
 
     def _conditional_append(self) -> Append:
         append, parts = self.append, ((self._stream, self._searched, self._events),)

@@ -45,7 +45,7 @@ from rewind.packing import (
     only_event,
     with_metadata,
 )
-from rewind.tokens import Origin, make_token, read_checkpoint, read_token
+from rewind.tokens import Origin, make_token, read_checkpoint, read_stream_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
 from rewind_cluster import feature_levels
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
@@ -388,7 +388,7 @@ class Calls:
     def subscribe_stream(
         self,
         stream: str,
-        after: int | Now | None,
+        after: int | str | Now | None,
         timeout: float | None,
         *,
         from_leaders: bool = False,
@@ -396,6 +396,9 @@ class Calls:
     ) -> StartPosition:
         """Return the start position of a subscription to one stream."""
         name = arguments.check_stream(stream)
+        checkpoint = None
+        if isinstance(after, str):
+            checkpoint, after = read_stream_checkpoint(after, self.origin, self.partition_of(name)), 0
         version = None if after is NOW else arguments.check_after(0 if after is None else after)
         prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
         timeout_us = self.timeout(timeout)
@@ -407,6 +410,7 @@ class Calls:
             timeout_us,
             from_leaders=prefers_leaders,
             starts_at_oldest=after is None,
+            checkpoint=checkpoint,
             skip_expired=arguments.check_flag("skip_expired", skip_expired),
         )
 

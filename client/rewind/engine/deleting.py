@@ -2,6 +2,8 @@
 
 `delete_stream`, `truncate_stream` and `erase` each append a tombstone event with a deletion request. Unless they are
 forced, the first two wait beforehand until the consumer groups have *settled* (acknowledged or parked) the events.
+With an expected version, the leader recognizes a repetition and answers with the first result.
+
 A deletion is a generator of steps: it yields each call to make, and is sent its result or thrown its error. All steps
 share one deadline.
 """
@@ -10,13 +12,16 @@ from collections.abc import Awaitable, Callable, Generator, Iterable
 from os import urandom
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from rewind import arguments
 from rewind.core.append import Append
-from rewind.core.request_types import ReadConsistency, StreamChunk, read_chunk
-from rewind.core.requests import Call
+from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, read_chunk, read_range
+from rewind.core.requests import Call, Request
+from rewind.core.rows import Filter
 from rewind.engine.calls import Calls
 from rewind.engine.clock import now_us
-from rewind.engine.group_admin import Listing, list_groups
+from rewind.engine.group_admin import list_groups
 from rewind.errors import (
     DeadlineExceeded,
     EventsDeleted,
@@ -26,15 +31,21 @@ from rewind.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
-from rewind.events import ALL, ANY, NO_STREAM, AppendResult
+from rewind.events import ALL, ANY, NO_STREAM, AppendResult, Event
+from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_cluster.group_messages import GroupRow, GroupsAre, ListGroups, unpack_ranges, unpack_rows_of
 from rewind_cluster.names import shown
+from rewind_cluster.wire import check_shape
 
 T = TypeVar("T")
 Steps = Generator[Call, Any, T]
+Ranges = list[tuple[int, int]]  # Each range is a first and a last position.
 
 POLL_US = 50_000  # Group members report their acknowledgements at this interval, so polling faster would gain nothing.
+SEARCH_BYTES_MAX = 64 * 1024  # A search for unsettled events needs only their positions, so it reads little at once.
+_FRESH = ReadConsistency(fresh=True, at_least=0)
 
 _check_request = arguments.with_client_errors(DeletionRequest.check)
 
@@ -72,11 +83,12 @@ class StreamDeletion:
         self._origin = calls.origin
         self._stream = arguments.check_stream(stream)
         self._partition = calls.partition_of(self._stream)
-        self._request = request
         self._expected = arguments.check_expected(expected)
+        self._request = replace(request, may_be_retry=self._expected != ANY)
         self._force = arguments.check_flag("force", force)
         self._deadline_us = now_us() + calls.timeout(timeout)
         self._description = f"deletion in stream {self._stream!r}"
+        self._seen: StreamChunk | None = None  # the newest read of the stream
 
     @property
     def _left_us(self) -> int:
@@ -86,21 +98,24 @@ class StreamDeletion:
         """Append the tombstone and return its result, or None if the stream does not exist.
 
         A node also answers `WrongExpectedVersion` if the expected version was right, but the stream does not exist or
-        lacks a version that the request names.
+        lacks a version that the request names, or if events have expired since the stream was read.
         """
         while True:
             try:
                 expected = self._expected if self._force else (yield from self._prepare())
             except DeadlineExceeded as error:
                 raise Unavailable(f"{self._description}: nothing was written; {error}") from None
+            if expected is None:
+                return None
             try:
                 result: AppendResult = yield self._tombstone(expected)
             except (WrongExpectedVersion, EventsDeleted) as error:
                 if isinstance(error, WrongExpectedVersion) and error.expected in (ANY, error.actual):
-                    self._check_reached(error.actual)  # The version was as expected, but too low for the request.
-                    return None
+                    self._check_reached(error.actual)
+                    if error.actual == NO_STREAM:
+                        return None
                 # If the version was chosen by `_prepare` and not by the caller, the loop tries again.
-                if expected == self._expected:
+                elif expected == self._expected:
                     raise
             else:
                 return result
@@ -113,50 +128,117 @@ class StreamDeletion:
                 f"{self._request.version_needed}; nothing was written"
             )
 
-    def _prepare(self) -> Steps[int]:
-        """Wait until the groups have settled the events to be deleted, and return the version to expect."""
-        is_whole = self._request.tombstone is Tombstone.DELETED
-        last_version = None if is_whole else self._request.before - 1
-        consistency = ReadConsistency(fresh=True, at_least=0)
-        where = self._origin, self._partition, self._stream
-        # Reading one event backwards gives the stream's version, and the position of the last event to be deleted.
-        chunk: StreamChunk = yield read_chunk(
-            *where, consistency, self._left_us, after=last_version, count_max=1, bytes_max=1, reverse=True
-        )
-        if self._expected not in (ANY, chunk.version):
-            raise WrongExpectedVersion(self._stream, self._expected, chunk.version)
-        if chunk.version == NO_STREAM:
-            return NO_STREAM
-        self._check_reached(chunk.version)
-        positions = [event.position for event in chunk.events if last_version is None or event.version <= last_version]
-        has_groups = bool(positions) and (yield from self._wait_for_groups(max(positions)))
-        # Events that were appended during the wait must not be deleted before the groups have seen them.
-        return chunk.version if is_whole and has_groups else self._expected
+    def _prepare(self) -> Steps[int | None]:
+        """Wait until the groups have settled the events to be deleted, and return the version to expect.
 
-    def _wait_for_groups(self, position: int) -> Steps[bool]:
-        """Wait until every group's checkpoint has reached a position, and return whether there is any group."""
+        None means that the stream has expired meanwhile. A new stream of the same name is left alone.
+        """
         behind: list[str] = []
         while not behind or self._left_us > POLL_US:
-            request = list_groups(self._origin, self._partition, None, self._left_us)
-            request.not_before_us = now_us() + POLL_US if behind else 0
             try:
-                listing: Listing = yield request
+                chunk: StreamChunk = yield self._read_last_event(now_us() + POLL_US if behind else 0)
+                earlier, self._seen = self._seen, chunk
+                is_forgotten = earlier is not None and _was_forgotten(earlier, chunk)
+                version = NO_STREAM if is_forgotten else chunk.version
+                if self._expected > version:
+                    raise WrongExpectedVersion(self._stream, self._expected, version)
+                if is_forgotten:
+                    return None
+                if self._expected not in (ANY, version):
+                    return self._expected  # The leader refuses this, or recognizes a repetition.
+                if version == NO_STREAM:
+                    return NO_STREAM
+                self._check_reached(version)
+                groups = yield from self._check_groups(chunk)
             except DeadlineExceeded:
                 if behind:
                     break
                 raise
-            behind = sorted(row.group for row in listing.groups if row.checkpoint < position)
+            behind = sorted(group for group, is_behind in groups.items() if is_behind)
             if not behind:
-                return bool(listing.groups)
+                # Events that are appended from now on must not be deleted before the groups have seen them.
+                return version if groups and self._last_version is None else self._expected
         raise GroupBehind(self._stream, behind)
+
+    @property
+    def _last_version(self) -> int | None:
+        """The last version to be deleted, or None for all."""
+        return None if self._request.tombstone is Tombstone.DELETED else self._request.before - 1
+
+    def _read_last_event(self, not_before_us: int) -> Request:
+        """Return a request for the stream's version, and for the append that has the last event to be deleted."""
+        where = self._origin, self._partition, self._stream
+        request = read_chunk(
+            *where, _FRESH, self._left_us, after=self._last_version, count_max=1, bytes_max=1, reverse=True
+        )
+        request.not_before_us = not_before_us
+        return request
+
+    def _check_groups(self, chunk: StreamChunk) -> Steps[dict[str, bool]]:
+        """Return for each group whether it has yet to settle an event to be deleted; nothing if no event is."""
+        last_version = chunk.version if self._last_version is None else self._last_version
+        last = next((event for event in chunk.events if event.version == last_version), None)
+        if last is None:
+            return {}
+        unsettled: dict[str, Ranges] = yield _list_unsettled(self._origin, self._partition, self._stream, self._left_us)
+        groups = {}
+        for group, ranges in unsettled.items():
+            groups[group] = yield from self._has_event_in(ranges, chunk.expired, last)
+        return groups
+
+    def _has_event_in(self, ranges: Ranges, after: int, last: Event) -> Steps[bool]:
+        """Return whether one of the stream's events, beyond position `after` and up to `last`, is in the ranges.
+
+        It is not enough to look at `last`: a group's filter may have skipped that, while an earlier event waits. The
+        ranges are read rather than the stream, because a group's window bounds them, and the stream may be long.
+        """
+
+        def is_unsettled(event: Event) -> bool:
+            is_deleted = event.stream == last.stream and event.position <= last.position
+            return is_deleted and any(low <= event.position <= high for low, high in ranges)
+
+        if is_unsettled(last):
+            return True
+        for low, high in ranges:
+            while (after := max(after, low - 1)) < min(high, last.position):
+                found: ContextRange = yield read_range(
+                    self._origin, self._partition, _FRESH, self._left_us, Filter(None, self._stream),
+                    after=after, count_max=high - after, bytes_max=SEARCH_BYTES_MAX, reverse=False,
+                )  # fmt: skip
+                if any(map(is_unsettled, found.rows.events())):
+                    return True
+                after = found.through
+        return False
 
     def _tombstone(self, expected: int) -> Append:
         data = self._request.tombstone_data
         events = Events(urandom(ID_BYTES), (self._request.tombstone.value,), (data,), None)
         size = len(self._stream) + 2 * len(data)  # The request is about as large as the tombstone's data.
         append = Append(((self._stream, expected, events),), size, self._partition, self._origin, self._left_us)
-        append.deletion = self._request
+        append.deletion = self._request if self._seen is None else replace(self._request, expired=self._seen.expired)
         return append
+
+
+def _was_forgotten(earlier: StreamChunk, later: StreamChunk) -> bool:
+    """Return whether two reads prove that a stream has begun again: a version that was gone is there again."""
+    expired = [event.version for event in earlier.events if event.position <= later.expired]
+    return later.version < earlier.version or later.first_version <= max([earlier.first_version - 1, *expired])
+
+
+def _list_unsettled(origin: Origin, partition: int, stream: str, timeout_us: int) -> Request:
+    """Return a request for the `Ranges` of each group in which a stream's events are not settled."""
+
+    def accept(message: GroupsAre, _: object) -> dict[str, Ranges]:
+        rows = unpack_rows_of(GroupRow, message.groups)
+        if message.unsettled is None:  # A node of version 0.3.0 reports only checkpoints.
+            return {row.group: [(row.checkpoint + 1, row.head)] for row in rows}
+        unsettled = check_shape("the unsettled ranges of groups", message.unsettled, *[list] * len(rows))
+        return {row.group: unpack_ranges(pairs) for row, pairs in zip(rows, unsettled, strict=False)}
+
+    request = list_groups(origin, partition, None, timeout_us)
+    request.make = lambda number, deadline_us: ListGroups(number, partition, origin.context, None, deadline_us, stream)
+    request.accept = accept
+    return request
 
 
 def run_steps(steps: Steps[T], execute: Callable[[Call], Any]) -> T:

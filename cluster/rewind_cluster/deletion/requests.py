@@ -27,11 +27,20 @@ class Tombstone(StrEnum):
 
 
 class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request to delete a stream, to truncate it `before` a version, or to erase `versions` (None for all)."""
+    """A request to delete a stream, to truncate it `before` a version, or to erase `versions` (None for all).
+
+    Nodes of version 0.3.0 ignore the other fields:
+
+    - `may_be_retry`: if the same deletion follows the expected version, its result is the answer.
+    - `expired`: the request is refused if the context's low watermark has passed this position. The stream may then
+      have begun again, so that its versions name other events than those which the client has seen.
+    """
 
     tombstone: Tombstone
     before: int = 1
     versions: Column[int] | None = None
+    may_be_retry: bool = False
+    expired: int | None = None
 
     def check(self) -> None:
         """Raise `InvalidArgumentError` if the request is invalid. It is not compared with the stream's version."""

@@ -74,8 +74,10 @@ class AppendValidator:
         if (tombstone.types[0], tombstone.datas[0]) != (request.tombstone, request.tombstone_data):
             raise InvalidArgumentError("the event of a deletion is not its tombstone")
         version = validated.first_versions[0] - 1
-        # A deletion that names a version which the stream has not reached is refused like a wrong expected version.
-        if validated.mismatch is None and version < request.version_needed:
+        watermark = self._uncommitted.watermarks.get(context.number)
+        is_outdated = watermark is not None and request.expired is not None and request.expired < watermark.position
+        # Such a deletion, and one of a version that the stream has not reached, is refused like a wrong version.
+        if validated.mismatch is None and (is_outdated or version < request.version_needed):
             return msgspec.structs.replace(validated, mismatch=Mismatch(single.streams[0], single.expected[0], version))
         return validated
 

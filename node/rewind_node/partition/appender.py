@@ -290,6 +290,7 @@ class Appender:
                     validated.mismatch,
                     waiters,
                     single.marks or {},
+                    single.deletion,
                 )
             )
 
@@ -461,7 +462,7 @@ class Appender:
         """Answer, or log, the refusals whose read-index round has succeeded and whose entries are applied."""
         runs = StoredRuns()  # a repeated import reads the same records in sequence
         for conflict in self.conflicts.ready(applied):
-            answer = conflict.answer(self._reader, runs, self._index.marks.of(conflict.context))
+            answer = conflict.answer(self._reader, runs, self._index)
             # Ended only now, so that `resign` answers it if the read above finds corruption.
             self.conflicts.end(conflict)
             session = self._uncommitted.session(conflict.session)

@@ -16,6 +16,7 @@ The state is kept in memory and written to the store in checkpoints, see `rewind
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -236,7 +237,9 @@ class EventIndex:
     def _apply_deletion(self, entry: Entry, record: Record, applied: Applied) -> None:
         self.snapshots.deletion_applied(entry)  # A sibling's counts too, because inherited snapshots include it.
         if record.kind == RecordKind.DELETION:
-            self.deletions.apply(entry.context, entry.index, unpack_deletion(record.payload))
+            deletion = unpack_deletion(record.payload)
+            first_left = partial(self.streams.first_version, entry.context, deletion.stream, head=deletion.version)
+            self.deletions.apply(entry.context, entry.index, deletion, first_left)
             applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
 
     def _apply_watermark(self, entry: Entry, watermark: Watermark) -> None:

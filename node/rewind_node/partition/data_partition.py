@@ -447,9 +447,11 @@ class DataPartition(Replica):
             reverse=message.reverse,
         )
         position = self.index.position(message.context)
-        expired = 0
+        expired, truncated = 0, chunk.truncated
         if message.context in self.index.deletions.contexts:
             expired = self.index.deletions.watermark(message.context).position
+            if truncated > 1 and self.index.deletions.hides_expiry(message.context, message.stream, message.after or 0):
+                truncated = 1  # The reader would skip the expired events together with the deleted ones.
             if not client.knows_deletions and _asks_for_missing(message, chunk, expired):
                 self._fail(client, message.request, Code.INVALID, upgrade_for_deletions(f"stream {message.stream!r}"))
                 return
@@ -460,7 +462,7 @@ class DataPartition(Replica):
             chunk.more,
             self._clock.latest,
             chunk.first_version,
-            chunk.truncated,
+            truncated,
             expired,
         )
         self._outbox.send(client, answer, pack_chunk(chunk.appends))

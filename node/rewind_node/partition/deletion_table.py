@@ -9,7 +9,7 @@ Bloom filters in memory rule out most other streams.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from operator import itemgetter
 from typing import TypeVar
@@ -18,7 +18,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from rewind_cluster.deletion.records import Deletion, Watermark
+from rewind_cluster.deletion.records import Deletion, VersionRanges, Watermark
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.damaged_keys import check_adjacent_rows, scan_verified
@@ -37,17 +37,30 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
 
     `first_version` is the first version that is kept. `deleted_version` is the version of the tombstone with which the
     whole stream was last deleted, or 0. `erased` has the ranges of erased versions, ascending.
+
+    `expired_version` is the last version that had expired before a deletion could remove it, or 0. It is None if
+    version 0.3.0 has stored the row. A replica that was fed a compacted log may have a higher one than the others,
+    because it cannot tell why the events are missing.
     """
 
     index: int = 0
     first_version: int = 1
     deleted_version: int = 0
     erased: tuple[tuple[int, int], ...] = ()
+    expired_version: int | None = None
 
     def is_erased(self, version: int) -> bool:
         """Return whether the event of a version is erased."""
         number = bisect_right(self.erased, version, key=itemgetter(0))
         return number > 0 and version <= self.erased[number - 1][1]
+
+    def includes(self, deletion: Deletion) -> bool:
+        """Return whether all events that a deletion names are deleted or erased already."""
+        repeated = self.after(deletion, self.index)
+        return (repeated.first_version, self._left(repeated.erased)) == (self.first_version, self._left(self.erased))
+
+    def _left(self, ranges: VersionRanges) -> VersionRanges:
+        return [(max(first, self.first_version), last) for first, last in ranges]
 
     def after(self, deletion: Deletion, index: int) -> "StreamDeletions":
         """Return the effect after one more deletion, which is in entry `index`."""
@@ -143,6 +156,11 @@ class DeletionTable:
         row, watermark = self._find(context, stream), self.watermarks.get(context)
         return None if row and watermark and row.index <= watermark.index else row
 
+    def hides_expiry(self, context: int, stream: str, after: int) -> bool:
+        """Return whether events beyond version `after` may have expired before a deletion covered them."""
+        row = self.of(context, stream) if context in self.watermarks else None
+        return row is not None and (row.expired_version is None or after < row.expired_version)
+
     def _find(self, context: int, stream: str) -> StreamDeletions | None:
         row = self._fresh.get((context, stream)) or self._frozen.get((context, stream))
         if row is not None:
@@ -159,9 +177,14 @@ class DeletionTable:
 
     # Applying records.
 
-    def apply(self, context: int, index: int, deletion: Deletion) -> None:
-        """Apply the deletion in entry `index`."""
-        before = self.of(context, deletion.stream) or StreamDeletions()
+    def apply(self, context: int, index: int, deletion: Deletion, first_left: Callable[[int], int]) -> None:
+        """Apply the deletion in entry `index`.
+
+        `first_left` returns the stream's first version, from a given one on, that has not expired.
+        """
+        before = self.of(context, deletion.stream) or StreamDeletions(expired_version=0)
+        if (first := first_left(before.first_version)) > before.first_version:
+            before = replace(before, expired_version=first - 1)
         self._fresh[context, deletion.stream] = before.after(deletion, index)
         self._record(context, deletion.stream, index)
 

@@ -298,8 +298,12 @@ class GroupRequestHandler:
         names = self._index.groups.names(message.context) if message.group is None else [message.group]
         rows = [row for name in names if (row := self._row(message.context, name)) is not None]
         members = [] if message.group is None else self.coordinator.rows((message.context, message.group), now_us)
+        head = self._index.position(message.context)
+        states = (self._index.groups.find(message.context, row.group) for row in rows if message.stream)
+        unsettled = [state.unsettled_ranges(message.stream, head) for state in states if state is not None]
         self._outbox.send(
-            client, GroupsAre(message.request, [list(row) for row in rows], [list(row) for row in members])
+            client,
+            GroupsAre(message.request, [list(row) for row in rows], [list(row) for row in members], unsettled or None),
         )
 
     def _row(self, context: int, group: str) -> GroupRow | None:

@@ -124,6 +124,15 @@ class GroupState:
         """Return whether a position needs no delivery. In a backlog, only the first event's position is known."""
         return _covers(self.checkpoint, self.settled, position) and position not in _backlog_starts(self.backlogs)
 
+    def unsettled_ranges(self, stream: str, head: int) -> list[Range]:
+        """Return the ranges of positions in which an event of a stream, if it has one there, is not settled."""
+        firsts = [self.checkpoint + 1, *(last + 1 for _, last in self.settled)]
+        lasts = [*(first - 1 for first, _ in self.settled), head]
+        backlogs = [(backlog.position, head) for backlog in self.backlogs if backlog.stream == stream]
+        spans = (span for span in chain(zip(firsts, lasts, strict=True), backlogs) if span[0] <= span[1])
+        through, ranges = _union(0, spans)
+        return [(1, through), *ranges] if through else ranges
+
     # Claims.
 
     def claim(self, claim: Claim, index: int, head: int) -> None:

@@ -10,6 +10,7 @@ IDs, types and data, the leader returns the original result instead. If an ID is
 names that ID. If those events are deleted or erased, nothing can be compared, and the refusal says so.
 
 A deletion of a version that its stream has not reached is refused in the same way, because that depends on the state.
+A repeated deletion is recognized by its tombstone's type and data, because its caller cannot choose the event ID.
 
 A refusal promises that the append will never be written. But if the request is a retry, an unanswered earlier attempt
 may still be in transit, and could be accepted later. So the refusal of such a request is first logged under its
@@ -21,12 +22,22 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rewind_cluster.columns import ID_BYTES, unpack_events
+from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.errors import TooLargeError
 from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.records import Refusal
 from rewind_node.connections.clients import Answer
+from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.sessions import wrong_version
-from rewind_node.partition.stream_reader import DuplicateIdError, EventsDeletedError, Part, StoredRuns, StreamReader
+from rewind_node.partition.stream_reader import (
+    DuplicateIdError,
+    EventsDeletedError,
+    Part,
+    StoredRuns,
+    StreamReader,
+    fingerprints,
+)
 from rewind_node.partition.uncommitted_state import Waiter
 
 
@@ -64,6 +75,7 @@ class Conflict:
     mismatch: Mismatch
     waiters: list[Waiter]
     marks: Mapping[str, int]  # The values to which the request would advance marks.
+    deletion: DeletionRequest | None
     round: int = 0
     after: int = 0
 
@@ -78,14 +90,16 @@ class Conflict:
         stream, expected, actual, of_mark, _, is_deleted = self.mismatch
         return Refusal(self.session, self.sequence, self.low, stream, expected, actual, of_mark, is_deleted)
 
-    def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
+    def answer(self, reader: StreamReader, runs: StoredRuns, index: EventIndex) -> Answer:
         """Return the original result if an earlier append has stored the same events, and otherwise the refusal.
 
-        `marks` are the context's stored marks. The earlier append must also have advanced those that the request names.
+        The earlier append must also have advanced the marks that the request names.
         """
+        marks = index.marks.of(self.context)
+        parts = self._as_earlier_deletion(reader, index) or self.parts
         may_be_stored = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
         try:
-            earlier = reader.earlier_answer(self.context, self.parts, runs) if may_be_stored else None
+            earlier = reader.earlier_answer(self.context, parts, runs) if may_be_stored else None
         except DuplicateIdError as error:
             earlier, self.mismatch = None, self.mismatch._replace(duplicate_id=error.event_id.hex())
         except EventsDeletedError as error:
@@ -93,6 +107,21 @@ class Conflict:
             if not self.mismatch.of_mark:  # A stale mark already shows that the work is done.
                 self.mismatch = Mismatch(error.stream, error.expected, error.first_version, is_deleted=True)
         return [self.sequence, *(earlier or wrong_version(*self.mismatch, logged=False))]
+
+    def _as_earlier_deletion(self, reader: StreamReader, index: EventIndex) -> list[Part] | None:
+        """Return the request's part with the stored tombstone's ID, if it repeats a deletion that has taken effect."""
+        if self.deletion is None or not self.deletion.may_be_retry:
+            return None
+        ((stream, expected, wanted),) = self.parts
+        if not self.deletion.version_needed <= expected < index.head(self.context, stream):
+            return None
+        # An ordinary event can look like a tombstone, so the deletion's effect is checked too.
+        deletions = index.deletions.of(self.context, stream)
+        if deletions is None or not deletions.includes(self.deletion.record(stream, expected + 1)):
+            return None
+        following = reader.chunk(self.context, stream, expected, 1, 1, reverse=False).appends[0]
+        stored = fingerprints(unpack_events(following.events).slice(0, 1))
+        return [Part(stream, expected, stored)] if stored[ID_BYTES:] == wanted[ID_BYTES:] else None
 
 
 class Conflicts:

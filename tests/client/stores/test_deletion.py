@@ -282,7 +282,7 @@ def test_a_stopped_group_blocks_a_deletion_until_it_has_the_events(shell: Any, s
 
 
 def test_a_deletion_that_does_not_wait_for_groups_is_found(shell: Any, store: rewind.Store) -> None:
-    change = Change(StreamDeletion._wait_for_groups, "- if not behind:\n+ if True:")
+    change = Change(StreamDeletion._prepare, "- if not behind:\n+ if True:")
 
     with planted(Plant("", "", "", 0, (), (change,))), pytest.raises(pytest.fail.Exception, match="GroupBehind"):
         test_a_stopped_group_blocks_a_deletion_until_it_has_the_events(shell, store)

@@ -255,6 +255,9 @@ def test_a_hundred_readers_that_start_under_load_get_no_error_when_the_step_ends
     monkeypatch.setattr(retention, "_Step", lambda *fields: steps.append(make_step(*fields)) or steps[-1])
     monkeypatch.setattr(reads, "CHUNK_EVENTS_MAX", 2)  # Each reader needs further chunks after the step.
 
+    def own_steps() -> list[Any]:
+        return [step for step in steps if step.position == 180]  # The module's shared cluster makes steps too.
+
     async def start_reading(store: rewind.AsyncStore, number: int) -> tuple[Any, rewind.Event]:
         await store.append("page", CLICK)
         reader = store.read_all() if number % 2 else await store.subscribe()
@@ -268,9 +271,9 @@ def test_a_hundred_readers_that_start_under_load_get_no_error_when_the_step_ends
             for _ in range(200):
                 await store.append("page", CLICK)
             await store.set_retention("default", max_events=20)
-            await asyncio.to_thread(until, lambda: steps)
+            await asyncio.to_thread(until, own_steps)
             started = await asyncio.gather(*(start_reading(store, number) for number in range(100)))
-            steps[0].end_us = 0
+            own_steps()[0].end_us = 0
             await store.create_context("other")  # A new map makes the leader check its steps.
             while (await anext(store.read("page", after=None))).position <= 180:
                 await store.append("page", CLICK)

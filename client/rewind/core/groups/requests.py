@@ -259,7 +259,8 @@ def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
     )
     if is_forgotten:  # The whole stream has expired. A new stream of that name has only later positions.
         return BacklogGap(Missing.EXPIRED, chunk.first_version, chunk.expired + 1, chunk.version)
-    if backlog.version >= chunk.first_version:
+    # Behind the watermark, a stream that begins with the backlog's version may be a new one that has lost its start.
+    if backlog.version >= chunk.first_version and backlog.position > chunk.expired:
         return None
     # Events that are both expired and truncated may have expired first, which the group must not miss silently.
     has_expired = backlog.position <= chunk.expired or chunk.first_version != chunk.truncated

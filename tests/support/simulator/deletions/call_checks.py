@@ -3,13 +3,14 @@
 * Each answer is what the model (`histories.deletion_model`) gives at some log index that was committed by then. For a
   fresh read, that index is not below the commit index at the start of the call.
 * Each acknowledged write is in the log once, as it was requested, and no refused one. No other event is there.
+* A deletion that repeats another with the same expected version gets that one's result, and is not refused.
+* A deletion waits only for groups that had not settled one of its events when it began.
 * No watermark passes an event that none of the context's policies has made due.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from histories.deletion_model import View, views_of
 from histories.uncompacted import LoggedEvent, events_of, records_of
@@ -35,26 +36,20 @@ class Observation:
     fits: Callable[[View], bool]
 
 
-class Start(NamedTuple):
-    """The time at which a call began, and the commit index then."""
-
-    at_us: int
-    floor: int
-
-
 @dataclass(slots=True)
 class Write:
-    """An append or a deletion. `version` is that of its last event, if it was acknowledged.
+    """An append or a deletion. `version` and `position` are those of its last event, if it was acknowledged.
 
-    `unforced` is the start of the call, if it is a deletion that must wait for consumer groups.
+    `unforced_us` is the start of the call, if it is a deletion that must wait for consumer groups.
     """
 
     stream: str
     expected: int
     events: Events
     deletion: DeletionRequest | None
-    unforced: Start | None
+    unforced_us: int | None
     version: int | None = None
+    position: int = 0
     is_refused: bool = False
 
     @property
@@ -90,9 +85,19 @@ def check_calls(history: CallHistory, log: Sequence[Entry], context: int, inheri
             stored[event.id].append((entry, event))
     for write in history.writes:
         copies = [copy for event_id in write.ids for copy in stored.pop(event_id, ())]
+        if not copies and _repeats_deletion(write, views):
+            continue
         yield from (Finding(WRONG_WRITE, f"{write} {text}") for text in _check_write(write, copies))
     for (entry, event), *_ in stored.values():
         yield Finding(WRONG_WRITE, f"no client has sent {event} of entry {entry.index}")
+
+
+def _repeats_deletion(write: Write, views: Sequence[View]) -> bool:
+    """Return whether a write was acknowledged with the tombstone of the same deletion, after the expected version."""
+    if write.deletion is None or not write.deletion.may_be_retry or write.version != write.expected + 1:
+        return False
+    tombstone = write.position, write.stream, write.version, write.deletion.tombstone_data
+    return any(tombstone in view.events for view in views)
 
 
 def _check_write(write: Write, copies: Sequence[tuple[Entry, LoggedEvent]]) -> Iterator[str]:

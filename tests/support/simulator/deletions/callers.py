@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -32,8 +33,9 @@ from rewind_cluster.client_messages import Failed
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.wire import ENCODER
+from rewind_node.partition.group_state import GroupState
 from simulator.clients.client_machine import ClientMachine
-from simulator.deletions.call_checks import CallHistory, Observation, Start, Write
+from simulator.deletions.call_checks import CallHistory, Observation, Write
 from simulator.deletions.commits import Commits
 from simulator.deletions.plans import TYPES
 from simulator.host import Host
@@ -44,6 +46,7 @@ CONTEXT = "forgetful"
 TIMEOUT_US = 2_000_000
 DELETION_TIMEOUT_S = 0.6  # An unforced deletion polls the groups for so long.
 AGAIN_US = 100_000
+REPEAT_US = (0, 20_000, 100_000)
 LARGE = 1 << 20
 
 Observe = Callable[[str, Callable[[View], bool]], None]
@@ -167,9 +170,22 @@ class Caller:
             Tombstone.TRUNCATED: DeletionRequest(tombstone, version),
             Tombstone.ERASED: DeletionRequest(tombstone, 1, None if back is None else [version]),
         }[tombstone]
-        start = Start(self.world.now_us, self.shared.commits.floor(calls.partition_of(stream)))
         force = arguments["force"] or tombstone is Tombstone.ERASED
         expected = self._expected(calls, stream, arguments["expected"])
+        delete = partial(self._delete, calls, stream, request, expected, force)
+        delete()
+        if expected > 0:
+            self.later(self._random.choice(REPEAT_US), delete)
+
+    def _delete(self, calls: Calls, stream: str, request: DeletionRequest, expected: int, force: bool) -> None:
+        start, observe = self.world.now_us, self._observer(calls, calls.partition_of(stream))
+        groups = self._groups(calls.origin.context, calls.partition_of(stream))
+
+        def is_new(view: View) -> bool:
+            return all(
+                (each.version, each.data) != (expected + 1, request.tombstone_data) for each in view.stream(stream)
+            )
+
         simulated = patch.multiple(deleting, now_us=lambda: self.machine.monotonic_us, urandom=self._random.randbytes)
         with simulated:
             steps = deleting.StreamDeletion(calls, stream, request, expected, force, DELETION_TIMEOUT_S).steps()
@@ -180,11 +196,18 @@ class Caller:
             try:
                 with simulated:
                     call = steps.throw(done.error) if done and done.error else steps.send(done and done.result)
-            except (StopIteration, WrongExpectedVersion, EventsDeleted, InvalidArgument):
+            except (StopIteration, EventsDeleted, InvalidArgument):
                 return  # The checks judge the answers of the nodes, from which these follow.
+            except WrongExpectedVersion as error:
+                observe(f"{request} is no repetition: {error}", is_new)
+                return
+            except GroupBehind as error:
+                self.world.tally["deletions refused for a group"] += 1
+                for name in sorted(groups.keys() & error.groups):
+                    observe(f"{request}: {error}", partial(_is_behind, groups[name], stream, request))
+                return
             except RewindError as error:
-                self.world.tally["deletions refused for a group"] += isinstance(error, GroupBehind)
-                self.check_error(f"operation {operation.number}", calls.origin.context, error)
+                self.check_error(f"{request} of {stream}", calls.origin.context, error)
                 return
             is_append = isinstance(call, Append)
             record = self._recorder(calls, call, call.parts[0], None if force else start) if is_append else None
@@ -192,11 +215,18 @@ class Caller:
 
         step(None, None)
 
+    def _groups(self, context: int, partition: int) -> dict[str, GroupState]:
+        """Return copies of the states that a partition's leader has of a context's groups."""
+        leader = self.world.leader(partition)
+        replica = leader and self.world.replica(leader, partition)
+        states = replica.index.groups.items() if replica else ()
+        return {name: deepcopy(state) for (number, name), state in states if number == context}
+
     def _recorder(
-        self, calls: Calls, append: Append, part: tuple[str, int, Events], unforced: Start | None = None
+        self, calls: Calls, append: Append, part: tuple[str, int, Events], unforced_us: int | None = None
     ) -> Callable[[Call], None]:
         """Record an append that begins now, and return the function that records its answer."""
-        write = Write(*part, append.deletion, unforced)
+        write = Write(*part, append.deletion, unforced_us)
         self.shared.histories[calls.origin.context, append.partition].writes.append(write)
         return partial(self._written, calls.origin.context, write, self._observer(calls, append.partition))
 
@@ -204,6 +234,7 @@ class Caller:
         stream, error = write.stream, call.error
         if error is None:
             write.version = self.shared.versions[context, stream] = call.result.version
+            write.position = call.result.position
             return
         write.is_refused = not isinstance(error, OutcomeUnknown)
         if isinstance(error, WrongExpectedVersion):
@@ -214,7 +245,10 @@ class Caller:
             def had_version(view: View) -> bool:
                 return view.version(stream) == error.actual or (stream, error.actual) in view.within_entry
 
-            observe(f"{write}: {error}", lambda view: is_justified and had_version(view))
+            observe(f"{write}: {error}", had_version)
+            if not is_justified:
+                seen = write.deletion and write.deletion.expired
+                observe(f"{write}: {error}", lambda view: seen is not None and view.expired > seen)
         elif isinstance(error, EventsDeleted):
 
             def is_missing(view: View) -> bool:
@@ -284,6 +318,16 @@ class Caller:
         if host.up:
             self.in_flight += 1
             self.machine.ask_node(host, request.make(next(self._requests), host.monotonic_us + TIMEOUT_US), received)
+
+
+def _is_behind(group: GroupState, stream: str, request: DeletionRequest, view: View) -> bool:
+    """Return whether a group has yet to settle an event that a request would delete."""
+    backlogs = [each.position for each in group.backlogs if each.stream == stream]
+    return any(
+        not group.is_settled(event.position) or any(position <= event.position for position in backlogs)
+        for event in view.stream(stream)
+        if request.tombstone is Tombstone.DELETED or event.version < request.before
+    )
 
 
 Expectation = tuple[str, Callable[[View], bool]]  # A description of an answer, and whether a view explains it.

@@ -5,15 +5,16 @@ A *ceiling* is the partition's commit index when a consumer saw something. No la
 * A consumer gets events as they were logged, or erased if an erasure was committed.
 * A subscription gets each event once and in order, across its restarts. It misses one only if that was deleted, or if
   it has expired and the subscription got `EventsDeleted` or skips expired events. It gets that error only then.
+* That includes a subscription to one stream that resumes from a checkpoint or a version. But if the stream has begun
+  again and has reached that version, the version names the new event, and the subscription continues after that.
 * An ordered subscription gets the events of all partitions in the order of their timestamps.
 * Pages of `read_all` are checked as one subscription.
 * A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.
   The same exceptions apply.
-* A deletion that is not forced removes no event that a group has yet to settle. The exception is a stream that
-  expires and begins again during the call, because a deletion names events by their versions.
+* A deletion that is not forced removes no event that a group has yet to settle.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -40,7 +41,10 @@ class Step(NamedTuple):
 
 @dataclass(slots=True)
 class SubscriptionHistory:
-    """The record of a subscription. `errors` has the number of steps before each `EventsDeleted`, and its text."""
+    """The record of a subscription. `errors` has the number of steps before each `EventsDeleted`, and its text.
+
+    `resumed_after` has the event whose version it resumed from, by the number of steps before that.
+    """
 
     name: str
     context: int
@@ -48,6 +52,7 @@ class SubscriptionHistory:
     starts: dict[int, int] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)
     errors: list[tuple[int, str]] = field(default_factory=list)
+    resumed_after: dict[int, Event] = field(default_factory=dict)
 
     def reach(self, checkpoint: str, ceiling: Callable[[int], int], *, is_told: bool = False) -> None:
         """Record a checkpoint. `ceiling` returns a partition's."""
@@ -108,32 +113,56 @@ def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, ha
         yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, although no event is due")
     # A subscription to one stream starts at that stream's oldest event, so it skips what has expired before that.
     may_skip = arguments["skip_expired"] or bool(arguments["stream"])
-    for step in history.steps:
+    for number, step in enumerate(history.steps):
         own, last = lifetimes[step.partition], step.position - bool(step.event)
         if last < positions[step.partition] or (last and last not in own):
             yield Finding(WRONG_DELIVERY, f"{name} goes from position {positions[step.partition]} to {step}")
             return
+        if resumed := history.resumed_after.get(number):
+            positions[step.partition] = max(positions[step.partition], _position_named(resumed, own, last))
         for each in (own[position] for position in range(positions[step.partition] + 1, last + 1)):
             if history.wants(each) and not each.is_missing(step.ceiling, or_expired=may_skip or step.is_told):
                 yield Finding(SUBSCRIPTION_MISSES, f"{name} skips {each} with {step}")
         positions[step.partition] = step.position
+        may_skip = arguments["skip_expired"]
         if step.event:
-            may_skip = arguments["skip_expired"]
             yield from _check_event(name, step.event, step.ceiling, lifetimes)
             if step.position in own and not history.wants(own[step.position]):
                 yield Finding(WRONG_DELIVERY, f"{name} got {step.event}, which its filter excludes")
+    yield from _check_order(history)
+    yield from _check_errors(history, lifetimes)
+
+
+def _check_order(history: SubscriptionHistory) -> Iterator[Finding]:
+    name, arguments = history.name, history.arguments
     keys = [(step.event.timestamp, step.partition) for step in history.steps if step.event and arguments["ordered"]]
     for before, after in pairwise(keys):
         if after <= before:
             yield Finding(WRONG_DELIVERY, f"{name} is ordered, and got timestamp and partition {after} after {before}")
-    yield from _check_errors(history, lifetimes)
+
+
+def _position_named(event: Event, own: Mapping[int, Lifetime], last: int) -> int:
+    """Return the last position up to `last` whose event has the same stream and version as another."""
+    same = (each for each in own.values() if (each.event.stream, each.event.version) == (event.stream, event.version))
+    return max(each.position for each in same if each.position <= last)
+
+
+def _is_unverifiable(event: Event, own: Mapping[int, Lifetime]) -> bool:
+    """Return whether a node may be unable to rule out that events have expired after the version of this one."""
+    later = (each for each in own.values() if each.event.stream == event.stream and each.position > event.position)
+    # A replica that was fed a compacted log does not know why events are missing.
+    is_truncated = own[1].expired < Lifetime.NEVER and any(each.removed_by for each in later)
+    return is_truncated or own[event.position].expired < Lifetime.NEVER
 
 
 def _check_errors(history: SubscriptionHistory, lifetimes: Lifetimes) -> Iterator[Finding]:
     for count, text in history.errors:
         positions = history.starts | {step.partition: step.position for step in history.steps[:count]}
         following = (lifetimes[partition].get(position + 1) for partition, position in positions.items())
-        if history.arguments["skip_expired"] or not any(each and each.expired < each.NEVER for each in following):
+        is_justified = any(each and each.expired < each.NEVER for each in following)
+        if resumed := history.resumed_after.get(count):
+            is_justified |= _is_unverifiable(resumed, lifetimes[resumed.partition])
+        if history.arguments["skip_expired"] or not is_justified:
             yield Finding(FALSELY_OVERTAKEN, f"{history.name} at {positions} was told that {text}")
 
 
@@ -179,20 +208,8 @@ class GroupChecks:
 
     def _check_unforced_deletions(self, partition: int, writes: Sequence[Write]) -> Iterator[Finding]:
         own, claimed_us = self._lifetimes[partition].values(), self._history.claimed_us[partition]
-        floors = {
-            each.ids[0]: each.unforced.floor for each in writes if each.unforced and each.unforced.at_us > claimed_us
-        }
-        for tombstone in (each for each in own if each.event.id in floors):
+        unforced = {each.ids[0] for each in writes if each.unforced_us is not None and each.unforced_us > claimed_us}
+        for tombstone in (each for each in own if each.event.id in unforced):
             for each in self._unsettled(partition, tombstone.position - 1, tombstone.logged - 1):
-                if each.removed_by == tombstone.position and not _reuses_version(each, own, floors[tombstone.event.id]):
+                if each.removed_by == tombstone.position:
                     yield Finding(GROUP_MISSES, f"{tombstone} was not forced, and {self._name} had not settled {each}")
-
-
-def _reuses_version(new: Lifetime, lifetimes: Iterable[Lifetime], after: int) -> bool:
-    """Return whether retention has forgotten an event's stream after a log index, before the event was appended."""
-    return any(
-        old.event.stream == new.event.stream
-        and old.event.version >= new.event.version
-        and after < old.expired < new.logged
-        for old in lifetimes
-    )

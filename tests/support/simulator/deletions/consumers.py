@@ -7,6 +7,7 @@ overtake them. After `EventsDeleted` a subscription continues from the error's c
 | operation | arguments |
 |---|---|
 | `follow` | `after`: `oldest` or `now`; `ordered`; `types`; `stream`, or "" for all; `skip_expired`; `window_bytes` |
+| `follow` of one stream | perhaps `by_version` too |
 | `scan` | `ordered`; `types`; `skip_expired`; `limit`: the number of events in a page |
 | `join` | `group`; `window`; `skip_expired`; `failures`: the share of deliveries that are retried or parked |
 """
@@ -38,6 +39,7 @@ from simulator.randomness import source
 
 if TYPE_CHECKING:
     from rewind.core.receive_buffer import BaseBuffer
+    from rewind.events import Event
 
 REACTION_US = 20
 ATTEMPTS_MAX = 100  # So only the members park events.
@@ -165,12 +167,13 @@ class Consumer(ABC):
 
 
 class Follower(Consumer):
-    """A subscription, which always resumes from its last checkpoint. One to a single stream is not resumed."""
+    """A subscription, which resumes from its last checkpoint or, with `by_version`, from its last event's version."""
 
     def __init__(self, caller: Caller, operation: Operation, context: int) -> None:
         super().__init__(caller, operation, context)
         self.history = SubscriptionHistory(self._name, context, operation.arguments)
         self._checkpoint: str | None = None
+        self._last_event: Event | None = None
         self._state: SubscriptionState | None = None
         self._buffer: BaseBuffer | None = None
         self._is_visit_due = False
@@ -179,7 +182,12 @@ class Follower(Consumer):
         arguments = self._arguments
         after = self._checkpoint or (NOW if arguments["after"] == "now" else None)
         if arguments["stream"]:
-            start = calls.subscribe_stream(arguments["stream"], None, None, skip_expired=arguments["skip_expired"])
+            if self._last_event is not None and arguments.get("by_version"):
+                self.history.resumed_after[len(self.history.steps)] = self._last_event
+                after = self._last_event.version
+            elif self._checkpoint is not None and not self.history.steps and not any(self.history.starts.values()):
+                after = None  # It has not found the stream's oldest event yet.
+            start = calls.subscribe_stream(arguments["stream"], after, None, skip_expired=arguments["skip_expired"])
         else:
             options = {name: arguments[name] for name in ("ordered", "skip_expired")}
             start = calls.subscribe(after, arguments["types"], "", None, **options)
@@ -194,8 +202,7 @@ class Follower(Consumer):
         if self._checkpoint is None:
             self.history.starts = dict(state.positions)
             self._checkpoint = make_token(state.origin, state.positions)
-        if not self._arguments["stream"]:
-            self._close_in_time(lambda: self._state is state)
+        self._close_in_time(lambda: self._state is state)
 
     def put(self, batch: Batch) -> None:
         """Buffer a batch from the client core."""
@@ -220,6 +227,7 @@ class Follower(Consumer):
             return
         event = self._buffer.pop()
         if event is not None:
+            self._last_event = event
             self.history.steps.append(
                 Step(event.partition, event.position, self._commits.ceiling(event.partition), event)
             )
@@ -229,6 +237,8 @@ class Follower(Consumer):
         self._save(self._buffer.checkpoint)
 
     def _save(self, checkpoint: str, *, is_told: bool = False) -> None:
+        if self.history.resumed_after and not any(parse_token("checkpoint", checkpoint)[1].values()):
+            return  # It has resumed from a version, and does not know its position yet.
         if checkpoint != self._checkpoint or is_told:
             self._checkpoint = checkpoint
             self.history.reach(checkpoint, self._commits.ceiling, is_told=is_told)
@@ -238,6 +248,7 @@ class Follower(Consumer):
         if self._buffer is not None:
             self._save(self._buffer.checkpoint)
         self.history.errors.append((len(self.history.steps), str(error)))
+        self._last_event = None  # It continues from a checkpoint.
         if error.checkpoint is not None:
             self._save(error.checkpoint, is_told=True)
 
@@ -256,7 +267,6 @@ class Follower(Consumer):
         self._forget()
 
     def _forget(self) -> None:
-        self.has_ended |= bool(self._arguments["stream"]) and self._state is not None
         self._state = self._buffer = None
         self._is_visit_due = False
 

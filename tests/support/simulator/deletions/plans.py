@@ -10,7 +10,8 @@
 | `replay` | `group`, whose parked events are delivered again |
 | `follow`, `scan`, `join` | see `simulator.deletions.consumers` |
 
-`expected` is `any`, `known` for the version that was seen last, or `none`.
+`expected` is `any`, `known` for the version that was seen last, or `none`. A `remove` that expects a version is made
+twice.
 """
 
 from dataclasses import replace
@@ -133,7 +134,17 @@ def _draw_operations(random: Random, shape: Shape) -> list[Drawn]:
     for _ in range(random.randint(1, 3)):
         add(disasters.BACKUP, policy | disasters.draw_backup(random), 1_000_000)
     others = random.choices((draw_mark_operations, draw_tenant_operations, None), (1, 2, 3))[0]
-    return drawn + (others(random, shape) if others else [])
+    return drawn + (others(random, shape) if others else []) + _draw_resuming_subscriptions(random, shape)
+
+
+def _draw_resuming_subscriptions(random: Random, shape: Shape) -> list[Drawn]:
+    """Return subscriptions to one stream that often rest for so long that it is truncated or forgotten."""
+    drawn: list[Drawn] = []
+    for stream in random.sample(STREAMS, random.choice((0, 1, 2))):
+        arguments = _draw_subscription(random, shape) | {"stream": stream, "ordered": False, "types": None}
+        arguments |= {"by_version": random.random() < 0.6, "open_ms": 500, "rest_ms": random.choice((300, 1_500))}
+        drawn.append((random.randint(FIRST_US, 2_000_000), random.randrange(shape.clients), "follow", arguments))
+    return drawn
 
 
 def _draw_call(random: Random, shape: Shape, kind: str) -> dict[str, Any]:

@@ -54,6 +54,7 @@ def scripted(*scripts, timeout_s: float = 60):
         service = parse_service(f"http://127.0.0.1:{listening.getsockname()[1]}", "")
         with closing(ServiceConnection(service, timeout_s)) as connection:
             yield connection
+        listening.shutdown(socket.SHUT_RDWR)
         thread.join()
     for each in accepted:
         each.close()
@@ -66,6 +67,8 @@ def scripted(*scripts, timeout_s: float = 60):
         (b"HTTP/1.0 204\n\n", 204),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut", 200),
         (b"HTTP/1.1 200 OK\r\nContent-Le", Failure.BROKE_OFF),
+        (INTERIM[1] + b"HTTP/1.1 200 OK\r\n" + b"Transfer-Encoding: chunked\r\n" * 2 + b"\r\n0\r\n\r\n", 200),
+        (b"HTTP/1.1 500 X\r\nA header : b\r\n\r\n" + OK, 500),
         (INTERIM[1], Failure.BROKE_OFF),
         (b"HTTP/1.1 101 X\r\nUpgrade: h2c\r\n\r\n" + OK, Failure.NOT_HTTP),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab", Failure.NOT_HTTP),
@@ -82,6 +85,11 @@ def test_a_connection_is_not_reused_after_a_second_answer_a_close_or_a_refusal(f
         connection.post(b"1", 1)
 
         assert connection.post(b"2", 1).status == 500
+
+
+def test_no_connection_is_reused_once_the_service_has_sent_a_body_behind_a_204():
+    with scripted(b"HTTP/1.1 204 X\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", OK, OK) as connection:
+        assert [connection.post(b"1", 1).status for _ in range(3)] == [204, 200, 200]
 
 
 def test_a_refusal_arrives_although_the_service_does_not_read_the_body():

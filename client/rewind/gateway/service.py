@@ -31,6 +31,7 @@ CHUNK_BYTES = 64 * 1024
 CONNECT_TIMEOUT_S = 5.0
 IDLE_S = 1.0  # Servers close idle connections after 2 s or more, which would break a request sent at that moment.
 TIMEOUTS_MAX = 10  # Interim answers extend a request to at most this many times its timeout.
+FINAL_HEAD = re.compile(rb"HTTP/1\.\d ([2-5]\d\d)(?=\s).*?\n\r?\n", re.DOTALL)
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -131,6 +132,7 @@ class _Exchange:
     def __init__(self, connected: socket.socket, head: h11.Request, body: bytes, timeout_s: float) -> None:
         self._socket = connected
         self._http = h11.Connection(h11.CLIENT, HEAD_BYTES_MAX)
+        self._head = b""  # What was received from the start of the latest head on.
         parts = (head, h11.Data(body), h11.EndOfMessage())
         self._unsent = memoryview(b"".join(self._http.send(part) or b"" for part in parts))
         self._timeout_s = timeout_s
@@ -139,8 +141,15 @@ class _Exchange:
     def read_head(self) -> h11.Response:
         """Return the head of the final answer, past all interim ones. Raises `OSError` or `RemoteProtocolError`."""
         latest_s = time.monotonic() + TIMEOUTS_MAX * self._timeout_s
-        while not isinstance(part := self._next_part(), h11.Response):
-            self._deadline_s = min(time.monotonic() + self._timeout_s, latest_s)
+        try:
+            while not isinstance(part := self._next_part(), h11.Response):
+                self._deadline_s = min(time.monotonic() + self._timeout_s, latest_s)
+        except h11.RemoteProtocolError as error:
+            # h11 refuses headers that real servers send, such as a repeated Transfer-Encoding. The status still counts,
+            # except with an invalid length (RFC 9112, 6.3). The body is not read, and the connection is not reused.
+            if "Content-Length" in str(error) or not (found := FINAL_HEAD.match(self._head)):
+                raise
+            return h11.Response(status_code=int(found[1]), headers=[])
         return part
 
     def read_body(self) -> bytes:
@@ -151,10 +160,15 @@ class _Exchange:
                 body += part.data
         return body[:ANSWER_BYTES_MAX]
 
+    @property
+    def has_stray_bytes(self) -> bool:
+        """Whether anything has come behind the whole answer."""
+        return self._http.their_state is h11.DONE and bool(self._http.trailing_data[0])
+
     def finish(self) -> bool:
-        """Send the rest of a request that was accepted early, and return whether the connection can be reused."""
+        """Send the rest of a request that was accepted early, and return whether the connection stays open."""
         if not self._unsent:
-            return self._http.their_state is h11.DONE and not self._http.trailing_data[0]
+            return self._http.their_state is h11.DONE
         with suppress(OSError):
             while self._unsent:
                 self._wait(selectors.EVENT_WRITE)
@@ -162,7 +176,11 @@ class _Exchange:
         return False
 
     def _next_part(self) -> object:
-        while (part := self._http.next_event()) is h11.NEED_DATA:
+        while True:
+            if self._http.their_state is h11.SEND_RESPONSE:
+                self._head, _ = self._http.trailing_data
+            if (part := self._http.next_event()) is not h11.NEED_DATA:
+                return part
             self._send()
             self._wait(selectors.EVENT_READ | (selectors.EVENT_WRITE if self._unsent else 0))
             with suppress(*WOULD_BLOCK):
@@ -170,7 +188,6 @@ class _Exchange:
                 if not (received := self._socket.recv(CHUNK_BYTES)):
                     raise ConnectionError("it closed the connection")
                 self._http.receive_data(received)
-        return part
 
     def _send(self) -> None:
         try:
@@ -202,6 +219,7 @@ class ServiceConnection:
         self._timeout_s = timeout_s
         self._socket: socket.socket | None = None
         self._used_s = 0.0
+        self._may_reuse = True
 
     def connect(self) -> Answer | None:
         """Connect if necessary, and return the failure if nobody listens."""
@@ -231,7 +249,9 @@ class ServiceConnection:
         head = h11.Request(method="POST", target=self._service.path, headers=headers)
         exchange = _Exchange(self._socket, head, body, self._timeout_s)
         answer = self._read_answer(exchange)
-        if not (answer.is_success and exchange.finish()):
+        # Stray bytes, such as a body behind a 204, may arrive late and spoil the next answer. They tend to recur.
+        self._may_reuse &= answer.status is not Failure.NOT_HTTP and not exchange.has_stray_bytes
+        if not (answer.is_success and exchange.finish() and self._may_reuse):
             self.close()
         self._used_s = time.monotonic()
         return answer

@@ -34,6 +34,7 @@ QUOTES_MAX = 4 * ITEMS_MAX
 
 NEGATIVE_ZERO = re.compile(rb"-0(?![.\w])")  # Only a float can hold it. This may also match within a string.
 
+_FIRST_BYTES = frozenset(bytes([byte]) for byte in b'{["-0123456789tfn \t\r\n')
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # +1 and -1 as signed bytes
 _NON_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
 # The extensions to JSON are comments and trailing commas.
@@ -102,15 +103,18 @@ def field_texts(text: bytes) -> dict[str, msgspec.Raw]:
         ) from None
 
 
-def minified(data: bytes) -> bytes | None:
-    """Return data without the white space between its tokens, or None unless `load` can parse it."""
+def minified(data: bytes) -> tuple[bytes | None, bool]:
+    """Return data without white space between tokens, or None if `load` refuses it; and whether it was compact."""
+    if data[:1] not in _FIRST_BYTES:  # This spares most binary data the cost of an exception.
+        return None, False
     try:
         text = msgspec.json.format(data, indent=-1)
-        if not is_compact(text):  # That check is much faster, and usually enough.
-            load(text)
+        if is_compact(text):
+            return text, len(text) == len(data)
+        load(text)
     except (InvalidArgument, ValueError, RecursionError):
-        return None
-    return text
+        return None, False
+    return text, False
 
 
 def compact(value: object) -> bytes:

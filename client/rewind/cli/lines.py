@@ -19,6 +19,7 @@ A line `{"mark", "value"}` is a tracking mark, not an event.
 import base64
 import binascii
 import json
+import struct
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -37,7 +38,6 @@ from rewind.cli.json_values import (
     NEGATIVE_ZERO,
     compact,
     field_texts,
-    is_compact,
     is_same,
     load,
     load_typed,
@@ -48,7 +48,7 @@ from rewind.cli.times import cut_to_microseconds, is_stored_unchanged, time_text
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event, NewEvent
 from rewind.packing import PackedMetadata, pack_metadata
-from rewind_cluster.clock import microseconds
+from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.columns import ID_BYTES, check_metadata
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX, shown
@@ -63,6 +63,8 @@ SMALL_MAP = 0x80  # msgpack's "fixmap" header; the number of pairs, up to 15, is
 UUID_VERSION_CUSTOM = 8  # RFC 9562: a custom format
 SECOND_US = 1_000_000
 NAMES_CACHED_MAX = 4096  # a context's events come from few streams at a time, and within few seconds
+
+_UUID_GROUPS = struct.Struct("8s4s4s4s12s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +286,7 @@ def is_stored(new: NewEvent, event: Event) -> bool:
 
 def _is_respelled(one: bytes, other: bytes) -> bool:
     """Return whether data differs only in how numbers and strings are spelled, which earlier releases did not keep."""
-    if minified(one) != one or minified(other) != other:
+    if minified(one)[0] != one or minified(other)[0] != other:
         return False
     return compact(json.loads(one)) == compact(json.loads(other))
 
@@ -294,28 +296,42 @@ def _is_respelled(one: bytes, other: bytes) -> bool:
 
 def data_fields(data: bytes) -> dict[str, Any]:
     """Return `data` where it is JSON, and `data_base64` unless a compact encoding of that gives the same bytes."""
-    if is_compact(data):
-        return {"data": msgspec.Raw(data)}
-    text = minified(data)
-    return ({} if text is None else {"data": msgspec.Raw(text)}) | {"data_base64": base64.b64encode(data).decode()}
+    text, is_compact = minified(data)
+    fields = {} if text is None else {"data": msgspec.Raw(text)}
+    return fields if is_compact else {**fields, "data_base64": base64.b64encode(data).decode()}
 
 
 def export_line(event: Event) -> bytes:
     """Return an event as a line, with its newline, that imports to the same event."""
-    data = b'"data":' + event.data if is_compact(event.data) else dump(data_fields(event.data))[1:-1]
-    if event.packed_metadata is None:  # the usual case, on the hot path of exports
-        time, metadata = time_field(event.timestamp), b""
+    stream, _, kind, data, timestamp, _, _, packed_id, packed_metadata = event
+    text, is_compact = minified(data)
+    if is_compact:
+        data = b'"data":' + data
+    elif text is None:
+        data = b'"data_base64":' + _encode(data)
     else:
-        time, metadata = _time_and_metadata(event, event.packed_metadata)
-    digits = event.packed_id.hex()
-    given_id = f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}".encode()
-    names = (name_text(event.stream), name_text(event.type))
-    return b'{"stream":%b,"type":%b,%b%b,"id":"%b"%b}\n' % (*names, data, time, given_id, metadata)
+        data = b'"data":%b,"data_base64":%b' % (text, _encode(data))
+    if packed_metadata is None:
+        time, metadata = time_field(timestamp), b""
+    else:
+        time, metadata = _time_and_metadata(event, packed_metadata)
+    given_id = b"-".join(_UUID_GROUPS.unpack(binascii.hexlify(packed_id)))
+    return b'{"stream":%b,"type":%b,%b%b,"id":"%b"%b}\n' % (
+        _encode(stream),
+        _encode(kind),
+        data,
+        time,
+        given_id,
+        metadata,
+    )
 
 
 def _time_and_metadata(event: Event, packed: bytes) -> tuple[bytes, bytes]:
     """Return the exported fields for time and metadata, each with its comma or empty. An import reverses this."""
-    metadata = json_metadata(packed)
+    flat = _flat_metadata(packed)
+    if flat and TIME not in flat and len(packed) <= METADATA_BYTES_MAX - TIME_BYTES:
+        return time_field(event.timestamp), b',"metadata":' + _encode(flat)
+    metadata = flat or json_metadata(packed)
     if metadata is None:
         return b"", b',"metadata_base64":"%b"' % base64.b64encode(packed)
     if is_stored_unchanged(metadata.get(TIME)):
@@ -338,14 +354,23 @@ def json_metadata(packed: bytes | None) -> dict[str, Any] | None:
     """
     if packed is None:
         return {}
+    if flat := _flat_metadata(packed):
+        return flat
     try:
-        metadata: dict[str, Any] = msgpack.unpackb(packed)
-        # Fast path for exports: a small map of strings with as many keys as its header says needs no more checks.
-        if packed[0] != SMALL_MAP + len(metadata) or set(map(type, metadata.values())) != {str}:
-            pack_metadata(msgpack.unpackb(packed, object_pairs_hook=unique_keys))
-    except (ValueError, RewindError):
+        metadata: dict[str, Any] = msgpack.unpackb(packed, object_pairs_hook=unique_keys)
+        pack_metadata(metadata)
+    except (ValueError, TypeError, RewindError):
         return None
     return metadata
+
+
+def _flat_metadata(packed: bytes) -> dict[str, Any] | None:
+    """Return metadata of the usual kind, which needs no further checks: a small map without floats or nesting."""
+    try:
+        metadata = _decode_flat(packed)
+    except ValueError:
+        return None
+    return metadata if packed[0] == SMALL_MAP + len(metadata) else None  # With fewer keys, one came twice.
 
 
 @lru_cache(NAMES_CACHED_MAX)
@@ -356,7 +381,7 @@ def name_text(name: str) -> bytes:
 
 def time_field(timestamp: int) -> bytes:
     """Return the JSON field `time` for a timestamp, with the comma before it."""
-    seconds, left_us = divmod(microseconds(timestamp), SECOND_US)
+    seconds, left_us = divmod(timestamp >> COUNTER_BITS, SECOND_US)
     return b',"time":"%b.%06dZ"' % (_second_text(seconds), left_us)
 
 
@@ -374,3 +399,5 @@ def dump(fields: object) -> bytes:
 
 
 _dump = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
+_encode = msgspec.json.Encoder().encode  # It is much faster, writes bytes as base64, and differs only in floats.
+_decode_flat = msgspec.msgpack.Decoder(dict[str, str | int | bool | None]).decode

@@ -84,7 +84,7 @@ def format_data(data: bytes) -> str:
         return f"<{len(data)} bytes>"
     if escape_text(text) == text:
         return text
-    if (one_line := minified(data)) is not None:
+    if (one_line := minified(data)[0]) is not None:
         return escape_text(one_line.decode())  # JSON of several lines
     return "'" + escape_text(text.replace("\\", "\\\\")) + "'"
 

@@ -51,6 +51,13 @@ def test_exported_data_is_imported_to_the_same_bytes(data: bytes) -> None:
     assert parsed.data == data
 
 
+@given(st.dictionaries(texts, texts | st.integers(-(2**63), 2**64 - 1) | st.booleans() | st.none(), min_size=1))
+def test_flat_metadata_is_exported_as_python_would_write_it(metadata: dict[str, Any]) -> None:
+    text = export_line(event(metadata=metadata))
+
+    assert text == compact(json.loads(text)) + b"\n"
+
+
 @given(st.dictionaries(texts, json_values, max_size=4))
 def test_exported_metadata_is_imported_to_the_same_metadata(metadata: dict[str, Any]) -> None:
     parsed = parse_line(export_line(event(metadata=metadata)))

@@ -100,3 +100,13 @@ def test_one_stream_is_followed_by_its_versions(caller, store):
         assert next(each for each in iter(live.page, None) if each["events"])["checkpoint"] == "3"
     for wrong in ({"type": "T"}, {"prefix": "o"}, {"after": "-1"}, {"stream": ""}):
         assert caller.subscribe_status(**{"stream": "s"} | wrong) == 400
+
+
+def test_a_stream_is_resumed_by_the_token_of_a_page(caller, store):
+    store.append("s", NewEvent("T", b"1"))
+    with caller.subscribe(stream="s") as subscription:
+        page = next(each for each in iter(subscription.page, None) if each["events"])
+    store.append("s", NewEvent("T", b"2"))
+
+    with caller.subscribe(stream="s", after=page["token"]) as subscription:
+        assert [event["data"] for event in subscription.events(1)] == [2]

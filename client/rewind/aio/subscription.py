@@ -6,7 +6,7 @@ loop, so no lock is needed.
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -157,16 +157,20 @@ class AsyncSubscription(AsyncIterator[Event]):
 
 
 class SubscriptionControl:
-    """What the gateway needs, beyond the public calls, to bound the memory of a subscription that has begun."""
+    """What the gateway needs, beyond the public calls, of a subscription that has begun."""
 
     def __init__(self, subscription: AsyncSubscription) -> None:
-        self._subscription = subscription
+        buffer = subscription._buffer  # noqa: SLF001
+        assert buffer is not None
+        self._subscription, self._buffer = subscription, buffer
 
     def observe(self, on_batch: Callable[[Batch], None]) -> None:
         """Have a function called after each batch that arrives."""
-        buffer = self._subscription._buffer  # noqa: SLF001
-        assert buffer is not None
-        buffer.on_batch = on_batch
+        self._buffer.on_batch = on_batch
+
+    def buffered(self) -> Iterator[Event]:
+        """Return an iterator over the events that need no waiting. Use it directly after a `poll` that had events."""
+        return iter(self._buffer.inner.pop, None)
 
     def close(self) -> None:
         """Close the subscription, from code that cannot await."""

@@ -4,51 +4,85 @@ An event's data is copied and not parsed, so its numbers and escapes keep their 
 tokens is dropped, which also keeps each event on one line.
 """
 
-from base64 import b64encode
+from functools import lru_cache
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, Raw, UnsetType
 
-from rewind.cli.lines import json_metadata, name_text, time_field
-from rewind.events import TOMBSTONE_TYPES, AppendResult, Event
+from rewind.cli.lines import SMALL_MAP, json_metadata
+from rewind.events import TOMBSTONE_TYPES, AppendResult, Event, time_of
+from rewind_cluster.clock import COUNTER_BITS
 
+SECOND = 1_000_000 << COUNTER_BITS  # Timestamps that are a second apart differ by this.
 SAFE_INTEGER_MAX = 2**53 - 1  # JavaScript rounds larger numbers.
 LINE_SEPARATORS = "\x85\u2028\u2029"  # JSON allows these in strings, but some HTTP libraries end a line at them.
 
 encode = msgspec.json.Encoder().encode
+_minify = msgspec.json.format
+_decode_flat = msgspec.msgpack.Decoder(dict[str, str | int | bool | None]).decode
+
+
+class _EventFields(msgspec.Struct, gc=False):
+    """The fields of an event's JSON, in order. msgspec writes bytes as base64, and leaves out what is `UNSET`."""
+
+    stream: str
+    version: int
+    type: str
+    data: Raw | UnsetType
+    data_base64: bytes | UnsetType
+    id: str
+    metadata: dict[str, Any]
+    time: str
+    timestamp: str
+    position: int
+    partition: int
+    metadata_base64: bytes | UnsetType = UNSET
+    erased: bool | UnsetType = UNSET
+    is_tombstone: bool | UnsetType = UNSET
 
 
 def event_json(event: Event, *, base64: bool) -> bytes:
     """Return an event as a JSON object. `base64`: give the exact bytes of its data even if they are JSON."""
     stream, version, kind, data, timestamp, position, partition, packed_id, packed_metadata = event
-    digits = packed_id.hex().encode()
-    return (
-        b'{"stream":%b,"version":%d,"type":%b,%b,"id":"%b-%b-%b-%b-%b",%b%b,"timestamp":"%d","position":%d,'
-        b'"partition":%d%b}'
-    ) % (
-        name_text(stream), version, name_text(kind), _data_field(data, base64=base64),
-        digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:],
-        b'"metadata":{}' if packed_metadata is None else _metadata_fields(event, packed_metadata),
-        time_field(timestamp), timestamp, position, partition,
-        b',"is_tombstone":true' if kind in TOMBSTONE_TYPES else b"",
+    text = UNSET if base64 else _json_data(data)
+    digits = packed_id.hex("-", 2)  # A UUID has only the second to fifth of these dashes.
+    microseconds = str(timestamp >> COUNTER_BITS)[-6:].zfill(6)
+    fields = _EventFields(
+        stream, version, kind, text, data if text is UNSET else UNSET,
+        f"{digits[:4]}{digits[5:29]}{digits[30:34]}{digits[35:]}", {},
+        f"{_second_text(timestamp // SECOND)}.{microseconds}Z", str(timestamp), position, partition,
     )  # fmt: skip
+    if packed_metadata is not None:
+        if (metadata := _json_metadata(packed_metadata)) is None:
+            fields.metadata_base64 = packed_metadata  # Nodes store any msgpack, also what JSON cannot hold.
+        else:
+            fields.metadata, fields.erased = metadata, event.erased or UNSET
+    if kind in TOMBSTONE_TYPES:
+        fields.is_tombstone = True
+    return encode(fields)
 
 
-def _data_field(data: bytes, *, base64: bool) -> bytes:
-    if not base64:
-        try:
-            data.decode()  # msgspec does not check that the strings which it copies are UTF-8.
-            return b'"data":' + msgspec.json.format(data, indent=-1)
-        except (ValueError, RecursionError):
-            pass
-    return b'"data_base64":"%b"' % b64encode(data)
+def _json_data(data: bytes) -> Raw | UnsetType:
+    try:
+        data.decode()  # msgspec does not check that the strings which it copies are UTF-8.
+        return Raw(_minify(data, indent=-1))
+    except (ValueError, RecursionError):
+        return UNSET
 
 
-def _metadata_fields(event: Event, packed: bytes) -> bytes:
-    metadata = json_metadata(packed)
-    if metadata is None:  # Nodes store any msgpack, although this client sends only what JSON can hold.
-        return b'"metadata":{},"metadata_base64":"%b"' % b64encode(packed)
-    return b'"metadata":' + encode(metadata) + (b',"erased":true' if event.erased else b"")
+def _json_metadata(packed: bytes) -> dict[str, Any] | None:
+    """Return what `json_metadata` does, but faster for the usual small and flat map."""
+    try:
+        flat = _decode_flat(packed)
+    except ValueError:
+        return json_metadata(packed)
+    return flat if packed[0] == SMALL_MAP + len(flat) else json_metadata(packed)  # A repeated key shortens the map.
+
+
+@lru_cache(1024)
+def _second_text(seconds: int) -> str:
+    return time_of(seconds * SECOND).strftime("%Y-%m-%dT%H:%M:%S")
 
 
 def on_one_line(text: bytes) -> bytes:

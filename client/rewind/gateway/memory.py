@@ -49,12 +49,8 @@ class Buffered:
         if batch.watermark is None:
             self.unanswered.discard(partition)
         if batch.rows.count:
-            batches = self._batches.setdefault(partition, deque())
-            if batches and batches[-1][0] >= batch.through:  # The client has dropped old copies, and reads them again.
-                batches.clear()
-                self._resize(partition, -self._sizes[partition])
             size = batch.size + batch.rows.count * EVENT_BYTES
-            batches.append((batch.through, size))
+            self._batches.setdefault(partition, deque()).append((batch.through, size))
             self._resize(partition, size)
 
     def release(self, positions: Mapping[int, int]) -> None:
@@ -198,11 +194,12 @@ class Memory:
         return self._fits(size)
 
     def _shed(self, now_s: float) -> None:
-        """Suspend all subscribers but the oldest that holds events, so that one always makes progress.
+        """Suspend all subscribers but the oldest of the large ones, so that one of those always makes progress.
 
         That includes the idle ones, because the nodes may be about to send them the same large append.
         """
-        kept = next((each for each in self._admitted if each.buffered_bytes), None)
+        mean = sum(each.buffered_bytes for each in self._admitted) // max(1, len(self._admitted))
+        kept = next((each for each in self._admitted if each.buffered_bytes >= mean), None)
         for each in [each for each in self._admitted if each is not kept]:
             self._suspend(each)
         if kept is not None and kept.buffered_bytes > self._limit_bytes:

@@ -31,6 +31,10 @@ def parse_version(name: str, text: str) -> int | None:
     return int(text)
 
 
+def _plus_advice(time: str) -> str:
+    return "; in a URL, + means a space, so write an offset's sign as %2B" if " " in time else ""
+
+
 class Query:
     """The parameters of a request, of which only the `known` ones are allowed. All methods raise `InvalidArgument`."""
 
@@ -82,7 +86,7 @@ class Query:
         try:
             return parse_after(self.text("after", "start"))
         except InvalidArgument as error:
-            raise InvalidArgument(f"after {error}") from None
+            raise InvalidArgument(f"after {error}{_plus_advice(self.text('after'))}") from None
 
     def until(self) -> datetime | int | None:
         """Return the time or the timestamp at which a read of a context ends."""
@@ -96,4 +100,5 @@ class Query:
         except InvalidArgument:
             raise InvalidArgument(
                 f"until {shown(given)} is neither a time like 2025-03-01T12:00:00Z nor the timestamp of an event"
+                f"{_plus_advice(given)}"
             ) from None

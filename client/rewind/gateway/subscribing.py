@@ -21,7 +21,7 @@ from starlette.types import Receive, Send
 from rewind.aio.store import AsyncStore
 from rewind.aio.subscription import AsyncSubscription, SubscriptionControl
 from rewind.core.feed import Batch
-from rewind.errors import InvalidArgument, Overloaded, RewindError, Unavailable
+from rewind.errors import InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.connections import connection_of
 from rewind.gateway.limits import MB, Limits, Quota
 from rewind.gateway.memory import STALL_S, Account, Memory
@@ -47,6 +47,7 @@ class _ContextCursor:
 
     def __init__(self, store: AsyncStore, query: Query, last_id: str) -> None:
         self.checkpoint = last_id
+        self.token = ""
         self._after = last_id or query.after()
         self._subscribe = partial(
             store.subscribe,
@@ -64,13 +65,17 @@ class _ContextCursor:
 
 
 class _StreamCursor:
-    """A subscriber's place in one stream. Its checkpoint is a version."""
+    """A subscriber's place in one stream. Its checkpoint is a version.
+
+    Retention can restart versions. So from the first event on, it resumes by `token`, the client's own checkpoint.
+    """
 
     def __init__(self, store: AsyncStore, query: Query, last_id: str) -> None:
         if query.types() or query.optional("prefix"):
             raise InvalidArgument("stream gives all events of one stream; leave type and prefix out")
         query.flag("ordered")  # A stream is in order anyway.
         self.checkpoint = last_id or query.text("after", "0")
+        self.token = self.checkpoint if "/" in self.checkpoint else ""
         self._parameter = "Last-Event-ID" if last_id else "after"
         self._store = store
         self._stream = query.text("stream")
@@ -79,10 +84,12 @@ class _StreamCursor:
     async def subscribe(self) -> AsyncSubscription:
         if self.checkpoint == "now":
             self.checkpoint = str(await self._store.version(self._stream))
-        after = parse_version(self._parameter, self.checkpoint)
+        after = self.token or parse_version(self._parameter, self.checkpoint)
         return await self._store.subscribe_stream(self._stream, after, skip_expired=self._skip_expired)
 
-    def advance(self, _: str, page: Page | None) -> None:
+    def advance(self, checkpoint: str, page: Page | None) -> None:
+        if page is not None or self.token:
+            self.token = checkpoint
         if page is not None:
             self.checkpoint = str(page.last_version)
 
@@ -201,7 +208,10 @@ class _Subscriber:
 
     async def _send_page(self, page: Page) -> None:
         checkpoint = self._cursor.checkpoint
-        page.finish(b"id: %b\ndata: " % checkpoint.encode(), b"\n\n", checkpoint=checkpoint, caught_up=self._caught_up)
+        token = {"token": self._cursor.token} if self._cursor.token else {}
+        page.finish(
+            b"id: %b\ndata: " % checkpoint.encode(), b"\n\n", checkpoint=checkpoint, **token, caught_up=self._caught_up
+        )
         self._is_writing = True
         await self._shared.sender.send(page, self._connection, self._send, self._on_piece)
         self._is_writing = False
@@ -257,12 +267,9 @@ class _Subscriber:
         if first := await subscription.poll(1, wait_s):
             page = self._new_page()
             page.add(first[0])
-            # Add the events that are already buffered: a timeout of 0 interrupts only a call that has to wait.
-            # An error can be ignored here, because the next poll raises it again.
-            with suppress(TimeoutError, RewindError, StopAsyncIteration):
-                async with asyncio.timeout(0):
-                    while page.size < self._limits.message_bytes:
-                        page.add(await anext(subscription))
+            buffered, size_max = SubscriptionControl(subscription).buffered(), self._limits.message_bytes
+            while page.size < size_max and (event := next(buffered, None)) is not None:
+                page.add(event)
         checkpoint = subscription.checkpoint
         self._cursor.advance(checkpoint, page)
         self._caught_up |= subscription.caught_up

@@ -73,7 +73,9 @@ def test_tls_is_served_with_the_certificate_that_is_in_the_files_now(memory, sta
         Caller(url, trust=first).get("/livez")
     with pytest.raises(ConnectionError):
         Caller(url).get("/livez")
-    assert (gateway.terminate(), "Traceback" in gateway.log) == (0, False)
+    with Caller(url, trust=renewed).subscribe() as subscription:  # Its TLS transport is closed before its socket.
+        subscription.page()
+        assert (gateway.terminate(), "Traceback" in gateway.log) == (0, False)
 
 
 def test_sigterm_ends_subscriptions_and_answers_the_request_in_progress(memory, context, store, start):

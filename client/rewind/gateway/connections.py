@@ -86,6 +86,11 @@ class Connection(H11Protocol):
         """Whether it waits for a request, or only discards the body of one that was refused."""
         return not self.is_busy or (self.cycle.response_started and self.is_receiving_body)
 
+    @property
+    def has_unsent_bytes(self) -> bool:
+        """Whether the kernel has yet to take something that was written."""
+        return self._tcp.get_write_buffer_size() > 0
+
     async def drain(self) -> bool:
         """Wait until the kernel has taken all that was written, and return whether the connection is still open."""
         if self.flow.write_paused:
@@ -96,19 +101,22 @@ class Connection(H11Protocol):
 
     def break_off(self) -> None:
         """Close after what was written, without completing the response."""
-        self.cycle.disconnected = True
-        self.transport.close()
+        if self.scope["http_version"] == "1.0":  # nginx speaks this by default.
+            self.reset()
+        elif not self.cycle.disconnected:
+            self.cycle.disconnected = True
+            self.transport.close()
 
     def reset(self) -> None:
         """Close at once. A response in progress ends with a TCP reset, because in HTTP/1.0 a close completes it."""
         if self.is_busy:
             self.cycle.disconnected = True
             self._set_option(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-        self.transport.abort()
+        self._tcp.abort()
 
     def _set_option(self, level: int, option: int, value: int | bytes) -> None:
         with suppress(OSError):  # The socket is closed already, or the system lacks the option.
-            self._socket.setsockopt(level, option, value)
+            self._tcp.get_extra_info("socket").setsockopt(level, option, value)
 
     @property
     def _pipelined_bytes(self) -> int:
@@ -117,7 +125,9 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
         """Start the timeout for the first request."""
         super().connection_made(transport)
-        self._socket = transport.get_extra_info("socket")
+        # A TLS transport that was closed cannot be aborted or asked for its buffer, although its socket may live on.
+        tls = getattr(transport, "_ssl_protocol", None)
+        self._tcp: asyncio.Transport = getattr(tls, "_transport", transport)
         transport.set_write_buffer_limits(high=1, low=0)
         if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
             self._set_option(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
@@ -197,10 +207,10 @@ class Connection(H11Protocol):
 
     def shutdown(self) -> None:
         """Close after the response in progress."""
-        if self.is_dispensable:
-            self.transport.close()
-        else:
+        if not self.is_dispensable:
             super().shutdown()
+        elif not self.transport.is_closing():
+            self.transport.close()
 
 
 def connection_of(scope: Scope) -> Connection:

@@ -110,7 +110,7 @@ class Gateway:
             return False
         stalest = min(waiting, key=lambda each: each.phase_began_s)
         self._connections.discard(stalest)
-        stalest.transport.abort()
+        stalest.reset()
         return True
 
     async def _set_up(self, accepted: socket.socket) -> None:
@@ -139,13 +139,13 @@ class Gateway:
         await self._stores.close()
         await self._wait_for_responses(LAST_ANSWERS_S)
         for connection in list(self._connections):
-            connection.transport.abort()
+            connection.reset()
         await asyncio.sleep(0)  # Transports close their sockets in the loop's next iteration.
 
     async def _wait_for_responses(self, timeout_s: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._state.tasks or any(each.transport.get_write_buffer_size() for each in self._connections):  # noqa: ASYNC110 - Transports do not signal that they have drained.
+                while self._state.tasks or any(each.has_unsent_bytes for each in self._connections):  # noqa: ASYNC110 - Transports do not signal that they have drained.
                     await asyncio.sleep(ACCEPT_RETRY_S)
 
 

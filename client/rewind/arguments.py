@@ -31,6 +31,7 @@ Consistency = Literal["linearizable", "any"]
 
 TIMEOUT_MAX_S = 3600.0  # nodes accept no later deadline
 RETRY_AFTER_S = 1.0  # the default delay of `nack`
+ACK_INTERVAL_MAX_S = 2  # An acknowledgement must reach the cluster well before its member's claim could time out.
 RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
 # An iterable may be endless, so only this many items are read. That is far above any argument's limit.
 ITEMS_MAX = 1 << 16
@@ -193,6 +194,15 @@ def check_max_attempts(max_attempts: object) -> int:
     if type(max_attempts) is not int or not 1 <= max_attempts <= ATTEMPTS_MAX:
         raise InvalidArgument(f"max_attempts {shown(max_attempts)} is not a number from 1 to {ATTEMPTS_MAX}")
     return max_attempts
+
+
+def check_ack_interval(interval: object) -> int:
+    """Convert a group member's `ack_interval` from seconds to microseconds."""
+    if isinstance(interval, bool) or not isinstance(interval, int | float) or not 0 <= interval <= ACK_INTERVAL_MAX_S:
+        raise InvalidArgument(
+            f"ack_interval {shown(interval)} is not a number of seconds from 0 to {ACK_INTERVAL_MAX_S}"
+        )
+    return round(interval * 1_000_000)
 
 
 def check_retry_after(retry_after: object) -> int:

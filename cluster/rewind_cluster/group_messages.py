@@ -57,6 +57,7 @@ COORDINATED_MAX = 1000  # groups with members at one coordinator
 LISTED_MAX = 500  # parked events in one answer
 
 GROUP_HEARTBEAT_US = 1_000_000  # a member sends `AttendGroup` and `SettleGroup` at least this often
+SETTLE_TICK_US = 15_000  # reports that reach a node within one tick share an entry in each partition, and one sync
 GROUP_LEASE_US = 5_000_000  # a claim whose member was silent for so long may be taken over; five heartbeats
 MEMBER_EXPIRY_US = 5_000_000  # a coordinator drops a member that sent no heartbeat for this long
 COORDINATOR_GRACE_US = 3_000_000  # a new coordinator waits this long for all members before rebalancing
@@ -154,7 +155,8 @@ class SettleGroup:
     waiting], …]` that failed `count` times; `waiting`: not delivered until its delay is over. `parks`: `[[position,
     attempts, reason], …]`; parking settles. `replayed`: parked positions whose replay was acknowledged. `release`: this
     is the last report, and it releases the claim. `waits`: as `Waits`, once a reply has shown that the cluster has the
-    feature level for it.
+    feature level for it. `may_wait`: no delivery waits for the reply, so the leader may hold the report until its
+    monotonic clock reaches a multiple of `SETTLE_TICK_US`.
     """
 
     request: int
@@ -169,6 +171,7 @@ class SettleGroup:
     release: bool
     deadline_us: int
     waits: list[Any] | None = None
+    may_wait: bool = False
 
 
 @message(CLIENT_CODEC, 65)
@@ -481,6 +484,8 @@ def unpack_ranges(pairs: Sequence[Any]) -> list[tuple[int, int]]:
 
 def unpack_numbers(numbers: Sequence[Any]) -> list[int]:
     """Return a list of numbers, none below 0 and none twice, ascending; else raise `ProtocolError`."""
+    if not numbers:
+        return []
     if not all(type(number) is int and 0 <= number <= UINT_MAX for number in numbers):
         raise ProtocolError("a list of numbers holds something else")
     if any(before >= after for before, after in pairwise(numbers)):

@@ -64,6 +64,11 @@ class EventsAre:
     shows how far the filter has scanned. `position` is the context's newest at this replica, which may lag the leader.
     `last_timestamp` and `deleted` are as in `AllIs`. `expired` is the low watermark if the range had expired before the
     node read it, and otherwise 0.
+
+    `current_us` is the time on the node's monotonic clock as of which the replica has applied all that was committed,
+    or 0 if it knows none. Nodes before 0.4.0 send neither that nor the following fields. `deletions` is a number that
+    changes whenever events of the context in this partition are erased, deleted or expire. `crowded` asks the client to
+    choose among all replicas, because this leader spends most of its pushes on this partition.
     """
 
     subscription: int
@@ -74,11 +79,18 @@ class EventsAre:
     last_timestamp: int = 0
     expired: int = 0
     deleted: int = 0
+    current_us: int | None = None
+    deletions: int = 0
+    crowded: bool = False
 
 
 @message(CLIENT_CODEC, 26)
 class Consumed:
-    """An acknowledgement up to `through`, for flow control. A client MUST send it before it waits for more events."""
+    """An acknowledgement up to `through`, for flow control.
+
+    A client MUST send it before it waits for more events, unless the last `EventsAre` had `current_us` and reached the
+    replica's newest position. Such a node sends a heartbeat as soon as it lacks credit for a newer event.
+    """
 
     subscription: int
     through: int

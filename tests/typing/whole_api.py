@@ -297,7 +297,7 @@ async def sharing_async(store: AsyncStore) -> None:
             if not delivery.park("why"):
                 return
     await group.close(timeout=1)
-    assert_type(await store.group("mailer"), AsyncGroup)
+    assert_type(await store.group("mailer", ack_interval=1), AsyncGroup)
     assert_type(await group.poll(max_events=10, timeout=0), list[AsyncDelivery])
 
 

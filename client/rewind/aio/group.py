@@ -19,6 +19,7 @@ from typing import Any, Self
 
 from rewind.aio.subscription import EVENTS_IN_A_ROW
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
+from rewind.core.copies.rereader import REREAD_WAIT_US
 from rewind.core.groups.claim import HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.groups.failures import check_reason
@@ -102,7 +103,7 @@ class AsyncDelivery:
         return f"<AsyncDelivery {self.event.stream!r} {self.event.version} {self.event.type!r}, attempt {self.attempt}>"
 
     def ack(self) -> Verdict:
-        """Acknowledge the event. The acknowledgement is sent to the cluster within a tenth of a second."""
+        """Acknowledge the event. The acknowledgement reaches the cluster within the member's `ack_interval`."""
         return self._verdict(self._deliveries.ack(self._held, self.attempt))
 
     def nack(self, retry_after: float = RETRY_AFTER_S) -> Verdict:
@@ -255,17 +256,23 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         await asyncio.sleep(0)  # A loop of polls that never wait must not starve other tasks.
         if not self._joined:
             await self._begin()
+        batch = await self._take_batch(max_events, wait_us, only_rereading=False)
+        batch = batch or await self._take_batch(max_events, REREAD_WAIT_US, only_rereading=True)
+        if not batch and self._deliveries.error is not None:
+            raise self._deliveries.error
+        return [self._deliver(held) for held in batch]
+
+    async def _take_batch(self, max_events: int, wait_us: int, *, only_rereading: bool) -> list[HeldEvent]:
+        """Wait for a batch; with `only_rereading`, only as long as outdated events are being read again."""
         with suppress(TimeoutError):
             async with time_limit(wait_us):
                 while not self._deliveries.ended:
                     with self._deliveries.lock:
                         batch = self._deliveries.take_batch(max_events, _this_task())
-                    if batch:
-                        return [self._deliver(held) for held in batch]
+                        if batch or (only_rereading and not self._deliveries.reread_wait_us()):
+                            return batch
                     self._changed.clear()
                     await self._changed.wait()
-        if self._deliveries.error is not None:
-            raise self._deliveries.error
         return []
 
     def _deliver(self, held: HeldEvent) -> AsyncDelivery:

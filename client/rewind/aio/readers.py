@@ -13,8 +13,10 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from rewind.core.copies.read import LeasedRead, StreamPage
 from rewind.core.order.read import OrderedRead
 from rewind.core.reads import ContextRead, StreamList, StreamRead
+from rewind.engine.clock import now_ns
 from rewind.engine.loop import LoopEngine
 from rewind.engine.old_tokens import OldTokens
 from rewind.events import Event
@@ -30,7 +32,7 @@ class AsyncEventReader(AsyncIterator[Event]):
         self._old = old
         self._engine = engine
         self._read = read
-        self._events: deque[Event] = deque()
+        self._page = StreamPage(read)
         self._next: AsyncReply | None = None
         if not old:
             self._prefetch()
@@ -46,7 +48,11 @@ class AsyncEventReader(AsyncIterator[Event]):
         self._next = None if request is None else self._engine.prefetch(request)
 
     async def __anext__(self) -> Event:
-        while not self._events:
+        page, called_ns = self._page, now_ns()
+        if page.events and called_ns >= page.until_ns:
+            page.put_back()
+            self._next = None
+        while not page.events:
             if self._old:
                 self._old.verify(await self._engine.execute_all(self._old.requests()))
             if self._next is None:
@@ -55,12 +61,13 @@ class AsyncEventReader(AsyncIterator[Event]):
                 raise StopAsyncIteration
             self._engine.check_loop()
             try:
-                self._events.extend(self._read.accept(await reply.result()))
+                await reply.result()
+                page.accept(reply.request, called_ns, now_ns())
             finally:
                 if reply.done:  # otherwise the caller was cancelled, and its next call gets this chunk
                     self._next = None
             self._prefetch()
-        return self._events.popleft()
+        return page.events.popleft()
 
 
 class AsyncContextReader(AsyncIterator[Event]):
@@ -70,6 +77,7 @@ class AsyncContextReader(AsyncIterator[Event]):
         self._old = old
         self._engine = engine
         self._read = read
+        self._leased = LeasedRead(read, now_ns)
         self._replies: deque[tuple[int, AsyncReply]] = deque()
         if not old:
             self._prefetch()
@@ -78,7 +86,7 @@ class AsyncContextReader(AsyncIterator[Event]):
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
         self._old.check_verified()
-        return self._read.checkpoint
+        return self._leased.checkpoint
 
     def _prefetch(self) -> None:
         while (next_request := self._read.next_request()) is not None:
@@ -90,11 +98,15 @@ class AsyncContextReader(AsyncIterator[Event]):
                 raise
 
     async def __anext__(self) -> Event:
-        while (event := self._read.pop()) is None:
+        while (event := self._leased.pop()) is None:
+            if (request := self._leased.reread_request()) is not None:
+                await self._engine.execute_all([(request.partition, request)])
+                self._leased.accept_reread(request)
+                continue
             if self._old:
                 self._old.verify(await self._engine.execute_all(self._old.requests()))
             self._prefetch()
-            if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
+            if self._leased.is_full() or not self._replies:
                 raise StopAsyncIteration
             self._engine.check_loop()
             await self._accept_next()
@@ -104,7 +116,8 @@ class AsyncContextReader(AsyncIterator[Event]):
     async def _accept_next(self) -> None:
         partition, reply = self._replies[0]
         try:
-            self._read.accept(partition, await reply.result())
+            await reply.result()
+            self._leased.accept(partition, reply.request)
         except BaseException:
             if reply.done:  # otherwise the caller was cancelled, and the chunk is still in flight
                 self._replies.popleft()

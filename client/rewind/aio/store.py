@@ -570,6 +570,7 @@ class AsyncStore:
         prefix: str = "",
         timeout: float | None = None,
         skip_expired: bool = False,
+        ack_interval: float = 0.1,
     ) -> AsyncGroup:
         """Return a member of a consumer group: an async iterator over its deliveries, without end.
 
@@ -588,7 +589,7 @@ class AsyncStore:
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
         pending_member = self._calls.group(
-            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
+            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired, ack_interval
         )
         return self._ownership.adopt(AsyncGroup(self._engine, pending_member, self._target.timeout_us, old))
 

@@ -12,9 +12,9 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
+from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import Batch, StartPosition, SubscriptionState
-from rewind.core.order.buffer import make_buffer
-from rewind.core.receive_buffer import BaseBuffer, check_poll
+from rewind.core.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 from rewind.engine.old_tokens import OldTokens
@@ -92,9 +92,7 @@ class AsyncSubscription(AsyncIterator[Event]):
             return
         engine, subscriptions = self._engine, self._engine.core.subscriptions
         state = self._start_position.subscription()
-        # Each consumed batch is reported to the core, which then lets the node send more (flow control).
-        inner = make_buffer(state, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch)))
-        state.consumer = buffer = _AsyncBuffer(inner)
+        state.consumer = buffer = _AsyncBuffer(LeasedBuffer(state, subscriptions, engine.run_in_core, now_us))
         engine.register_consumer(buffer, partial(subscriptions.add, state))
         if state.error is not None:  # the store has too many subscriptions
             raise state.error
@@ -180,7 +178,7 @@ class SubscriptionControl:
 class _AsyncBuffer:
     """A receive buffer that tasks can wait on: the engine fills it, and tasks empty it."""
 
-    def __init__(self, inner: BaseBuffer) -> None:
+    def __init__(self, inner: LeasedBuffer) -> None:
         self.inner = inner
         # This weak reference's callback unsubscribes. `weakref.finalize` would keep the whole store alive.
         self.finalizer: weakref.ref[AsyncSubscription] | None = None
@@ -205,6 +203,10 @@ class _AsyncBuffer:
         while not self.inner.ended:
             if events := self.inner.poll(max_events):
                 return events
+            if reread_us := self.inner.reread_wait_us(now_us()):
+                await self._wait(reread_us)
+                left_us = min(left_us, deadline_us - now_us())
+                continue
             held_us = self.inner.wait_us(now_us())  # `Subscription.caught_up` says why an event is held back.
             if left_us <= 0:
                 break

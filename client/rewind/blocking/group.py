@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
+from rewind.core.copies.rereader import REREAD_WAIT_US
 from rewind.core.groups.claim import HeldEvent
 from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.groups.failures import check_reason
@@ -43,7 +44,7 @@ class Delivery:
         return f"<Delivery {self.event.stream!r} {self.event.version} {self.event.type!r}, attempt {self.attempt}>"
 
     def ack(self) -> bool:
-        """Acknowledge the event. The acknowledgement is sent to the cluster within a tenth of a second."""
+        """Acknowledge the event. The acknowledgement reaches the cluster within the member's `ack_interval`."""
         return self._deliveries.ack(self._held, self.attempt)
 
     def nack(self, retry_after: float = RETRY_AFTER_S) -> bool:
@@ -88,10 +89,11 @@ class Group(Iterator[Delivery]):
         self._engine = engine
         self._spec = spec
         self._timeout_us = timeout_us
-        self._changed = changed = threading.Condition()
+        self._lock = threading.RLock()  # Taking it directly is much faster than through the condition.
+        self._changed = changed = threading.Condition(self._lock)
         # `engine.is_current` means that this is the I/O thread, which must never wait for itself.
         self._deliveries = Deliveries(
-            changed,
+            self._lock,
             now_us,
             changed.notify_all,
             engine.run_in_core,
@@ -124,7 +126,7 @@ class Group(Iterator[Delivery]):
     def __next__(self) -> Delivery:
         self._engine.check_process()
         self._engine.check_thread()
-        with self._changed:
+        with self._lock:
             while not self._deliveries.ended:
                 held = self._deliveries.take(threading.get_ident())
                 if held is not None:
@@ -159,7 +161,9 @@ class Group(Iterator[Delivery]):
                 left_us = deadline_us - now_us()
                 if self._deliveries.error is not None:
                     raise self._deliveries.error
-                if self._deliveries.ended or left_us <= 0 or not self._changed.wait(left_us / 1e6):
+                if reread_us := min(self._deliveries.reread_wait_us(), max(0, left_us + REREAD_WAIT_US)):
+                    self._changed.wait(reread_us / 1e6)
+                elif self._deliveries.ended or left_us <= 0 or not self._changed.wait(left_us / 1e6):
                     break
             return [Delivery(self, self._deliveries, held) for held in batch]
 

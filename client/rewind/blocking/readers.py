@@ -11,8 +11,10 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from rewind.core.copies.read import LeasedRead, StreamPage
 from rewind.core.order.read import OrderedRead
 from rewind.core.reads import ContextRead, StreamList, StreamRead
+from rewind.engine.clock import now_ns
 from rewind.engine.thread import Engine
 from rewind.events import Event
 
@@ -26,7 +28,7 @@ class EventReader(Iterator[Event]):
     def __init__(self, engine: Engine, read: StreamRead) -> None:
         self._engine = engine
         self._read = read
-        self._events: deque[Event] = deque()
+        self._page = StreamPage(read)
         self._next: Reply | None = None
         self._prefetch()
 
@@ -40,18 +42,23 @@ class EventReader(Iterator[Event]):
         self._next = None if request is None else self._engine.prefetch(request)
 
     def __next__(self) -> Event:
-        while not self._events:
+        page, called_ns = self._page, now_ns()
+        if page.events and called_ns >= page.until_ns:
+            page.put_back()
+            self._next = None
+        while not page.events:
             if self._next is None:
                 self._prefetch()
             if (reply := self._next) is None:
                 raise StopIteration
             try:
-                self._events.extend(self._read.accept(self._engine.wait(reply)))
+                self._engine.wait(reply)
+                page.accept(reply.request, called_ns, now_ns())
             finally:
                 if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
                     self._next = None
             self._prefetch()
-        return self._events.popleft()
+        return page.events.popleft()
 
 
 class ContextReader(Iterator[Event]):
@@ -60,13 +67,14 @@ class ContextReader(Iterator[Event]):
     def __init__(self, engine: Engine, read: ContextRead | OrderedRead) -> None:
         self._engine = engine
         self._read = read
+        self._leased = LeasedRead(read, now_ns)
         self._replies: deque[tuple[int, Reply]] = deque()
         self._prefetch()
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
-        return self._read.checkpoint
+        return self._leased.checkpoint
 
     def _prefetch(self) -> None:
         while (next_request := self._read.next_request()) is not None:
@@ -82,24 +90,29 @@ class ContextReader(Iterator[Event]):
 
         After an error, resume with a new loop or with `next`.
         """
-        yield from self._read.rest()
+        yield from self._leased.rest()
         while self._receive_next():
-            yield from self._read.rest()
+            yield from self._leased.rest()
 
     def __next__(self) -> Event:
-        while (event := self._read.pop()) is None:
+        while (event := self._leased.pop()) is None:
             if not self._receive_next():
                 raise StopIteration
         return event
 
     def _receive_next(self) -> bool:
         """Receive the next chunk; return False at the end."""
+        if (request := self._leased.reread_request()) is not None:
+            self._engine.execute(request)
+            self._leased.accept_reread(request)
+            return True
         self._prefetch()
-        if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
+        if self._leased.is_full() or not self._replies:
             return False
         partition, reply = self._replies[0]
         try:
-            self._read.accept(partition, self._engine.wait(reply))
+            self._engine.wait(reply)
+            self._leased.accept(partition, reply.request)
         except BaseException:
             if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
                 self._replies.popleft()

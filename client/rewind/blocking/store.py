@@ -515,9 +515,9 @@ class Store:
 
         `after`: None for the start; `NOW` for events appended after this returns; or a checkpoint from a subscription
         or `read_all`. `types` and `prefix` are those of `read_all`; checkpoints advance past filtered events.
-        `from_leaders`: each partition's leader sends events as it acknowledges them. Otherwise any replica sends them,
-        some milliseconds later, and subscribers put no load on the leaders. `timeout`: seconds to find the start
-        position; the iteration has no timeout.
+        `from_leaders`: only leaders send the events, as they acknowledge them. Otherwise past events, and live ones
+        where that spreads the load better, come from any replica, some milliseconds later. `timeout`: seconds to find
+        the start position; the iteration has no timeout.
 
         `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
         `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
@@ -606,6 +606,7 @@ class Store:
         prefix: str = "",
         timeout: float | None = None,
         skip_expired: bool = False,
+        ack_interval: float = 0.1,
     ) -> Group:
         """Become a member of a consumer group and return an iterator over its deliveries, without end.
 
@@ -614,6 +615,8 @@ class Store:
         that fails `max_attempts` times is parked (dead-lettered), and its stream continues. The cluster stores the
         group's state. `after`: where a new group starts, as in `subscribe`. `types` and `prefix`, as in `read_all`,
         should be the same for all members. `timeout`: seconds to find the start position; the iteration has no timeout.
+        `ack_interval`: seconds, up to 2, within which an acknowledgement reaches the cluster. A longer one costs the
+        writers less, but more events are redelivered after a crash.
 
         Raises `InvalidArgument` (also for a checkpoint beyond the newest event) or `DeadlineExceeded`. If events expire
         before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
@@ -628,7 +631,7 @@ class Store:
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
         pending_member = self._calls.group(
-            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired
+            name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout, skip_expired, ack_interval
         )
         self._verify(old)
         for partition, newest in self._engine.execute_all(pending_member.start_position.requests()):

@@ -7,9 +7,9 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import Batch, SubscriptionState
-from rewind.core.order.buffer import make_buffer
-from rewind.core.receive_buffer import BaseBuffer, check_poll
+from rewind.core.receive_buffer import check_poll
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -29,9 +29,7 @@ class Subscription(Iterator[Event]):
         self._engine = engine
         self._timeout_us = timeout_us
         subscriptions = engine.core.subscriptions
-        # Each consumed batch is reported to the core, which then lets the node send more (flow control).
-        inner = make_buffer(state, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch)))
-        self._buffer = _BlockingBuffer(inner)
+        self._buffer = _BlockingBuffer(LeasedBuffer(state, subscriptions, engine.run_in_core, now_us))
         state.consumer = self._buffer
         engine.register_consumer(self._buffer, partial(subscriptions.add, state))
         # Unsubscribe on garbage collection too, because a caller that leaves its loop with `break` may never close it.
@@ -107,7 +105,7 @@ class Subscription(Iterator[Event]):
 class _BlockingBuffer:
     """A receive buffer behind a lock: the I/O thread fills it, and other threads empty it."""
 
-    def __init__(self, inner: BaseBuffer) -> None:
+    def __init__(self, inner: LeasedBuffer) -> None:
         self._inner = inner
         self._changed = threading.Condition()
 
@@ -141,6 +139,10 @@ class _BlockingBuffer:
             while not inner.ended:
                 if events := inner.poll(max_events):
                     return events
+                if reread_us := inner.reread_wait_us(now_us()):
+                    self._changed.wait(reread_us / 1e6)
+                    left_us = min(left_us, deadline_us - now_us())
+                    continue
                 held_us = inner.wait_us(now_us())  # how long an event is still held back, see `caught_up`
                 if left_us <= 0:
                     break

@@ -71,6 +71,9 @@ class Connection:
         self.requests: dict[int, Request] = {}
         self._next_request = 1
         self._clock_offset_us = 0  # the node's monotonic clock minus ours
+        self._highest_offset_us = (
+            0  # the same by the fastest recent message, which a pause of this program cannot lower
+        )
         self._received_us = 0
         self.waiting_since_us = 0  # when the oldest unanswered message was sent; 0 if there is none
         self.progress_us = 0  # when a partial message last made progress while an answer was pending
@@ -115,6 +118,10 @@ class Connection:
         """Convert `time_us` from our clock to the node's, erring on the early side."""
         return min(UINT_MAX, max(0, time_us + self._clock_offset_us))
 
+    def local_time_us(self, node_time_us: int) -> int:
+        """Convert a time from the node's clock to ours."""
+        return node_time_us - self._highest_offset_us
+
     def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str, file: bytes | None) -> None:
         """Send the `Hello` that must come first.
 
@@ -136,7 +143,7 @@ class Connection:
         self.name = welcome.name
         self.level = welcome.level
         # The node read its clock before the message travelled, so the offset is too small rather than too large.
-        self._clock_offset_us = welcome.time_us - now_us
+        self._clock_offset_us = self._highest_offset_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
         self._pings_unanswered = 0
         self.next_ping_us = now_us + self._ping_interval_us
@@ -164,6 +171,8 @@ class Connection:
     def ponged(self, pong: Pong, now_us: int) -> None:
         """Update the offset of the node's clock."""
         self._clock_offset_us = pong.time_us - now_us
+        drift_us = self._ping_interval_us // 20  # This is far more than two clocks drift apart between two pings.
+        self._highest_offset_us = max(self._clock_offset_us, self._highest_offset_us - drift_us)
 
     def ping(self, now_us: int, clock: int) -> bool:
         """Ping the node, or return False if too many pings in a row have had no answer."""

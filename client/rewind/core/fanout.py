@@ -23,8 +23,9 @@ from itertools import dropwhile
 from operator import attrgetter
 from typing import Any, Protocol
 
+from rewind.core.copies.rereader import CopyLease
 from rewind.core.expiry import check_overtaken, stream_forgotten
-from rewind.core.feed import MESSAGE_BYTES, Batch, SubscriptionState
+from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, SubscriptionState
 from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
 from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, get_position, read_chunk, read_range
 from rewind.core.requests import Request
@@ -33,6 +34,7 @@ from rewind.core.rows import EventList, Filter, Rows
 from rewind.errors import DeadlineExceeded, EventsDeleted, ProtocolError, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
+from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 
 # A store's followers share this budget. Up to 128 of them get windows as large as those of dedicated feeds.
 WINDOWS_BYTES = 32 * 1024 * 1024
@@ -118,6 +120,7 @@ class Follower:
         "head",
         "is_busy",
         "is_first",
+        "lease",
         "partition",
         "reads_by_position",
         "shared",
@@ -141,6 +144,7 @@ class Follower:
         self.buffered_bytes = 0  # delivered, but not consumed yet
         self.is_busy = False  # the follower is attached, or waits for something other than its consumer
         self.is_first = True  # nothing was delivered yet
+        self.lease = NO_LEASE  # the lease of the events that it is about to get
 
     def keys(self) -> list[Key]:
         """Return its keys in the index. No event matches two of them."""
@@ -251,7 +255,8 @@ class SharedFeed:
         self._host = host
         self._index = Index()
         self._through = self._oldest = 0
-        self._history: deque[tuple[list[Event], int, int]] = deque()  # each range's events, end position and size
+        self._lease = NO_LEASE  # the lease of the newest range
+        self._history: deque[tuple[list[Event], int, int, CopyLease]] = deque()  # events, end position, size, lease
         self._history_bytes = 0
         self._history_bytes_max = HISTORY_BYTES
         self._ready: list[Follower] = []  # followers that can take their next step
@@ -285,7 +290,9 @@ class SharedFeed:
         if self._through < min(expired, batch.through):
             self._skip_expired(batch.through)
         events = list(batch.rows.events())
+        self._lease = batch.lease
         for follower, (found, size) in self._index.match(events).items():
+            follower.lease = batch.lease
             if follower.buffered_bytes >= self._fanout.window(follower):
                 self._detach(follower)
             elif found[0].position > follower.through and found[0].version > follower.version:
@@ -320,10 +327,10 @@ class SharedFeed:
         """Do nothing: the followers' subscriptions have been ended with the feed."""
 
     def _remember(self, events: list[Event], size: int) -> None:
-        self._history.append((events, self._through, size))
+        self._history.append((events, self._through, size, self._lease))
         self._history_bytes += size
         while self._history_bytes > self._history_bytes_max:
-            _, self._oldest, dropped = self._history.popleft()
+            _, self._oldest, dropped, _ = self._history.popleft()
             self._history_bytes -= dropped
 
     def _detach(self, follower: Follower) -> None:
@@ -351,7 +358,8 @@ class SharedFeed:
             follower.budget.used += size
         head = follower.head if follower.is_first else None
         follower.is_first = False
-        self._host.deliver(Batch(follower, rows, follower.through, size, head, self if attached else None))
+        progress = self if attached else None
+        self._host.deliver(Batch(follower, rows, follower.through, size, head, progress, lease=follower.lease))
 
     # ── catching up ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -390,6 +398,7 @@ class SharedFeed:
         is_near = not first.subscription.stream and head - NEAR_EVENTS <= first.through < head
         self._through = self._oldest = self.published = first.through if is_near else head
         self._history_bytes_max = min(HISTORY_BYTES, first.subscription.window)
+        self._lease = CopyLease(now_us + COPY_AGE_MAX_US, head)
         source = self.source
         positions = {source.partition: self._through}
         self.subscription = SubscriptionState(
@@ -404,8 +413,10 @@ class SharedFeed:
         room = self._fanout.window(follower) - follower.buffered_bytes
         found: list[Event] = []
         size = 0
-        for events, through, _ in self._history:
+        for events, through, _, lease in self._history:
             if through > follower.through and (selected := follower.select(events)):
+                if not found:
+                    follower.lease = lease  # The oldest lease ends first.
                 found += selected
                 size += _size(selected)
                 if size >= room and through < self._through:
@@ -442,6 +453,8 @@ class SharedFeed:
             return
         size = min(READ_BYTES_MAX, budget_bytes // 2)
         follower.budget.used += size
+        # A replica that has reached the position of the feed's lease has applied the same deletions.
+        follower.lease, consistency = self._lease, consistency.from_here(self._lease.position)
         accept: Callable[[Any], None]
         if not follower.reads_by_position:
             after = follower.version

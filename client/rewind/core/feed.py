@@ -15,7 +15,8 @@ match the filter or cannot be decoded, and then resubscribes after `through`, th
 
 Credit-based flow control bounds memory: a node sends at most one *window* of bytes beyond what was reported as
 consumed. Resubscribing opens a new window, so a feed does that only when half of the old one is free. It therefore
-holds at most one and a half windows, plus the one row of events by which a node may exceed a window.
+holds at most one and a half windows, plus the one row of events by which a node may exceed a window. A feed that has
+caught up returns credit only for half a window, or when a message shows that the replica has more to send.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,6 +25,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from rewind.core.connection import Connection
+from rewind.core.copies.rereader import CopyLease
 from rewind.core.expiry import check_overtaken
 from rewind.core.request_types import ReadConsistency, get_position, get_version
 from rewind.core.requests import Request
@@ -33,6 +35,7 @@ from rewind.core.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.client_messages import CLIENT_CODEC, VersionIs
+from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.ranges import WINDOW_BYTES_MAX, Consumed, EventsAre, Subscribe, Unsubscribe
 from rewind_cluster.wire import Frame
@@ -41,6 +44,8 @@ from rewind_cluster.wire import Frame
 WINDOWS_BYTES = 4 * 1024 * 1024
 WINDOW_BYTES_MIN = 64 * 1024  # each feed gets at least this much, however many partitions there are
 MESSAGE_BYTES = 512  # the overhead charged per message; nodes charge the same
+LIVE_LAG_EVENTS = 256  # a feed that is at most this far behind follows live events; one message can make up for that
+NO_LEASE = CopyLease(0)
 HEALTHY_AFTER_US = 5_000_000  # a feed that was served for this long counts as healthy; a failing node would not last
 
 
@@ -70,6 +75,8 @@ class Batch:
     next batch arrives, the range is taken to extend to its `published` position.
     `watermark`: if set, the batch carries no events. It gives an ordered subscription two timestamps: its new watermark
     and the cut at its start.
+    `lease`: until when its events may be handed out, see `rewind.core.copies`.
+    `reread`: if set, the batch is no range. It gives the consumer this finished request for events that it reads again.
     """
 
     feed: Producer
@@ -79,6 +86,8 @@ class Batch:
     head: int | None
     progress: FeedProgress | None = None
     watermark: tuple[int, int | None] | None = None
+    lease: CopyLease = NO_LEASE
+    reread: Request | None = None
 
     @property
     def consumer(self) -> "BatchConsumer":
@@ -116,6 +125,7 @@ class SubscriptionState:
         self.origin = origin
         self.event_filter = event_filter
         self.from_leaders = from_leaders
+        self.partition_count = sharing or len(positions)
         self.error: RewindError | None = None
         self.consumer: BatchConsumer | None = None
         self.positions = dict(positions)
@@ -131,7 +141,7 @@ class SubscriptionState:
         self.version = 0  # the version of that stream after which the subscription starts
         self.starts_at_oldest = False  # whether that stream's first events may have expired
         self.starts_at_checkpoint = False  # whether only its position is known, and not that stream's version there
-        self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
+        self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // self.partition_count))
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
         """Return a feed for each partition."""
@@ -166,6 +176,13 @@ class PartitionFeed:
         self.expected: tuple[int, int] | None = None  # the leader's position from the last probe, and the probe's time
         self.was_served = False
         self.refused_us: dict[str, int] = {}  # when each node, by its ID, first refused the feed as overloaded
+        newest = subscription.newest.get(partition)
+        self.is_live = newest is not None and newest - after <= LIVE_LAG_EVENTS
+        self.any_replica_until_us = 0  # until then it does not prefer the leader, which was crowded or has failed it
+        self.needs_credit = True  # the replica may be waiting for credit; the consumer's thread reads this too
+        self._lease = NO_LEASE
+        self._deletions: int | None = None  # the replica's `EventsAre.deletions` during that lease
+        self._keeps_head = False
         self._window = window
         self._buffered_bytes = 0
         self._unreported_bytes = 0  # consumed, but not yet reported to the node
@@ -207,7 +224,7 @@ class PartitionFeed:
         self.behind_us = 0
         self.expected = None
         self._unreported_bytes = 0
-        self._is_first_range = True
+        self._is_first_range, self._keeps_head = self._is_first_range or not self._keeps_head, False
         event_filter = self.subscription.event_filter
         subscribe = Subscribe(
             self.number,
@@ -223,10 +240,15 @@ class PartitionFeed:
     def leave(self) -> None:
         """Leave the replica, and unsubscribe if it is still connected."""
         connection, self.connection = self.connection, None
+        self.needs_credit = True
         if connection is not None:
             self.avoid = connection.node_id
             if connection.ready:
                 connection.send_oneway(CLIENT_CODEC.encode(Unsubscribe(self.number)))
+
+    def left_by_choice(self) -> None:
+        """Record that nothing was wrong with the last replica. The move then does not affect `caught_up`."""
+        self.avoid, self._keeps_head = "", True
 
     def start_probe(self, probe: Request, now_us: int) -> None:
         """Record a request to the leader that checks whether the replica lags."""
@@ -238,7 +260,7 @@ class PartitionFeed:
         self._buffered_bytes -= batch.size
         self._consumed_through = batch.through
         self._unreported_bytes += batch.size
-        if self._unreported_bytes >= self._window // 2 or not self._buffered_bytes:
+        if self._unreported_bytes >= self._window // 2 or (self.needs_credit and not self._buffered_bytes):
             self.report()
 
     def report(self) -> None:
@@ -274,6 +296,12 @@ class PartitionFeed:
         self.received_us = now_us
         self.was_served = True
         self.refused_us.clear()
+        self._renew_lease(message, now_us)
+        self.is_live = message.position - message.through <= LIVE_LAG_EVENTS
+        # A node before 0.4.0 does not say when it lacks credit.
+        self.needs_credit = message.position > message.through or message.current_us is None
+        if self.needs_credit and not self._buffered_bytes:
+            self.report()
         if message.through > self.through:
             self.moved_us = now_us
         elif not self._is_first_range:
@@ -283,7 +311,17 @@ class PartitionFeed:
         self.through = message.through
         self._buffered_bytes += size
         self._is_first_range = False
-        return Batch(self, rows, message.through, size, head)
+        return Batch(self, rows, message.through, size, head, lease=self._lease)
+
+    def _renew_lease(self, message: EventsAre, now_us: int) -> None:
+        """Extend the lease of the events received so far, or begin another if some may have been deleted since."""
+        if message.current_us is None:
+            self._lease = CopyLease(now_us + COPY_AGE_MAX_US, message.position)
+            return
+        if message.deletions != self._deletions:
+            self._lease, self._deletions = CopyLease(0, message.position), message.deletions
+        if message.current_us and self.connection is not None:
+            self._lease.until_us = min(now_us, self.connection.local_time_us(message.current_us)) + COPY_AGE_MAX_US
 
 
 class Now(Enum):

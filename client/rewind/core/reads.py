@@ -20,6 +20,7 @@ import heapq
 from collections import deque
 from collections.abc import Iterator
 
+from rewind.core.copies.rereader import Rereader
 from rewind.core.expiry import check_overtaken, stream_forgotten
 from rewind.core.request_types import (
     ContextRange,
@@ -137,6 +138,13 @@ class StreamRead:
         final_version = self._after + 1 if self._reverse else self._highest
         self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == final_version
         return events
+
+    def put_back(self, first: Event, count: int) -> None:
+        """Have the last `count` events that `accept` returned read again. `first` is the first of them."""
+        self._last_version, self._last_position = first.version + (1 if self._reverse else -1), first.position
+        self._ended = False
+        if self._remaining is not None:
+            self._remaining += count
 
     def _ends_at_missing_events(self, chunk: StreamChunk) -> bool:
         """Handle the chunk of a stream that may lack events: return whether the read ends, or raise `EventsDeleted`.
@@ -327,6 +335,12 @@ class ContextRead:
         if self._reverse:
             return chunk.through <= self._lowest[partition]
         return chunk.through >= self._newest.get(partition, chunk.position)
+
+    def rereader(self) -> Rereader:
+        """Return a reader for the events of this read that have been buffered for too long."""
+        fresh = any(each.fresh for each in self._consistencies.values())
+        where = self._origin, self._filter, self._timeout_us
+        return Rereader(*where, skip_expired=self._skip_expired, reverse=self._reverse, fresh=fresh)
 
     def _describe(self, partition: int) -> str:
         return f"reading partition {partition}"

@@ -1,11 +1,13 @@
 """The subscriptions of a client: choosing a replica for each of their feeds, and failover.
 
-A feed is a subscription's cursor in one partition, see `rewind.core.feed`. It uses a random connected replica of its
-partition, so that reads scale with replicas. A feed that prefers the leader uses another replica only until the leader
-is available. A feed resubscribes after its last delivered position, at another replica if possible, when the connection
-drops, the node ends the feed or becomes unresponsive, or a range is not contiguous. It retries and logs warnings for as
-long as the subscription lives. A subscription fails only on an error that every node would return, or if all replicas
-are at their limit of feeds.
+A feed is a subscription's cursor in one partition, see `rewind.core.feed`. It catches up at a random replica, so that
+reads scale with replicas. For live events it moves to the leader if that spreads the load as well, because a reader at
+a follower makes every append cost more messages and syncs. With `from_leaders` it always prefers the leader.
+
+A feed resubscribes after its last delivered position, at another replica if possible, when the connection drops, the
+node ends the feed or becomes unresponsive, or a range is not contiguous. It retries and logs warnings for as long as
+the subscription lives. A subscription fails only on an error that every node would return, or if all replicas are at
+their limit of feeds.
 
 The first subscriptions of a store have dedicated feeds, which the nodes filter. Further ones share a feed for each
 partition, see `rewind.core.fanout`.
@@ -15,20 +17,21 @@ leader for the newest position, and leaves a replica that does not reach it.
 """
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 
 from rewind.core.connection import UNRESPONSIVE_US, Connection
 from rewind.core.connections import Connections, Work
 from rewind.core.fanout import Fanout, SharedFeed
-from rewind.core.feed import HEALTHY_AFTER_US, Batch, PartitionFeed, SubscriptionState
+from rewind.core.feed import HEALTHY_AFTER_US, Batch, PartitionFeed, Producer, SubscriptionState
 from rewind.core.order.cuts import Cuts
 from rewind.core.order.watermark import Watermark
 from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.routing import Routing
-from rewind.errors import EventsDeleted, Overloaded, RewindError, TooLarge
+from rewind.core.rows import EventList
+from rewind.errors import DeadlineExceeded, EventsDeleted, Overloaded, ProtocolError, RewindError, TooLarge
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
@@ -45,6 +48,11 @@ DEDICATED_FEEDS_MAX = 128
 # This limits the sum over a store's subscriptions. It allows 4,096 of 16 partitions, which take some 70 MB while idle.
 PARTITIONS_MAX = 65_536
 REFUSED_US = 1_000_000  # A new feed that nodes refuse as overloaded waits this long for other replicas to connect.
+ANY_REPLICA_US = (
+    60_000_000  # A feed does not prefer a leader for this long after it was crowded or has failed the feed.
+)
+
+Reread = tuple[Producer, Callable[[], Request]]
 
 logger = logging.getLogger("rewind.client")
 
@@ -71,6 +79,10 @@ class Subscriptions:
         self._unassigned: list[PartitionFeed] = []  # feeds that wait for a replica
         self._assigned: dict[tuple[str, int], PartitionFeed] = {}  # keyed by address and subscription number
         self._probes: dict[Request, PartitionFeed] = {}
+        self._rereads: dict[Request, Reread] = {}
+        self._failed_rereads: list[Reread] = []  # they are repeated at the next check
+        self._consumed: deque[Batch] = deque()  # consumers add to this from their own threads
+        self._leaders: frozenset[str] = frozenset()  # the nodes that lead data partitions
         self._check_us = 0
         self._batches: list[Batch] = []
         self._ended: list[SubscriptionState] = []
@@ -155,6 +167,39 @@ class Subscriptions:
         if (watermark := self._watermarks.get(batch.feed.subscription)) is not None:
             watermark.consumed(batch, now_us)
 
+    def queue_consumed(self, batch: Batch, run_in_core: Callable[[Callable[[int], None]], None]) -> None:
+        """Have the core call `consumed`, but wake it only if something may wait for that. Thread-safe.
+
+        The core sets `needs_credit` before it empties the queue, so either it finds the batch or this finds the flag.
+        """
+        self._consumed.append(batch)
+        feed = batch.feed
+        if type(feed) is not PartitionFeed or feed.needs_credit or feed.subscription.ordered:
+            run_in_core(self._take_consumed)
+
+    def _take_consumed(self, now_us: int) -> None:
+        while self._consumed:
+            self.consumed(self._consumed.popleft(), now_us)
+
+    def reread(self, feed: Producer, make_request: Callable[[], Request], now_us: int) -> None:
+        """Send a request for events that a consumer must read again, and repeat it until the consumer gets them."""
+        if feed.subscription in self.active:
+            request = make_request()
+            self._rereads[request] = feed, make_request
+            self._submit(request, now_us)
+
+    def _reread_answered(self, request: Request) -> None:
+        feed, _ = reread = self._rereads.pop(request)
+        if feed.subscription not in self.active:
+            return
+        if request.error is None:
+            self.deliver(Batch(feed, EventList(feed.partition, [], 0), 0, 0, None, reread=request))
+        elif isinstance(request.error, DeadlineExceeded | ProtocolError):
+            self.warn(f"buffered events cannot be read again, still trying: {request.error}", self._check_us)
+            self._failed_rereads.append(reread)
+        else:
+            self.fail(feed.subscription, request.error)
+
     def end_all(self, error: Callable[[str], RewindError]) -> None:
         """Fail all subscriptions. `error` makes the exception from a description."""
         for subscription in list(self.active):
@@ -186,11 +231,14 @@ class Subscriptions:
     def dispatch(self, now_us: int) -> None:
         """Assign a replica to each feed that has none."""
         self.lacks_replica = False
+        if self._consumed:
+            self._take_consumed(now_us)
         if self._fanout.due:
             self._fanout.dispatch(now_us)
         if not self._unassigned:
             return
         waiting, self._unassigned = self._unassigned, []
+        self._find_leaders()
         too_large: dict[SubscriptionState, str] = {}
         for feed in waiting:
             if feed.not_before_us > now_us or not feed.has_room:
@@ -216,7 +264,7 @@ class Subscriptions:
         replicas = self._routing.replicas.get(feed.partition, ())
         if feed.refused_us and (untried := self._untried(feed)):
             return untried
-        return self._preferred_leader(feed) or self._connections.any_ready(
+        return self._preferred_leader(feed, now_us) or self._connections.any_ready(
             replicas, avoid=feed.avoid, overdue_before_us=now_us - UNRESPONSIVE_US
         )
 
@@ -225,12 +273,29 @@ class Subscriptions:
         replicas = self._routing.replicas.get(feed.partition, ())
         return self._connections.any_ready([node_id for node_id in replicas if node_id not in feed.refused_us])
 
-    def _preferred_leader(self, feed: PartitionFeed) -> Connection | None:
+    def _find_leaders(self) -> None:
+        self._leaders = frozenset(self._routing.leader(partition).node_id for partition in self._routing.partitions)
+
+    def _leader_spreads_load(self, feed: PartitionFeed, now_us: int) -> bool:
+        """Return whether a feed follows live events, and its leader spreads the load as well as any replica would."""
+        return (
+            feed.is_live
+            and now_us >= feed.any_replica_until_us
+            and (feed.subscription.partition_count > 1 or feed.subscription.is_shared_feed)
+            and self._leaders.issuperset(self._routing.replicas.get(feed.partition, ()))
+        )
+
+    def _preferred_leader(self, feed: PartitionFeed, now_us: int) -> Connection | None:
         """Return the leader's connection if the feed prefers the leader and has not just left it after a failure."""
-        if not feed.subscription.from_leaders:
+        if not feed.subscription.from_leaders and not self._leader_spreads_load(feed, now_us):
             return None
         leader = self._connections.to_node(self._routing.leader(feed.partition).node_id)
         return None if leader is None or leader.node_id == feed.avoid else leader
+
+    def leader_clock_offset_us(self, partition: int) -> int:
+        """Return the monotonic clock of a partition's leader minus ours, or 0 if it is not connected."""
+        leader = self._connections.to_node(self._routing.leader(partition).node_id)
+        return 0 if leader is None else -leader.local_time_us(0)
 
     def next_try_us(self, now_us: int) -> int | None:
         """Return when the next delayed retry of a feed is due."""
@@ -248,6 +313,11 @@ class Subscriptions:
             del self._assigned[feed.connection.address, feed.number]
             feed.leave()
 
+    def _choose_again(self, feed: PartitionFeed) -> None:
+        self._leave(feed)
+        feed.left_by_choice()
+        self._unassigned.append(feed)
+
     def _resubscribe(self, feed: PartitionFeed, reason: str, now_us: int, level: int = logging.INFO) -> None:
         assert feed.connection is not None
         failure = f"node {feed.connection.name}: {reason}"
@@ -257,6 +327,8 @@ class Subscriptions:
             level = logging.DEBUG
         logger.log(level, "%s: %s; going on after position %d elsewhere", feed.description, failure, feed.through)
         self._record_failure(feed, failure, now_us)
+        if feed.connection.node_id == self._routing.leader(feed.partition).node_id:
+            feed.any_replica_until_us = now_us + ANY_REPLICA_US
         self._leave(feed)
         feed.not_before_us = now_us + feed.backoff.next_us()
         self._unassigned.append(feed)
@@ -328,12 +400,20 @@ class Subscriptions:
             elif feed.subscription.ordered:
                 self._watermarks[feed.subscription].received(batch, message.last_timestamp, now_us)
             self._batches.append(batch)
+        self._check_replica(feed, message, now_us)
+
+    def _check_replica(self, feed: PartitionFeed, message: EventsAre, now_us: int) -> None:
+        """Move a feed whose replica stays behind, or is a crowded leader."""
         if message.position >= feed.known:
             feed.behind_us = 0
         elif not feed.behind_us:
             feed.behind_us = now_us
         elif now_us - feed.behind_us >= LAG_TIMEOUT_US:
             self._resubscribe(feed, f"it is at position {message.position} and behind", now_us)
+        if message.crowded and feed.connection is not None and not feed.subscription.from_leaders:
+            if self._leader_spreads_load(feed, now_us):
+                self._choose_again(feed)
+            feed.any_replica_until_us = now_us + ANY_REPLICA_US
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -342,6 +422,12 @@ class Subscriptions:
         if now_us < self._check_us:
             return
         self._check_us = now_us + CHECK_INTERVAL_US
+        self._take_consumed(now_us)
+        failed, self._failed_rereads = self._failed_rereads, []
+        for reread in failed:
+            self.reread(*reread, now_us)
+        if self._assigned:
+            self._find_leaders()
         for feed in list(self._assigned.values()):
             self._check_feed(feed, now_us)
         self._log_failures([feed for feed in (*self._assigned.values(), *self._unassigned) if feed.failing_us], now_us)
@@ -354,7 +440,8 @@ class Subscriptions:
 
         `feed.expected` is a position that is known to exist, and the time since which the feed has waited for it.
         """
-        feed.report()
+        if feed.needs_credit:
+            feed.report()
         assert feed.connection is not None
         progress_us = feed.connection.progress_us  # a large range in transit delays the heartbeats
         if now_us - max(feed.received_us, progress_us) >= HEARTBEAT_TIMEOUT_US:
@@ -370,9 +457,8 @@ class Subscriptions:
             self._resubscribe(feed, reason, now_us, logging.WARNING)
         elif now_us - max(feed.moved_us, feed.probed_us) >= IDLE_CHECK_US and feed.is_starved and feed.probe is None:
             self._probe(feed, now_us)
-        elif feed.has_room and self._preferred_leader(feed) not in (None, feed.connection):
-            self._leave(feed)
-            self._unassigned.append(feed)
+        elif feed.has_room and self._preferred_leader(feed, now_us) not in (None, feed.connection):
+            self._choose_again(feed)
 
     def _log_failures(self, failing: list[PartitionFeed], now_us: int) -> None:
         """Log one line for all feeds that have failed for too long, and one when they are served again."""
@@ -382,6 +468,8 @@ class Subscriptions:
                 if now_us - feed.failing_us >= WARN_AFTER_US and self._may_log("served", now_us, HEALTHY_AFTER_US):
                     logger.info("%s: node %s serves it again", feed.description, feed.connection.name)
                 feed.failing_us = 0
+                if not feed.subscription.from_leaders:
+                    feed.avoid = ""  # A node that has restarted will lead again.
                 feed.backoff.reset()
             elif now_us >= feed.warn_us and feed.has_room:
                 overdue.append(feed)
@@ -405,6 +493,9 @@ class Subscriptions:
 
     def answered(self, request: Request) -> bool:
         """Handle a completed request, and return whether it belonged to a feed."""
+        if request in self._rereads:
+            self._reread_answered(request)
+            return True
         feed = self._probes.pop(request, None)
         if feed is None:
             return self._fanout.answered(request)

@@ -423,6 +423,7 @@ class Calls:
         prefix: str,
         timeout: float | None,
         skip_expired: bool = False,
+        ack_interval: float = 0.1,
     ) -> PendingMember:
         """Return a group member that has yet to join."""
         group = arguments.check_group(name)
@@ -436,7 +437,16 @@ class Calls:
         member, label = urandom(MEMBER_BYTES), f"{gethostname()}:{getpid()}"[:LABEL_CHARACTERS_MAX]
         skips = arguments.check_flag("skip_expired", skip_expired)
         spec = MemberSpec(
-            self.origin, group, member, label, coordinator, {}, event_filter, attempts, skip_expired=skips
+            self.origin,
+            group,
+            member,
+            label,
+            coordinator,
+            {},
+            event_filter,
+            attempts,
+            skip_expired=skips,
+            ack_interval_us=arguments.check_ack_interval(ack_interval),
         )
         return PendingMember(spec, start_position)
 

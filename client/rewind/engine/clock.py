@@ -15,7 +15,7 @@ from types import BuiltinFunctionType
 
 # Windows has no `clock_gettime_ns`. There a `partial` hides `time.monotonic_ns` from freezegun, which would replace the
 # bare function in this module's globals.
-_now_ns = (
+now_ns = (
     partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
     if hasattr(time, "clock_gettime_ns")
     else partial(time.monotonic_ns)
@@ -24,7 +24,7 @@ _now_ns = (
 
 def now_us() -> int:
     """Return the time of the system's monotonic clock."""
-    return _now_ns() // 1000
+    return now_ns() // 1000
 
 
 def is_patched() -> bool:

@@ -24,7 +24,7 @@ from rewind.events import Event
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind.tokens import Origin
 from rewind_cluster.client_messages import Code
-from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA, ERASED_REASON
 from rewind_cluster.group_messages import (
     PARKED_MAX,
     DeleteGroup,
@@ -252,7 +252,10 @@ class GroupAdmin:
                 if not isinstance(event, Event):
                     # The event was deleted or has expired. A placeholder still lets the operator discard it.
                     event = Event("", 0, "", b"", 0, row.position, partition, ERASED_ID, ERASED_METADATA)
-                found.append(ParkedEvent(event, row.reason, row.attempts, row.replaying))
+                # The nodes remove a reason some seconds after its event's content, which it may quote.
+                found.append(
+                    ParkedEvent(event, ERASED_REASON if event.erased else row.reason, row.attempts, row.replaying)
+                )
             if not (page.more and positions):
                 break
             after = positions[-1]

@@ -17,11 +17,11 @@ from rewind.engine.deadlines import Watchdog
 class Reply:
     """A reply that threads wait for. `done`: it has arrived, or its deadline and the grace period have passed."""
 
-    __slots__ = ("_deadline_us", "_lock", "_request", "_watchdog", "done")
+    __slots__ = ("_deadline_us", "_lock", "_watchdog", "done", "request")
 
     def __init__(self, request: Request, watchdog: Watchdog) -> None:
         self.done = False
-        self._request = request
+        self.request = request
         self._watchdog = watchdog
         self._deadline_us = now_us() + request.timeout_us
         self._lock = Lock()
@@ -30,8 +30,8 @@ class Reply:
 
     def set_result(self, _: object) -> None:
         """Wake the waiting thread: the request has its result or its error."""
-        if self._request.future is self:
-            self._request.future = None  # a cycle would keep the chunk until the next garbage collection
+        if self.request.future is self:
+            self.request.future = None  # a cycle would keep the chunk until the next garbage collection
             self.done = True
             self._lock.release()
 
@@ -49,24 +49,24 @@ class Reply:
             if lock.acquire(True, left_s) or lock.acquire(True, watchdog.grace_s()):
                 lock.release()  # another thread may be waiting too
             self.done = True
-        return watchdog.give_up(self._request)  # It gives up only if there is neither a result nor an error.
+        return watchdog.give_up(self.request)  # It gives up only if there is neither a result nor an error.
 
 
 class AsyncReply:
     """A reply that tasks wait for. `done`: it has arrived. Cancelling a task that waits does not cancel the reply."""
 
-    __slots__ = ("_loop", "_request", "_waiters", "done")
+    __slots__ = ("_loop", "_waiters", "done", "request")
 
     def __init__(self, request: Request, loop: asyncio.AbstractEventLoop) -> None:
         self.done = False
-        self._request = request
+        self.request = request
         self._loop = loop
         self._waiters: list[asyncio.Future[None]] = []
         request.future = self
 
     def set_result(self, _: object) -> None:
         """Wake the waiting tasks: the request has its result or its error."""
-        self._request.future = None  # a cycle would keep the chunk until the next garbage collection
+        self.request.future = None  # a cycle would keep the chunk until the next garbage collection
         self.done = True
         for waiter in self._waiters:
             if not waiter.done():
@@ -83,6 +83,6 @@ class AsyncReply:
                 await waiter
             finally:
                 self._waiters.remove(waiter)
-        if self._request.error is not None:
-            raise self._request.error
-        return self._request.result
+        if self.request.error is not None:
+            raise self.request.error
+        return self.request.result

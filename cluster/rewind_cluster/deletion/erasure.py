@@ -12,6 +12,7 @@ from rewind_cluster.wire import ENCODER
 ERASED_KEY = "$erased"  # This is the only key of an erased event's metadata.
 ERASED_ID = bytes(ID_BYTES)
 ERASED_METADATA = ENCODER.encode({ERASED_KEY: True})
+ERASED_REASON = "(removed with the event's content)"  # This replaces the reason why such an event was parked.
 # A copy of an event that has waited this long in a buffer is not handed out, because the event may have been erased
 # meanwhile. It is read again. The library keeps this limit. The gateway and push keep it once more for the events that
 # they have taken from the library, so their limit is twice as long.

@@ -114,7 +114,11 @@ class Leadership:
         """Return whether a majority was heard from within the last election timeout."""
         if self._since_us is None or now_us - self._since_us < self._timeout_us:
             return True
-        return all(each.is_heard(now_us - self._timeout_us) for each in self._voter_sets)
+        return self.is_heard(now_us - self._timeout_us)
+
+    def is_heard(self, since_us: int) -> bool:
+        """Return whether a majority has answered since a time."""
+        return all(each.is_heard(since_us) for each in self._voter_sets)
 
     def knows_responsive_voters(self, now_us: int) -> bool:
         """Return whether every voter has responded in this term, or an election timeout has passed."""

@@ -91,6 +91,8 @@ class Raft(Elector):
         self.quarantined = quarantined
         self._listen_until_us = FOREVER_US  # A replica listens until the driver sets a time; see `listen`.
         self._awaits_commit_index = False
+        self._leader_commit = 0  # The highest commit index in a leader's message. The log may end before it.
+        self._leader_heard_us = 0
         self._written_state = hard_state  # The term and vote that the driver was last given to write.
         self._damage: DamagedError | None = None
         self._handlers: dict[type[Any], Handler] = {
@@ -230,6 +232,15 @@ class Raft(Elector):
         """Return whether a reader on this replica is waiting for commits."""
         return now_us < self._listen_until_us
 
+    def known_commit(self, heard_since_us: int) -> tuple[int, int]:
+        """Return the partition's commit index and the time as of which this replica knows it, or 0 for no time.
+
+        A leader knows it as of `heard_since_us` if a majority has answered since then.
+        """
+        if self._leadership is not None and self.committed_in_term and self._leadership.is_heard(heard_since_us):
+            return self.commit, heard_since_us
+        return max(self.commit, self._leader_commit), self._leader_heard_us
+
     def take(self) -> Output:
         """Return what is to be sent and written since the last call."""
         if not self.has_output:
@@ -307,6 +318,7 @@ class Raft(Elector):
     def _on_append(self, sender: ReplicaId, append: Append) -> None:
         if not self._follow(sender, append.term):
             return
+        self._leader_commit, self._leader_heard_us = max(self._leader_commit, append.commit), self._now_us
         reply = accept(self.log, self.memberships, append, full=self.storage_full)
         if not reply.rejected:
             self._commit_to(min(append.commit, reply.index))
@@ -318,6 +330,8 @@ class Raft(Elector):
         if heartbeat.commit > self.log.last_index:
             raise DamagedError(f"entry {heartbeat.commit} was acknowledged, yet the log ends at {self.log.last_index}")
         self._commit_to(heartbeat.commit)
+        if self._leader_heard_us:  # Only an append shows how far a restarted follower lags.
+            self._leader_heard_us = self._now_us
         if heartbeat.round:
             self._answer_heartbeat(sender, heartbeat.round)
 

@@ -9,9 +9,11 @@ Invariants:
 * A turn does bounded work: first for caught-up subscriptions with new events, then for those that are catching up,
   round robin. Both queues keep their order into the next turn.
 * A subscriber gets a heartbeat every second, or the end of its subscription with the reason.
+* A subscriber that has caught up returns credit only in large steps. So it gets a heartbeat at once when its credit
+  does not cover a new event.
 """
 
-from collections import deque
+from collections import Counter, deque
 
 from rewind_cluster.client_messages import Code, upgrade_for_deletions
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
@@ -44,10 +46,19 @@ CLIENT_SUBSCRIPTIONS_MAX = 4096  # per connection: four for each partition of th
 PUSH_BYTES_MAX = 128 * 1024
 # The *cost* of a read (`Range.cost`) estimates its work in bytes. It includes the data that a filter leaves out.
 PUSH_COST_MAX = 256 * 1024  # per message
+PUSH_COST_MIN = 16 * 1024  # what sending any message costs, about 30 µs
 LIVE_COST_MAX = 1024 * 1024  # per turn for caught-up subscriptions: about 2 ms, because they share entries
 PAST_COST_MAX = 512 * 1024  # per turn for those that are catching up: about 2 ms, at 3 to 6 ms per MiB
 PROGRESS_INTERVAL_US = 100_000  # the minimum time between messages that only report a filter's progress
+LISTEN_US = 1_000_000  # Thrifty replication resumes this long after a follower's last subscriber has left.
+# A leader's partition is *crowded* if it has this many subscribers, and they got most of the events that the node
+# pushed in the last interval, and at least `CROWDED_EVENTS`. Less costs little more than readers at followers would.
+CROWDED_SUBSCRIBERS = 8
+CROWDED_EVENTS = 200
+CROWDED_INTERVAL_US = 1_000_000
 LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is isolated and another node may serve better
+
+ReplicaStatus = tuple[int, int, bool]  # the fields `current_us`, `deletions` and `crowded` of `EventsAre`
 
 
 class Subscription:
@@ -65,6 +76,7 @@ class Subscription:
         "deleted",
         "ended",
         "heartbeat_us",
+        "is_behind",
         "last_timestamp",
         "number",
         "partition",
@@ -86,6 +98,7 @@ class Subscription:
         self.deleted = 0  # the number of missing events between `reported` and `through`
         self.queued = False  # whether it is in a queue to be served
         self.ended = False
+        self.is_behind = False  # whether the last message showed that this replica has newer events
         self.sent_us: int | None = None  # when the last message was sent, None before the first
         self.heartbeat_us: int | None = None  # when the last heartbeat (a message without rows) was sent
         self._window_bytes = max(1, min(message.window_bytes, WINDOW_BYTES_MAX))
@@ -102,11 +115,15 @@ class Subscription:
         """Whether everything sent has been consumed. Then one row is sent, however large it is."""
         return not self._sent
 
-    def next_header(self, position: int, rows_bytes: int, now_us: int, clock: int, expired: int = 0) -> EventsAre:
+    def next_header(
+        self, position: int, rows_bytes: int, now_us: int, clock: int, expired: int, *, status: ReplicaStatus
+    ) -> EventsAre:
         """Return the header of the next message, and charge the message to the window."""
         message = EventsAre(
-            self.number, self.reported, self.through, position, clock, self.last_timestamp, expired, self.deleted
-        )
+            self.number, self.reported, self.through, position, clock, self.last_timestamp, expired, self.deleted,
+            *status,
+        )  # fmt: skip
+        self.is_behind = self.through < position
         self.reported, self.last_timestamp, self.deleted = self.through, 0, 0
         self.sent_us = now_us
         if rows_bytes:
@@ -136,6 +153,12 @@ class Subscriptions:
         self._catching_up: deque[Subscription] = deque()
         self._applied: dict[int, int] = {}  # the applied index of each partition at the last check
         self._leaderless_us: dict[int, int] = {}  # since when a partition has had no leader
+        # The last read of this turn that has reached the newest event, and its parameters. The live subscribers of a
+        # partition are served one after another, and mostly want the same.
+        self._last_read: tuple[object, Range] | None = None
+        self._pushed: Counter[int] = Counter()  # the events pushed since `_counted_us`, by partition
+        self._counted_us = 0
+        self._crowded: int | None = None
 
     def __len__(self) -> int:
         return self._count
@@ -246,10 +269,14 @@ class Subscriptions:
     def push(self) -> None:
         """Send newly applied events and a bounded amount of older ones, as far as credit allows."""
         if self._by_partition or self._live or self._catching_up:
-            self._start_new()
+            if self._new:
+                self._start_new()
             self._queue_live()
-            self._serve_queue(self._live, LIVE_COST_MAX)
-            self._serve_queue(self._catching_up, PAST_COST_MAX)
+            if self._live:
+                self._serve_queue(self._live, LIVE_COST_MAX)
+            if self._catching_up:
+                self._serve_queue(self._catching_up, PAST_COST_MAX)
+            self._last_read = None
 
     def _start_new(self) -> None:
         """Queue new subscriptions for catch-up, once their replicas know the commit index at their start."""
@@ -288,28 +315,44 @@ class Subscriptions:
         """Read and send one message of events, and return the cost of reading it."""
         replica = self._replica(subscription)
         credit = subscription.credit(len(self._by_client[subscription.client.route]))
-        if replica is None or (credit <= 0 and not subscription.idle):
-            return 0  # the subscription ends in this turn, or `consumed` queues it again
-        first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else credit
-        limits = Limits(
-            APPEND_EVENTS_MAX,
-            min(credit, PUSH_BYTES_MAX),
-            PUSH_COST_MAX,
-            first_bytes_max,
-            subscription.client.knows_deletions,
-        )
+        if replica is None:
+            return 0  # the subscription ends in this turn
+        if credit <= 0 and not subscription.idle:
+            self._ask_for_credit(subscription)
+            return 0
         try:
-            found = replica.read_range(subscription.context, subscription.through, subscription.selection, limits)
+            position = replica.index.position(subscription.context)
+            found = self._read(subscription, replica, credit, position)
         except DamagedError as error:
             self._state.touch(replica).quarantine(str(error))
             return PUSH_COST_MAX
         if found.is_blocked or found.after < found.expired:
             self._serve_missing(subscription, replica, found)
         else:
-            self._send(subscription, found)
-        if not subscription.ended and subscription.through < self._position(subscription) and not found.stuck:
+            self._send(subscription, replica, found, position)
+        if found.stuck:
+            self._ask_for_credit(subscription)
+        elif not subscription.ended and subscription.through < position:
             self._queue(self._catching_up, subscription)
-        return found.cost
+        return max(found.cost, PUSH_COST_MIN)
+
+    def _read(self, subscription: Subscription, replica: DataPartition, credit: int, position: int) -> Range:
+        """Return a subscription's next range. `position` is the context's newest."""
+        skips_missing = subscription.client.knows_deletions
+        wanted = replica, subscription.context, subscription.through, subscription.selection, skips_missing
+        if self._last_read is not None and self._last_read[0] == wanted and self._last_read[1].size <= credit:
+            return self._last_read[1]
+        first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else credit
+        limits = Limits(APPEND_EVENTS_MAX, min(credit, PUSH_BYTES_MAX), PUSH_COST_MAX, first_bytes_max, skips_missing)
+        found = replica.read_range(subscription.context, subscription.through, subscription.selection, limits)
+        if found.through == position:
+            self._last_read = wanted, found
+        return found
+
+    def _ask_for_credit(self, subscription: Subscription) -> None:
+        """Show a client that there are newer events, unless it knows. `consumed` then queues its subscription again."""
+        if not subscription.is_behind:
+            self._send_heartbeat(subscription)
 
     def _serve_missing(self, subscription: Subscription, replica: DataPartition, found: Range) -> None:
         """Handle a read that has met expired events, or missing ones that this client cannot skip (`is_blocked`).
@@ -334,7 +377,7 @@ class Subscriptions:
         else:
             found.stuck = True
 
-    def _send(self, subscription: Subscription, found: Range) -> None:
+    def _send(self, subscription: Subscription, replica: DataPartition, found: Range, position: int) -> None:
         state = self._state
         subscription.through = found.through
         subscription.deleted += found.deleted
@@ -342,17 +385,25 @@ class Subscriptions:
         if found.rows:
             rows = pack_rows(found.rows)
             state.metrics.events_pushed += found.events
-            message = subscription.next_header(
-                self._position(subscription), len(rows), state.now_us, state.clock.latest
-            )
+            self._pushed[subscription.partition] += found.events
+            status = self._status(subscription, replica)
+            message = subscription.next_header(position, len(rows), state.now_us, state.clock.latest, 0, status=status)
             state.outbox.send(subscription.client, message, rows)
         elif subscription.heartbeat_us is None or state.now_us - subscription.heartbeat_us >= PROGRESS_INTERVAL_US:
             self._send_heartbeat(subscription)
 
     def _send_heartbeat(self, subscription: Subscription, expired: int = 0) -> None:
         state = self._state
-        message = subscription.next_header(self._position(subscription), 0, state.now_us, state.clock.latest, expired)
+        position, status = self._position(subscription), self._status(subscription, self._replica(subscription))
+        message = subscription.next_header(position, 0, state.now_us, state.clock.latest, expired, status=status)
         state.outbox.send(subscription.client, message, pack_rows(()))
+
+    def _status(self, subscription: Subscription, replica: DataPartition | None) -> ReplicaStatus:
+        if replica is None:
+            return 0, 0, False
+        is_crowded = self._crowded == subscription.partition and replica.leading
+        deletions = replica.index.deletions.revision(subscription.context)
+        return replica.current_us(self._state.now_us), deletions, is_crowded
 
     def _replica(self, subscription: Subscription) -> DataPartition | None:
         replica = self._state.replicas.get(subscription.partition)
@@ -376,6 +427,8 @@ class Subscriptions:
     def maintain(self) -> None:
         """Send heartbeats, and end the subscriptions that can no longer be served here."""
         self._watch_leaders()
+        if self._state.now_us - self._counted_us >= CROWDED_INTERVAL_US:
+            self._find_crowded()
         for partition in list(self._by_partition):
             self._listen(partition)
             if (replica := self._state.replicas.get(partition)) is not None and not replica.is_complete:
@@ -387,11 +440,19 @@ class Subscriptions:
             elif self._needs_heartbeat(subscription):
                 self._send_heartbeat(subscription)
 
+    def _find_crowded(self) -> None:
+        self._crowded, self._counted_us = None, self._state.now_us
+        for partition, events in self._pushed.most_common(1):
+            is_hot = events >= CROWDED_EVENTS and 2 * events > self._pushed.total()
+            if is_hot and len(self._by_partition.get(partition, ())) >= CROWDED_SUBSCRIBERS:
+                self._crowded = partition
+        self._pushed.clear()
+
     def _listen(self, partition: int) -> None:
         """Ask the partition's leader to send each new commit index at once. The request expires unless renewed."""
         replica = self._state.replicas.get(partition)
         if isinstance(replica, DataPartition):
-            replica.listen()
+            replica.listen(LISTEN_US)
 
     def _needs_heartbeat(self, subscription: Subscription) -> bool:
         if subscription.sent_us is None:

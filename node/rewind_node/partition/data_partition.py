@@ -33,7 +33,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.deletion.records import Watermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.raft.options import RaftOptions
+from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.ranges import (
     AllIs,
     FindTime,
@@ -53,6 +53,7 @@ from rewind_node.partition.contexts import DELETED, group_deletions
 from rewind_node.partition.expiry import due_position
 from rewind_node.partition.group_pruning import GroupPruner
 from rewind_node.partition.group_requests import GroupRequestHandler
+from rewind_node.partition.parked_reasons import ParkedReasons
 from rewind_node.partition.pending_deletions import Gone, pack_gone
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
@@ -72,7 +73,9 @@ SNAPSHOT_INTERVAL_US = 10_000_000  # The pause after a snapshot is this long, pl
 NAMES_MAX = 1000  # stream names per reply
 # An older client stops listing at a reply without names, so up to this many pages are searched for an undeleted stream.
 EMPTY_PAGES_MAX = 16
-LISTEN_US = 10_000_000  # how long after a read or subscription a follower asks for immediate commit notifications
+LISTEN_US = 10_000_000  # how long after a read a follower asks for immediate commit notifications
+# A leader counts as up to date as of this long ago if a majority has answered since. That is five default heartbeats.
+CURRENT_WITHIN_US = 1_000_000
 
 Read = ReadStream | GetVersion | ListStreams | ReadAll | GetPosition | FindTime | GetMarks
 
@@ -100,6 +103,7 @@ class DataPartition(Replica):
         super().__init__(partition, store, options, pick, now_us)
         self.raft.listen(now_us, now_us)
         self._now = now
+        self._current_us = 0
         self._metrics = metrics
         self._audit = audit
         self._has_space = has_space
@@ -112,6 +116,7 @@ class DataPartition(Replica):
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
+        self._reasons = ParkedReasons(self.index, ranges)
         # The retention enforcer sets this to the wall-clock time against which it measures the age of events, or 0.
         self.retention_time_us = 0
         self._snapshot_requested = False  # While this is set, new entries wait until the log is applied.
@@ -144,7 +149,14 @@ class DataPartition(Replica):
             return self.applied == self.raft.log.last_index and not self.raft.transferring
         if self._pruner is not None and self._pruner.has_work and appender.blocker(may_use_reserve=True) is None:
             return True
-        return (appender.has_proposals or bool(handler.unproposed)) and not self.raft.transferring
+        return appender.has_proposals and not self.raft.transferring
+
+    def held_until_us(self) -> int:
+        """Return when the group operations that wait are to be proposed."""
+        handler = self._group_handler
+        if handler is None or not handler.unproposed or self.raft.transferring or self._snapshot_requested:
+            return FOREVER_US
+        return handler.due_us
 
     @property
     def group_handler(self) -> GroupRequestHandler | None:
@@ -243,11 +255,13 @@ class DataPartition(Replica):
             if self.applied < self.raft.log.last_index or self.raft.transferring:
                 return
             self._snapshot_requested = False
-            if not self.guard(self._log_snapshot, appender, wall_us):
+            if not self.guard(self._log_snapshot, appender, wall_us) or self._snapshot_requested:
                 return
         if appender.has_proposals or appender.conflicts.new_in_turn:
             appender.close_turn(wall_us)
-        if handler.unproposed and not self.raft.transferring:
+        if handler.unproposed and handler.due_us <= self._now() and not self.raft.transferring:
+            if not self.guard(handler.remove_erased_reasons, self._reasons):
+                return
             handler.close_turn(partial(appender.log_records, wall_us=wall_us))
         if self._pruner is not None and appender.blocker(may_use_reserve=True) is None:
             self.guard(self._prune_groups, self._pruner, appender, wall_us)
@@ -259,8 +273,10 @@ class DataPartition(Replica):
             appender.log_records(body, wall_us)
 
     def request_snapshot(self) -> bool:
-        """Request a snapshot if deletions await compaction and the pause is over; return whether one is requested."""
+        """Request a snapshot if deletions await compaction and the pause is over; return whether that needs a turn."""
         if self.leading and self.index.snapshots.is_due and self._now() >= self._next_snapshot_us:
+            if not self.guard(self._reasons.prepare) or not self._reasons.is_prepared:
+                return True  # A replica that `guard` has quarantined needs a turn too.
             # A snapshot may use the disk reserve, because it is the way to free space.
             self._snapshot_requested = not self.raft.storage_full and not self.raft.quorum_full()
         return self._snapshot_requested
@@ -268,6 +284,11 @@ class DataPartition(Replica):
     def _log_snapshot(self, appender: Appender, wall_us: int) -> None:
         """Log the applied state, which is exact because the whole log is applied."""
         if not self.index.snapshots.is_due:
+            return
+        for body in self._reasons.removals():
+            appender.log_records(body, wall_us)
+            self._snapshot_requested = True  # It waits until these are applied, so that it has none of those reasons.
+        if self._snapshot_requested:
             return
         size = 0
         for body in pack_snapshot(self.index.snapshot(), self.raft.log.last_index + 1):
@@ -356,9 +377,18 @@ class DataPartition(Replica):
 
     # Reads.
 
-    def listen(self) -> None:
+    def listen(self, duration_us: int = LISTEN_US) -> None:
         """Ask the leader for immediate commit notifications for a while, because a client reads from this replica."""
-        self.raft.listen(self._now() + LISTEN_US, self._now())
+        if not self.raft.listens(self._now() + duration_us):
+            self.raft.listen(self._now() + duration_us, self._now())
+
+    def current_us(self, now_us: int) -> int:
+        """Return a recent time as of which this replica has applied all that was committed, or 0 if it knows none."""
+        if not self._current_us or now_us - self._current_us > CURRENT_WITHIN_US * 3 // 2:
+            commit, known_us = self.raft.known_commit(now_us - CURRENT_WITHIN_US)
+            if self.applied >= commit:
+                self._current_us = max(self._current_us, known_us)
+        return self._current_us
 
     def read(self, client: Client, message: Read) -> None:
         """Serve a read as soon as possible. The caller sends fresh reads only to the leader."""

@@ -140,6 +140,14 @@ class DeletionTable:
         index = self._last_indexes.get(context, 0)
         return index, self._streams.filters if index else []
 
+    def revision(self, context: int) -> int:
+        """Return a number that rises whenever events of a context are erased, deleted or expire."""
+        if context not in self.contexts:
+            return 0
+        # Deletions below the watermark do not count, because replicas forget them at different times.
+        watermark = self.watermark(context)
+        return max(self._last_indexes.get(context, 0), watermark.index) + watermark.position
+
     def of(self, context: int, stream: str) -> StreamDeletions | None:
         """Return a stream's deletions, or None if it has none that matter."""
         return self.of_streams(context, (stream,)).get(stream)

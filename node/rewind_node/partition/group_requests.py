@@ -9,6 +9,9 @@ because epochs never repeat. An empty settlement is a heartbeat and is not logge
 unknown claim, which may be in entries that are still unapplied after an election. The other is a claim that may be
 about to end, because an immediate answer would renew its lease.
 
+Settlements that no delivery waits for are held until the next tick of the node's clock. So those of all groups share an
+entry, and those of all partitions share a sync.
+
 Redelivery delays use the wall clock that most nodes agree on, because they must outlast this leader. The lease uses the
 monotonic clock: a claim can be taken over once its owner has been unresponsive for `GROUP_LEASE_US`, counted at the
 earliest from when this replica became leader. If the owner is in fact alive, two members deliver the same events for a
@@ -25,6 +28,7 @@ from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
     LISTED_MAX,
     NO_MEMBER,
+    SETTLE_TICK_US,
     Attempt,
     AttendGroup,
     ClaimGroup,
@@ -54,6 +58,7 @@ from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.group_coordinator import Coordinator
 from rewind_node.partition.group_state import GroupState
 from rewind_node.partition.group_table import GroupKey, Outcome
+from rewind_node.partition.parked_reasons import ParkedReasons
 
 WAITING_MAX = 4096  # operations that are not applied yet; each has a client that waits for it
 
@@ -94,6 +99,7 @@ class GroupRequestHandler:
         # When each claim's lease was last renewed, by its grant or its owner's request.
         self._renewed_us: dict[GroupKey, int] = {}
         self.unproposed: list[PendingRequest] = []  # operations that wait to be logged
+        self.due_us = 0  # when to log them
         self._logged: dict[int, list[PendingRequest]] = {}  # the requests in each unapplied entry, by its index
         self._ending: set[GroupKey] = set()  # groups with an unapplied claim, reset or deletion
         self._waiting = 0
@@ -217,7 +223,17 @@ class GroupRequestHandler:
         if ends_claim:
             self._ending.add(key)  # an entry must grant at most one claim of a group, because its index is the epoch
         self._waiting += 1
+        if type(message) is not SettleGroup or not message.may_wait:
+            self.due_us = 0
+        elif not self.unproposed:
+            self.due_us = (self._now_us() // SETTLE_TICK_US + 1) * SETTLE_TICK_US
         self.unproposed.append(PendingRequest(client, message, operation))
+
+    def remove_erased_reasons(self, reasons: ParkedReasons) -> None:
+        """Remove the reasons of events whose content is gone from the operations that are about to be logged."""
+        for each in self.unproposed:
+            if type(each.operation) is Settle and each.operation.parks:
+                each.operation = reasons.without_erased(each.operation)
 
     def close_turn(self, propose: Callable[[bytes], int]) -> None:
         """Log this turn's operations. `propose` appends a body to the log and returns its entry's index."""

@@ -220,6 +220,9 @@ class GroupState:
         """Apply the outcomes of deliveries, and return the positions that `PARKED_MAX` kept from being parked."""
         if settle.epoch != self.epoch or (self.owner == NO_MEMBER and not settle.release):
             raise RefusedError(Code.FENCED, f"the claim with epoch {settle.epoch} is over; the newest is {self.epoch}")
+        if self._only_advances(settle, head):
+            self.checkpoint = settle.settled[0][1]
+            return []
         reported = [*(span[1] for span in settle.settled), *(each.position for each in settle.attempts)]
         waits = settle.waits if settle.waits is not None and settle.waits.sequence > self.sequence else None
         backlogs = self.backlogs if waits is None or waits.backlogs is None else list(waits.backlogs)
@@ -231,10 +234,7 @@ class GroupState:
         checkpoint, settled = _union(
             self.checkpoint, self.settled, settle.settled, ((park.position, park.position) for park in parks)
         )
-        failed = dict(self.failed)
-        for position, attempts, waiting in settle.attempts:
-            if position not in failed or failed[position].attempts <= attempts:
-                failed[position] = Failures(min(ATTEMPTS_MAX, attempts), waiting)
+        failed = self._failed_after(settle)
         backlog_starts -= {park.position for park in parks}
         failed = {
             each: kept
@@ -255,6 +255,22 @@ class GroupState:
         if settle.release:
             self.owner = NO_MEMBER
         return unparked
+
+    def _only_advances(self, settle: Settle, head: int) -> bool:
+        """Return whether a settlement does nothing but advance the checkpoint, as most do."""
+        if settle.attempts or settle.parks or settle.replayed or settle.release or settle.waits:
+            return False
+        if len(settle.settled) != 1 or self.settled or self.failed or self.timers:
+            return False
+        first, last = settle.settled[0]
+        return first - 1 <= self.checkpoint <= last <= head
+
+    def _failed_after(self, settle: Settle) -> dict[int, Failures]:
+        failed = dict(self.failed)
+        for position, attempts, waiting in settle.attempts:
+            if position not in failed or failed[position].attempts <= attempts:
+                failed[position] = Failures(min(ATTEMPTS_MAX, attempts), waiting)
+        return failed
 
     def _record_waits(self, waits: Waits, time_us: int) -> None:
         self.sequence, self.blocked_below = waits.sequence, waits.blocked_below

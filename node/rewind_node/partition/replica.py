@@ -18,7 +18,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
 from rewind_cluster.raft.messages import Envelope, ReplicaId
-from rewind_cluster.raft.options import RaftOptions
+from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
 from rewind_node.storage.layout import LEVEL_5_RECORDS
@@ -127,6 +127,10 @@ class Replica(ABC):
     def wants_turn(self) -> bool:
         """Whether records are waiting to be proposed in the next turn."""
         return False
+
+    def held_until_us(self) -> int:
+        """Return when the records are to be proposed that a leader holds back."""
+        return FOREVER_US
 
     @abstractmethod
     def settle_refusals(self) -> None:
@@ -272,7 +276,7 @@ class Replica(ABC):
             or (self.applied < self.raft.commit and self.damage is None and not self._apply_deferred)
         ):
             return 0
-        return self.raft.deadline_us
+        return min(self.raft.deadline_us, self.held_until_us()) if self.led_term else self.raft.deadline_us
 
     def _advance(self, now_us: int) -> None:
         """Apply committed entries, do the work that waited for them, and advance the checkpoint."""

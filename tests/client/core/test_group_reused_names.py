@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from rewind.core.copies.rereader import CopyLease, Missing
 from rewind.core.feed import Batch
 from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
 from rewind.core.groups.requests import _backlog_gap
-from rewind.core.groups.window import BacklogGap, Missing
+from rewind.core.groups.window import BacklogGap
 from rewind.core.request_types import StreamChunk
 from rewind.core.rows import Filter
 from rewind.events import Event
@@ -23,6 +24,7 @@ from rewind_cluster.group_messages import Backlog
 STREAMS = "ab"
 WINDOW = 4
 NOW_US = 1
+LEASE = CopyLease(NOW_US + 1)
 
 
 class Run:
@@ -33,7 +35,7 @@ class Run:
         self.log: list[Event] = []
         self.expired = self.fed = 0
         granted = Granted(1, 0, (), (), (), feature_levels.V0_3, (), [])
-        self.claim = PartitionClaim(1, granted, ClaimTerms(10, WINDOW, NOW_US, NOW_US), lambda _: None)
+        self.claim = PartitionClaim(1, granted, ClaimTerms(10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
         self.answers: deque[tuple[str, BacklogGap | list[Event]]] = deque()
         self.held: list[HeldEvent] = []
         self.delivered: list[Event] = []
@@ -54,7 +56,7 @@ class Run:
         events = self.log[max(self.fed, self.expired) :]
         rows: Any = SimpleNamespace(count=len(events), events=lambda: events)
         self.fed = len(self.log)
-        self.claim.put(Batch(None, rows, self.fed, 0, None))
+        self.claim.put(Batch(None, rows, self.fed, 0, None, lease=LEASE))
 
     def take(self) -> None:
         if held := self.claim.take(NOW_US, in_batch=False):
@@ -89,7 +91,7 @@ class Run:
             if isinstance(answer, BacklogGap):
                 self.claim.window.skip(stream, answer)
             else:
-                self.claim.put_backlog(answer, Filter(), NOW_US)
+                self.claim.put_backlog(answer, Filter(), LEASE, NOW_US)
 
 
 @pytest.mark.parametrize("first_seed", [0, 100])

@@ -1,4 +1,4 @@
-"""`ordered=True` and `until`: both stores against the real node. Faults are in `simulation/test_ordered_readers.py`."""
+"""`ordered=True` and `until`: both stores against the real node. Faults are in `simulation/readers/`."""
 
 import random
 from datetime import UTC, datetime, timedelta

@@ -427,7 +427,7 @@ def test_a_checkpoint_has_the_event_just_yielded_whatever_arrives_meanwhile(serv
     with rewind.connect(server.addresses) as store, store.subscribe(types=["A"]) as subscription:
         store.append("a", event("A"))
         yielded = next(subscription)
-        cursor = subscription._buffer._inner._cursor
+        cursor = subscription._buffer._inner._inner._cursor
         cursor._positions = Slow(cursor._positions)
         store.submit("a", event("B"))
 

@@ -79,7 +79,8 @@ def find_remains(content: bytes, events: Sequence[LoggedEvent], logs: Uncompacte
     """Describe an ID, data or metadata of these events that occurs in `content` and in no other event, or return ""."""
     ids = {event.id for event in events}
     for event in events:
-        for name, value in (("ID", event.id), ("data", event.data), ("metadata", event.metadata)):
+        quote = "data", f"{event.data.hex()} is bad".encode()  # Members of groups give this reason when they park it.
+        for name, value in (("ID", event.id), ("data", event.data), ("metadata", event.metadata), quote):
             # A tombstone's data holds no secret, and is the same in many.
             if len(value or b"") < UNIQUE_BYTES or (event.type.startswith("$") and name == "data"):
                 continue

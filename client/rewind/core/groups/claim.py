@@ -21,6 +21,8 @@ event:
 - A *suspect*, an event that may have crashed an earlier owner, is *isolated*: the member briefly delivers nothing else.
 - A new claim that has suspects briefly delivers all events one at a time, because any of them may have been the cause.
 
+An event whose copy may be outdated is read again just before its delivery, see `rewind.core.copies`.
+
 Settlements under an old claim are fenced off, whatever the clocks say.
 """
 
@@ -29,12 +31,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
+from rewind.core.copies.rereader import REREAD_WAIT_US, CopyLease, Missing, Rereader
 from rewind.core.feed import Batch
 from rewind.core.groups.failures import Blame
 from rewind.core.groups.intervals import Intervals
-from rewind.core.groups.report import NEVER_US, Report, Reporting, encodable
+from rewind.core.groups.report import ACK_INTERVAL_US, NEVER_US, Report, Reporting, encodable
 from rewind.core.groups.window import EventState, OpenEvent, Window
+from rewind.core.requests import Request
 from rewind.core.rows import Filter
+from rewind.errors import EventsDeleted
 from rewind.events import Event
 from rewind_cluster import feature_levels
 from rewind_cluster.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX, Attempt, Backlog, Delay, Park
@@ -83,19 +88,25 @@ class ClaimTerms:
     window: int
     requested_us: int
     granted_us: int
+    ack_interval_us: int = ACK_INTERVAL_US
 
 
 class PartitionClaim:
     """A partition that a member holds. `on_consumed` is called with each range whose last event was begun."""
 
     def __init__(
-        self, partition: int, granted: Granted, terms: ClaimTerms, on_consumed: Callable[[Batch], None]
+        self,
+        partition: int,
+        granted: Granted,
+        terms: ClaimTerms,
+        on_consumed: Callable[[Batch], None],
+        rereader: Rereader,
     ) -> None:
         self.partition = partition
         self.epoch = granted.epoch
         self.checkpoint = granted.checkpoint
         self.confirmed_us = terms.requested_us
-        self.reporting = Reporting(terms.requested_us, granted.backlogs)
+        self.reporting = Reporting(terms.requested_us, granted.backlogs, terms.ack_interval_us)
         self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
         self.window = Window[HeldEvent](terms.window, granted.backlogs)
         self.replays = set(granted.replays)  # parked positions whose replay is requested and not begun
@@ -109,6 +120,10 @@ class PartitionClaim:
         self.delivered = 0  # the number of events that the application holds
         self.scheduled_us = 0  # when the core will next process this claim
         self.full_since_us = 0  # since when the window has been full with nothing settled; 0 if it is not
+        self.reread: Request | None = None  # the request for outdated events, which delivery waits for
+        self.reread_until_us = NEVER_US  # the member's other claims wait for it too, until this time
+        self.is_overtaken = False  # an event has expired before its delivery
+        self._rereader = rereader
         self._max_attempts = terms.max_attempts
         self._on_consumed = on_consumed
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
@@ -124,8 +139,8 @@ class PartitionClaim:
         self._isolated_until_us = NEVER_US
         self._batches: deque[Batch] = deque()
         self._current: Batch | None = None  # the range whose events are being begun
-        self._events_left = 0  # the events of `_current` that are not begun yet
         self._events: Iterator[Event] = iter(())
+        self._upcoming: Event | None = None  # the next event of `_current`, which `_events` follow
         self._scanned = granted.checkpoint  # all events up to here were begun or found settled
         self._ready: deque[HeldEvent] = deque()
         self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap by due time, then position
@@ -146,11 +161,12 @@ class PartitionClaim:
         else:
             self._skip_through(batch.through)
 
-    def put_replay(self, event: Event, now_us: int) -> None:
+    def put_replay(self, event: Event, lease: CopyLease, now_us: int) -> None:
         """Queue a parked event for replay."""
-        self._enter(HeldEvent(event, 0, claim=self, replayed=True, due_us=self._due_us.pop(event.position, 0)), now_us)
+        due_us = self._due_us.pop(event.position, 0)
+        self._enter(HeldEvent(event, event.position, lease, claim=self, replayed=True, due_us=due_us), now_us)
 
-    def put_backlog(self, events: Sequence[Event], event_filter: Filter, now_us: int) -> None:
+    def put_backlog(self, events: Sequence[Event], event_filter: Filter, lease: CopyLease, now_us: int) -> None:
         """Queue the next events of a backlog, as many as there is room for."""
         last = None
         reached = max(self._scanned, self._settled.highest)
@@ -166,14 +182,14 @@ class PartitionClaim:
             if event.stream.startswith(event_filter.prefix) and (
                 event_filter.types is None or event.type in event_filter.types
             ):
-                self._enter_new(event, now_us)
+                self._enter_new(event, lease, now_us)
         if last is not None:
             self.window.mark_read(last)
 
-    def put_data(self, held: HeldEvent, event: Event, now_us: int) -> None:
+    def put_data(self, held: HeldEvent, event: Event, lease: CopyLease, now_us: int) -> None:
         """Continue with an event whose data was read again."""
         del self._loading[held]
-        self.window.load(held, event)
+        self.window.load(held, event, lease)
         self._begin(held, now_us)
 
     def drop_missing(self, held: HeldEvent, now_us: int) -> None:
@@ -184,6 +200,8 @@ class PartitionClaim:
     def to_read(self) -> list[HeldEvent | Backlog]:
         """Return what was evicted and must be read now: events without their data, and backlogs."""
         window = self.window
+        if not self._loading and not window.unread:
+            return []
         due: list[HeldEvent | Backlog] = [held for held in self._loading if held.event.stream not in self.reading]
         due += [each for name, each in window.unread.items() if name not in window.queues and name not in self.reading]
         if due and not window.has_room_to_read:
@@ -195,21 +213,66 @@ class PartitionClaim:
     def take(self, now_us: int, *, in_batch: bool) -> HeldEvent | None:
         """Return the next event to deliver, or None. `in_batch`: the application's batch already has an event."""
         while not self._is_held_back(now_us) and not (in_batch and self.next_goes_alone):
-            if self.is_isolating(now_us):
-                assert self._isolated is not None
+            if self._isolated is not None and self.is_isolating(now_us):
                 if self._isolated.state is not EventState.READY:
                     break
-                self._ready.remove(self._isolated)
-                self._isolated_until_us = now_us + ISOLATION_US
-                return self._deliver(self._isolated, now_us)
-            if self._ready:
+                if self._is_current(self._isolated, now_us):
+                    self._ready.remove(self._isolated)
+                    self._isolated_until_us = now_us + ISOLATION_US
+                    return self._deliver(self._isolated, now_us)
+                continue
+            if not self._ready:
+                if self._suspects:
+                    self._isolated, self._isolated_until_us = self._suspects.popleft(), now_us + ISOLATION_US
+                    self._announce(self._isolated, now_us)
+                elif not self._begin_next(now_us):
+                    break
+            if self._ready and self._is_current(self._ready[0], now_us):
                 return self._deliver(self._ready.popleft(), now_us)
-            if self._suspects:
-                self._isolated, self._isolated_until_us = self._suspects.popleft(), now_us + ISOLATION_US
-                self._announce(self._isolated, now_us)
-            elif not self._begin_next(now_us):
-                break
         return None
+
+    def _is_current(self, held: HeldEvent, now_us: int) -> bool:
+        """Return whether a ready event may be delivered. Otherwise it is being read again, or is gone and settled."""
+        if now_us < held.lease.until_us:
+            return True
+        found = self._find_again(held.event, now_us)
+        if isinstance(found, tuple):
+            self.window.load(held, *found)
+            return True
+        if found is not None:
+            self._ready.remove(held)
+            self._settle(held, now_us, urgent=False)
+        return False
+
+    def _find_again(self, event: Event, now_us: int) -> tuple[Event, CopyLease] | Missing | None:
+        """Return an event as it was read again, or None if the member has to read it or to end."""
+        try:
+            found = self._rereader.find(event, now_us)
+        except EventsDeleted:
+            if event.position in self.replaying:
+                return Missing.EXPIRED
+            self.is_overtaken = self.wants_reads = True
+            return None
+        if found is None:
+            self.reread, self.reread_until_us = self._rereader.request(event), now_us + REREAD_WAIT_US
+            self.wants_reads = True
+        return found
+
+    def check_upcoming(self, now_us: int) -> None:
+        """Have the next event read again if it is outdated, without delivering it."""
+        if self._is_held_back(now_us):
+            return
+        if self._ready:
+            self._is_current(self._ready[0], now_us)
+        elif (batch := self._current or self._next_range()) is not None and now_us >= batch.lease.until_us:
+            assert self._upcoming is not None
+            self._find_again(self._upcoming, now_us)
+
+    def reread_ended(self, request: Request, now_us: int) -> None:
+        """Resume delivery. If the request has failed, the next `take` makes another."""
+        self.reread, self.reread_until_us = None, NEVER_US
+        if request.error is None:
+            self._rereader.accept(request, now_us)
 
     def _deliver(self, held: HeldEvent, now_us: int) -> HeldEvent:
         held.state = EventState.DELIVERED
@@ -241,45 +304,47 @@ class PartitionClaim:
             return True
         if now_us < self._serial_until_us and (self.delivered or self._announcing):
             return True
-        return bool(self._unconfirmed)
+        return bool(self._unconfirmed) or self.reread is not None or self.is_overtaken
 
     def is_ours(self, time_us: int) -> bool:
         """Return whether the lease, as last confirmed, was certainly valid at a time."""
         return time_us - self.confirmed_us < LEASE_TRUST_US
 
-    def _begin_next(self, now_us: int) -> bool:
-        """Move the next received event into the window, and return whether there was one."""
-        if self._current is None:
-            if not self._batches:
-                return False
+    def _next_range(self) -> Batch | None:
+        if self._batches:
             self._current = self._batches.popleft()
             self._events = iter(self._current.rows.events())
-            self._events_left = self._current.rows.count
+            self._upcoming = next(self._events)
+        return self._current
+
+    def _begin_next(self, now_us: int) -> bool:
+        """Move the next received event into the window, and return whether there was one."""
+        batch = self._current or self._next_range()
+        if batch is None:
+            return False
         if not self.window.has_room and not self._evict_waiting():
             self.full_since_us = self.full_since_us or now_us
             if self._slow_us == NEVER_US:
                 self._slow_us, self._settled_since = now_us + SLOW_US, 0
             return False
-        event = next(self._events)
-        if (
-            event.stream in self.window.unread
-            and self.window.is_successor(event)
-            and event.position not in self._settled
-        ):
+        event = self._upcoming
+        assert event is not None
+        position, has_backlog = event.position, event.stream in self.window.unread
+        if has_backlog and self.window.is_successor(event) and position not in self._settled:
             # The event belongs to a new stream that reuses the name of an expired one. The old stream's backlog already
-            # covers its version and would lose it, so it is put back until that backlog has ended.
-            self._events = iter([event, *self._events])
+            # covers its version and would lose it, so it waits until that backlog has ended.
             return False
-        self._events_left -= 1
-        self._skip_through(event.position - 1)
-        if event.stream in self.window.unread:
+        if position - 1 > self._scanned:
+            self._skip_through(position - 1)
+        if has_backlog:
             self.window.extend_backlog(event)
-            self._skip_through(event.position)
-        elif event.position not in self._settled:
-            self._enter_new(event, now_us)
-        self._scanned = event.position
-        if not self._events_left:
-            batch, self._current = self._current, None
+            self._skip_through(position)
+        elif position not in self._settled:
+            self._enter_new(event, batch.lease, now_us)
+        self._scanned = position
+        self._upcoming = next(self._events, None)
+        if self._upcoming is None:
+            self._current = None
             self._skip_through(batch.through)
             self._on_consumed(batch)
         return True
@@ -291,9 +356,9 @@ class PartitionClaim:
             self.reporting.filtered(self._scanned + 1, through)
             self._scanned = through
 
-    def _enter_new(self, event: Event, now_us: int) -> None:
+    def _enter_new(self, event: Event, lease: CopyLease, now_us: int) -> None:
         """Add an event to the window with its earlier attempts. One that failed without a retry delay is a suspect."""
-        held = HeldEvent(event, 0, claim=self, replayed=False)
+        held = HeldEvent(event, event.position, lease, claim=self)
         if event.position in self._attempts:
             held.attempts = self._attempts.pop(event.position)
             held.suspect = event.position not in self._due_us
@@ -458,7 +523,7 @@ class PartitionClaim:
             firsts = (queue[0] for queue in self.window.queues.values())
             active = [held.position for held in firsts if held.state is not EventState.WAITING and not held.replayed]
             blocked_below = min([self._scanned + 1, *active])
-        return self.reporting.begin(now_us, blocked_below, self.window.backlogs())
+        return self.reporting.begin(now_us, blocked_below, self.window.backlogs(), is_last=self.stop_by_us is not None)
 
     def observe_level(self, level: int, now_us: int) -> None:
         """Record the cluster's feature level: after an upgrade, it can store the running retry delays."""
@@ -472,6 +537,11 @@ class PartitionClaim:
             if not held.suspect and held.reason is None:
                 self.reporting.delayed(position, due_us, now_us)
 
+    def awaits_confirmation(self, now_us: int) -> bool:
+        """Return whether the confirmation of the report in flight may let a delivery or a settlement continue."""
+        report = self.reporting.in_flight
+        return report is None or not (report.may_wait and self.is_ours(now_us) and self.window.has_room)
+
     def renew(self, requested_us: int) -> None:
         """Renew the lease from `requested_us`, when a request was sent that the cluster has accepted."""
         self.confirmed_us = max(self.confirmed_us, requested_us)
@@ -483,6 +553,8 @@ class PartitionClaim:
         was sent.
         """
         report = self.reporting.confirmed()
+        if not (self._unconfirmed or self.replays or replays or report.replayed or report.attempts or report.parks):
+            return []
         self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_reported(each)}
         self.replaying.difference_update(report.replayed)
         for attempt in report.attempts:
@@ -514,7 +586,10 @@ class PartitionClaim:
 
     def tick(self, now_us: int) -> bool:
         """Resume the events whose delay is over. Returns whether there may be something to deliver."""
-        due = self._next_tick_us() <= now_us
+        if now_us < self._next_tick_us():
+            return False
+        if now_us >= self.reread_until_us:
+            self.reread_until_us = NEVER_US
         if now_us >= self._serial_until_us:
             self._serial_until_us = 0
         if now_us >= self._isolated_until_us:
@@ -529,11 +604,27 @@ class PartitionClaim:
                 self._start_parking(held, held.reason, now_us)
             else:
                 self._begin(held, now_us)
-        return due
+        return True
 
     def _next_tick_us(self) -> int:
         delayed_us = self._delayed[0][0] if self._delayed else NEVER_US
-        return min(delayed_us, self._serial_until_us or NEVER_US, self._isolated_until_us, self._slow_us)
+        return min(
+            delayed_us, self._serial_until_us or NEVER_US, self._isolated_until_us, self._slow_us, self.reread_until_us
+        )
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether nothing but the next report can make the claim due, as while events are simply acknowledged."""
+        return (
+            not (
+                self.wants_reads
+                or self._delayed
+                or self._serial_until_us
+                or self._isolated
+                or self.stop_by_us is not None
+            )
+            and self._slow_us >= self.scheduled_us
+        )
 
     def due_us(self) -> int:
         """Return when the core must next process this claim."""

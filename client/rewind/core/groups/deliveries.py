@@ -19,6 +19,7 @@ from itertools import chain
 from rewind.core.feed import Batch
 from rewind.core.groups.claim import HeldEvent, PartitionClaim
 from rewind.core.groups.failures import Blame, DeliveryLike, Failure, describe, find_failures, is_failure
+from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.window import EventState
 from rewind.errors import Closed, RewindError
 from rewind_cluster.group_messages import GROUP_LEASE_US
@@ -62,6 +63,7 @@ class Deliveries:
         self.run_in_core = run_in_core
         self._check = check
         self._wait_until = wait_until
+        self.due_us = 0  # when the core will next process the member
         # The member sets this callback. It runs on the core's thread when a claim is due earlier than scheduled.
         self.on_due_earlier: Callable[[int], None] = lambda _: None
         self._schedule: dict[PartitionClaim, None] = {}  # the claims that may have an event to deliver, round-robin
@@ -79,16 +81,19 @@ class Deliveries:
         now_us = self.clock()
         while not self.ended and (claim := self._next_claim(now_us)) is not None:
             held = claim.take(now_us, in_batch=in_batch)
-            self._wake_core_if_due(claim)
-            if claim.is_isolating(now_us):
-                self._isolating = claim
+            if not claim.is_plain or claim.reporting.due_us < claim.scheduled_us:
+                self._wake_core_if_due(claim)
+                if claim.is_isolating(now_us):
+                    self._isolating = claim
             if held is not None:
                 self._schedule.pop(claim, None)
                 self._schedule[claim] = None
                 self._delivery_count += 1
                 held.consumer_id, held.number, held.batch_size = consumer_id, self._delivery_count, 0
                 return held
-            if claim is self._isolating or (in_batch and claim.next_goes_alone):
+            if claim is self._isolating or (
+                claim.next_goes_alone if in_batch else now_us < claim.reread_until_us < NEVER_US
+            ):
                 break  # the claim stays first in the schedule
             del self._schedule[claim]
         return None
@@ -101,6 +106,13 @@ class Deliveries:
     def take_batch(self, count_max: int, consumer_id: int | None = None) -> list[HeldEvent]:
         """Return the events that can be delivered now, `count_max` at most. Call it with the lock held."""
         batch: list[HeldEvent] = []
+        now_us = self.clock()
+        for claim in self._schedule:
+            claim.check_upcoming(now_us)
+            if not claim.is_plain or claim.reporting.due_us < claim.scheduled_us:
+                self._wake_core_if_due(claim)
+        if self.reread_wait_us():
+            return batch  # Otherwise a slow consumer would get only the partition whose read is the fastest.
         while len(batch) < count_max and (held := self.take(consumer_id, in_batch=bool(batch))) is not None:
             batch.append(held)
             if held.suspect or held.replayed:
@@ -108,6 +120,11 @@ class Deliveries:
         for held in batch:
             held.batch_size = len(batch)
         return batch
+
+    def reread_wait_us(self) -> int:
+        """Return how much longer a `poll` must wait for events that are read again, even beyond its timeout."""
+        times_us = [claim.reread_until_us for claim in self._schedule if claim.reread_until_us < NEVER_US]
+        return max(0, max(times_us) - self.clock()) if times_us else 0
 
     def check_open(self) -> None:
         """Raise the error that has ended the member, or `Closed` if the application has."""
@@ -184,8 +201,11 @@ class Deliveries:
                 return False
             now_us = self.clock()
             record_outcome(now_us)
-            self.schedule(claim)
-            self._wake_core_if_due(claim)
+            if not claim.is_plain or claim.reporting.due_us < claim.scheduled_us or claim not in self._schedule:
+                self.schedule(claim)
+                self._wake_core_if_due(claim)
+            if claim.is_ours(now_us):
+                return True
             if self.is_kept(claim, now_us) is None:
                 self._wait_until(lambda: self.is_kept(claim, now_us) is not None)
             return self.is_kept(claim, now_us) is not False
@@ -206,10 +226,13 @@ class Deliveries:
         return None if may_be_confirmed else claim.in_doubt or claim.reporting.in_flight is not None
 
     def _wake_core_if_due(self, claim: PartitionClaim) -> None:
-        """Wake the core if the claim is due earlier than scheduled."""
-        if claim.due_us() < claim.scheduled_us:
-            claim.scheduled_us = claim.due_us()
-            self.run_in_core(self.on_due_earlier)
+        """Bring the claim's next processing forward if needed, and wake the core unless it is due by then anyway."""
+        due_us = claim.due_us()
+        if due_us < claim.scheduled_us:
+            claim.scheduled_us = due_us
+            if due_us < self.due_us:
+                self.due_us = due_us
+                self.run_in_core(self.on_due_earlier)
 
     # ── for the core ─────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -18,13 +18,18 @@ class Intervals:
     def add(self, first: int, last: int) -> None:
         """Add the positions from `first` to `last`."""
         assert first <= last
+        lasts = self._lasts
+        if lasts and lasts[-1] + 1 == first:  # Most positions are added in order.
+            lasts[-1] = last
+            return
         low = bisect_left(self._lasts, first - 1)  # the first range that reaches as far as this one's beginning
         high = bisect_right(self._firsts, last + 1)  # the first range that begins after this one's end
-        if low < high:
-            first = min(first, self._firsts[low])
-            last = max(last, self._lasts[high - 1])
-        self._firsts[low:high] = [first]
-        self._lasts[low:high] = [last]
+        if low == high:
+            self._firsts.insert(low, first)
+            lasts.insert(low, last)
+            return
+        self._firsts[low:high] = [min(first, self._firsts[low])]
+        lasts[low:high] = [max(last, lasts[high - 1])]
 
     @property
     def highest(self) -> int:

@@ -16,17 +16,21 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from rewind.core.copies.rereader import CopyLease, Missing, Rereader
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.groups import requests
 from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import Deliveries
+from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.requests import MemberSpec, SettleResult
-from rewind.core.groups.window import BacklogGap, Missing
+from rewind.core.groups.window import BacklogGap
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AGAIN_US, FailureLog
+from rewind.core.rows import Filter
 from rewind.core.subscriptions import Subscriptions
 from rewind.errors import EventsDeleted, RewindError
 from rewind_cluster.client_messages import Code
+from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
 from rewind_cluster.ranges import AllIs
 
@@ -54,6 +58,7 @@ class LocalMember:
         submit: Callable[[Request, int], None],
     ) -> None:
         self.due_us = 0
+        self._all_due = False  # something has happened that concerns all claims
         self.has_ended = False  # the member has left or failed
         self.group = spec.group
         self.deliveries = deliveries
@@ -98,7 +103,10 @@ class LocalMember:
         """Process the claims, claim newly assigned partitions, and send a heartbeat if one is due."""
         with self.deliveries.lock:
             for claim in list(self.deliveries.claims.values()):
-                self._process_claim(claim, now_us)
+                if claim.scheduled_us <= now_us or self._all_due:
+                    self._process_claim(claim, now_us)
+            self._all_due = False
+            overtaken = [claim.partition for claim in self.deliveries.claims.values() if claim.is_overtaken]
             self._claim_assigned(now_us)
             self._send_heartbeat(now_us)
             self._failure_log.warn_overdue(now_us)
@@ -106,12 +114,14 @@ class LocalMember:
             due += [due_us for due_us in self._claim_after_us.values() if due_us > now_us]
             if self._may_send_heartbeat:
                 due.append(self._heartbeat_us)
-            self.due_us = min(due, default=now_us + GROUP_HEARTBEAT_US)
+            self.due_us = self.deliveries.due_us = min(due, default=now_us + GROUP_HEARTBEAT_US)
         self._flush_log()
+        if overtaken:
+            self.end_overtaken(overtaken[0])
 
     def leave(self, now_us: int) -> None:
         """Release all claims, without waiting for unsettled deliveries, and then leave the group."""
-        self.leaving = True
+        self.leaving = self._all_due = True
         self._assigned = frozenset()
         self._heartbeat_us = now_us
         self.due_us = 0
@@ -140,6 +150,8 @@ class LocalMember:
         else:
             with self.deliveries.lock:
                 accept(request)
+                if (claim := self.deliveries.claims.get(request.partition)) is not None:
+                    claim.scheduled_us = 0
             self._flush_log()
         self.due_us = 0
         return True
@@ -189,7 +201,7 @@ class LocalMember:
         self._begin(request, partial(self._heartbeat_answered, self.leaving), now_us)
 
     def _heartbeat_answered(self, leaving: bool, request: Request) -> None:
-        self._is_heartbeat_pending = False
+        self._is_heartbeat_pending, self._all_due = False, True
         if request.error is not None:
             self._failed("attending at", self._spec.coordinator, request)
             self._heartbeat_us = request.sent_us + RETRY_US
@@ -244,11 +256,16 @@ class LocalMember:
         self._log(
             logging.INFO, "%s: has partition %d from position %d on", self._description, partition, granted.checkpoint
         )
-        terms = ClaimTerms(self._spec.max_attempts, self._spec.window, requested_us, self.deliveries.clock())
-        self.deliveries.claims[partition] = PartitionClaim(partition, granted, terms, self._on_consumed)
+        spec = self._spec
+        terms = ClaimTerms(spec.max_attempts, spec.window, requested_us, self.deliveries.clock(), spec.ack_interval_us)
+        # It has no filter, because a replayed event may have been parked by a member with another.
+        rereader = Rereader(spec.origin, Filter(), skip_expired=spec.skip_expired)
+        claim = PartitionClaim(partition, granted, terms, self._on_consumed, rereader)
+        claim.reporting.clock_offset_us = self._subscriptions.leader_clock_offset_us(partition)
+        self.deliveries.claims[partition] = claim
 
     def _on_consumed(self, batch: Batch) -> None:
-        self.deliveries.run_in_core(partial(self._subscriptions.consumed, batch))
+        self._subscriptions.queue_consumed(batch, self.deliveries.run_in_core)
 
     # ── tending to claims ───────────────────────────────────────────────────────────────────────────────────────────
 
@@ -262,12 +279,14 @@ class LocalMember:
             self._subscribe(claim, now_us)
             self._replay(claim, now_us)
             self._check_full(claim, now_us)
+        if self._all_due:
+            claim.reporting.clock_offset_us = self._subscriptions.leader_clock_offset_us(claim.partition)
         if claim.tick(now_us):
             self.deliveries.schedule(claim)
         self._read_evicted(claim, now_us)
         if claim.reporting.in_flight is None and claim.due_us() <= now_us:
             self._settle(claim, now_us)
-        claim.scheduled_us = claim.due_us()
+        claim.scheduled_us = min(claim.due_us(), self._read_after_us if self._read_after_us > now_us else NEVER_US)
 
     def _subscribe(self, claim: PartitionClaim, now_us: int) -> None:
         if claim not in self._claim_subscriptions:
@@ -324,6 +343,7 @@ class LocalMember:
             self._failed("settling", claim.partition, request)
 
     def _confirmed(self, claim: PartitionClaim, settled: SettleResult, requested_us: int) -> None:
+        is_awaited = claim.awaits_confirmation(self.deliveries.clock())
         claim.renew(requested_us)
         if claim.releasing:
             self._log(logging.INFO, "%s: released partition %d", self._description, claim.partition)
@@ -333,10 +353,11 @@ class LocalMember:
         for refused in claim.confirmed(settled.unparked, settled.replays, requested_us):
             self._log(
                 logging.WARNING,
-                "%s: no room to park position %d of partition %d (%s), so its stream waits; replay or discard some",
-                self._description, refused.position, claim.partition, refused.reason,
+                "%s: no room to park position %d of partition %d, so its stream waits; replay or discard some",
+                self._description, refused.position, claim.partition,
             )  # fmt: skip
-        self.deliveries.schedule(claim)
+        if is_awaited:
+            self.deliveries.schedule(claim)
 
     # ── evicted events ──────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -345,6 +366,8 @@ class LocalMember:
         claim.wants_reads = False
         if claim.stop_by_us is not None or now_us < self._read_after_us:
             return
+        if claim.reread is not None and claim.reread not in self._pending:
+            self._begin(claim.reread, partial(self._reread, claim), now_us)
         for each in claim.to_read()[: READS_MAX - len(claim.reading)]:
             if isinstance(each, HeldEvent):
                 claim.reading.add(each.event.stream)
@@ -355,24 +378,35 @@ class LocalMember:
             self._evicted_reads.add(request)
             self._begin(request, partial(self._evicted_read, claim, each), now_us)
 
-    def _evicted_read(self, claim: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
-        claim.reading.discard(wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream)
-        if claim.lost:
-            return
+    def _reread(self, claim: PartitionClaim, request: Request) -> None:
+        if not claim.lost:
+            self._record_read(claim, request)
+            claim.reread_ended(request, self.deliveries.clock())
+            self.deliveries.schedule(claim)
+
+    def _record_read(self, claim: PartitionClaim, request: Request) -> bool:
+        """Return whether a read has succeeded. Otherwise the next ones are delayed."""
         what, now_us = "reading waiting events of", self.deliveries.clock()
-        if request.error is not None:
+        if request.error is None:
+            self._failure_log.record_success(what, claim.partition, now_us)
+        else:
             self._failed(what, claim.partition, request)
             self._read_after_us = now_us + RETRY_US
+        return request.error is None
+
+    def _evicted_read(self, claim: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
+        claim.reading.discard(wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream)
+        if claim.lost or not self._record_read(claim, request):
             return
-        self._failure_log.record_success(what, claim.partition, now_us)
+        now_us, lease = self.deliveries.clock(), CopyLease(request.sent_us + COPY_AGE_MAX_US)
         if isinstance(wanted, HeldEvent) and isinstance(request.result, Missing):
             claim.drop_missing(wanted, now_us)
         elif isinstance(wanted, HeldEvent):
-            claim.put_data(wanted, request.result, now_us)
+            claim.put_data(wanted, request.result, lease, now_us)
         elif isinstance(request.result, BacklogGap):
             claim.window.skip(wanted.stream, request.result)
         else:
-            claim.put_backlog(request.result, self._spec.event_filter, now_us)
+            claim.put_backlog(request.result, self._spec.event_filter, lease, now_us)
         self.deliveries.schedule(claim)
 
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -395,7 +429,7 @@ class LocalMember:
             claim.reporting.replayed(position, request.sent_us)  # There is nothing to deliver, so it is dropped.
         else:
             self._failure_log.record_success("reading parked events of", claim.partition, request.sent_us)
-            claim.put_replay(request.result, request.sent_us)
+            claim.put_replay(request.result, CopyLease(request.sent_us + COPY_AGE_MAX_US), request.sent_us)
             self.deliveries.schedule(claim)
 
 

@@ -2,8 +2,11 @@
 
 A claim is a member's lease on one partition, see `rewind.core.groups.claim`. One report is in flight at a time. Later
 outcomes wait for the next, so reports arrive in order. An unanswered report is resent, which is safe because reports
-are idempotent. A report is due after a short delay; at once if a delivery waits for its confirmation; or with the next
-heartbeat if it has only filtered positions.
+are idempotent. A report is due at once if a delivery waits for its confirmation, with the next heartbeat if it has only
+filtered positions, and otherwise at the end of the current *period*.
+
+Periods are counted on the clock of the partition's leader. So all members of all groups, on any machine, report to a
+node at the same moment, and it logs their reports together at its next tick.
 """
 
 from dataclasses import dataclass
@@ -17,6 +20,7 @@ from rewind_cluster.group_messages import (
     SETTLE_PARKS_MAX,
     SETTLE_RANGES_MAX,
     SETTLE_REPLAYS_MAX,
+    SETTLE_TICK_US,
     Attempt,
     Backlog,
     Delay,
@@ -24,19 +28,22 @@ from rewind_cluster.group_messages import (
     Waits,
 )
 
-SETTLE_DELAY_US = 50_000  # linger time: at most 20 small log entries a second, and few redeliveries after a crash
+ACK_INTERVAL_US = 100_000  # By default an acknowledgement is stored within this time.
+STORING_US = SETTLE_TICK_US + 10_000  # This much of the interval is left for the leader's tick and the commit.
+PERIOD_US = ACK_INTERVAL_US - STORING_US  # Longer periods are multiples of this one, so that their ends coincide.
+DRIFT_US = 1_000  # Periods end this long after a tick, so that a clock that has drifted does not hit the tick before.
 NEVER_US = 1 << 62
 
 Outcome = TypeVar("Outcome", Attempt, Park)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Report:
     """The outcomes that one message reports.
 
     `settled`: ranges of positions that need no further delivery. `attempts`: failures and announced redeliveries.
     `parks`: events to dead-letter. `replayed`: parked positions whose redelivery was acknowledged. `waits`: the state
-    of the events that wait for a retry, or behind one.
+    of the events that wait for a retry, or behind one. `may_wait`: the leader may hold it until its next tick.
     """
 
     settled: list[tuple[int, int]]
@@ -44,6 +51,7 @@ class Report:
     parks: list[Park]
     replayed: list[int]
     waits: Waits | None = None
+    may_wait: bool = False
 
 
 class Reporting:
@@ -53,7 +61,8 @@ class Reporting:
     (see `rewind.core.groups.window`). `backlogs` are those that the cluster had stored when it granted the claim.
     """
 
-    def __init__(self, now_us: int, backlogs: list[Backlog]) -> None:
+    def __init__(self, now_us: int, backlogs: list[Backlog], ack_interval_us: int) -> None:
+        self.clock_offset_us = 0  # the leader's monotonic clock minus ours
         self.keeps_waits = False  # the cluster has the feature level for delays and backlogs
         self.in_flight: Report | None = None
         self.not_before_us = 0  # after a failed report, the earliest time for the next
@@ -67,13 +76,11 @@ class Reporting:
         # These two hold what the cluster was last sent. None means unknown, because a report was unanswered.
         self._reported_blocked: int | None = 0
         self._reported_backlogs: list[Backlog] | None = backlogs
-        self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
+        longest_us = max(0, ack_interval_us - STORING_US)
+        self._period_us = longest_us // PERIOD_US * PERIOD_US or longest_us
         self._outcomes_due_us = NEVER_US
-
-    @property
-    def due_us(self) -> int:
-        """The time of the next report, if none is in flight."""
-        return min(self._heartbeat_us, self._outcomes_due_us)
+        self._is_urgent = False
+        self.due_us = now_us + GROUP_HEARTBEAT_US  # the time of the next report, if none is in flight
 
     @property
     def has_unreported(self) -> bool:
@@ -91,46 +98,61 @@ class Reporting:
     def settled(self, position: int, now_us: int, *, urgent: bool) -> None:
         """Record that a position was acknowledged. `urgent`: a delivery waits for the confirmation."""
         self._settled.add(position, position)
-        self._attempts.pop(position, None)
-        self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
+        if self._attempts:
+            self._attempts.pop(position, None)
+        if urgent or self._outcomes_due_us == NEVER_US:
+            self._schedule(now_us, 0 if urgent else self._period_us)
 
     def attempted(self, attempt: Attempt, now_us: int, *, urgent: bool) -> None:
         """Record that a position has failed, or that it is about to be redelivered."""
         self._attempts[attempt.position] = attempt
-        self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
+        self._schedule(now_us, 0 if urgent else PERIOD_US)
 
     def delayed(self, position: int, due_us: int, now_us: int) -> None:
         """Record that a position's retry is delayed until `due_us`, if the cluster supports storing delays."""
         if self.keeps_waits:
             self._delays[position] = due_us
-            self._due_by(now_us + SETTLE_DELAY_US)
+            self._schedule(now_us, PERIOD_US)
 
     def parked(self, park: Park, now_us: int) -> None:
         """Record that a position is parked. Its stream waits until that is confirmed."""
         self._parks[park.position] = park
         self._attempts.pop(park.position, None)
-        self._due_by(now_us)
+        self._schedule(now_us, 0)
 
     def replayed(self, position: int, now_us: int) -> None:
         """Record that the replay of a parked position was acknowledged."""
         self._replayed.add(position)
-        self._due_by(now_us + SETTLE_DELAY_US)
+        self._schedule(now_us, PERIOD_US)
 
-    def _due_by(self, due_us: int) -> None:
+    def _schedule(self, now_us: int, period_us: int) -> None:
+        """Make a report due at the end of the current period of this length at the latest, or with 0 at once."""
+        period_us = min(period_us, self._period_us)
+        self._is_urgent |= not period_us
+        due_us = self._period_start_us(now_us + period_us, period_us) if period_us else now_us
         self._outcomes_due_us = min(self._outcomes_due_us, due_us)
+        self.due_us = min(self.due_us, due_us)
+
+    def _period_start_us(self, time_us: int, period_us: int) -> int:
+        return time_us - (time_us + self.clock_offset_us - DRIFT_US) % period_us
 
     # ── the report in flight ────────────────────────────────────────────────────────────────────────────────────────
 
-    def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Report:
+    def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog], *, is_last: bool) -> Report:
         """Return the next report, which is then in flight.
 
         The positions of a backlog's events are reported as settled, so that the group can advance past them. Only the
         backlog records that they are still to be delivered, so changed `backlogs` must go into the same report.
 
         `blocked_below`: unsettled events below this position wait for a retry, or behind one. They are not in flight,
-        so the cluster must not charge them a failed attempt if this member crashes.
+        so the cluster must not charge them a failed attempt if this member crashes. `is_last`: the claim is ending.
         """
         assert self.in_flight is None
+        heartbeat_us = self._period_start_us(now_us + GROUP_HEARTBEAT_US, PERIOD_US)
+        if now_us + PERIOD_US < self._outcomes_due_us < NEVER_US and not is_last:
+            # Acknowledgements wait for the end of a long period. An empty heartbeat costs no log entry.
+            self.in_flight, self.due_us = Report([], [], [], []), min(heartbeat_us, self._outcomes_due_us)
+            return self.in_flight
         self.in_flight = Report(
             self._settled.take(SETTLE_RANGES_MAX),
             _take(self._attempts, SETTLE_ATTEMPTS_MAX),
@@ -139,8 +161,9 @@ class Reporting:
             self._take_waits(now_us, blocked_below, backlogs) if self.keeps_waits else None,
         )
         self._replayed.difference_update(self.in_flight.replayed)
-        self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
-        self._outcomes_due_us = now_us if self.has_unreported else NEVER_US
+        has_more = self.has_unreported
+        self.in_flight.may_wait, self._is_urgent = not (self._is_urgent or has_more or is_last), has_more
+        self._outcomes_due_us, self.due_us = (now_us, now_us) if has_more else (NEVER_US, heartbeat_us)
         return self.in_flight
 
     def _take_waits(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Waits | None:
@@ -175,7 +198,8 @@ class Reporting:
             self._reported_blocked = self._reported_backlogs = None
             for position, delay_us in report.waits.delays:
                 self._delays.setdefault(position, self._begun_us + delay_us)
-        self._outcomes_due_us = self.not_before_us = retry_us
+        self.due_us = self._outcomes_due_us = self.not_before_us = retry_us
+        self._is_urgent = True
 
 
 def encodable(text: str, length_max: int) -> str:
@@ -184,4 +208,4 @@ def encodable(text: str, length_max: int) -> str:
 
 
 def _take(outcomes: dict[int, Outcome], count: int) -> list[Outcome]:
-    return [outcomes.pop(position) for position in sorted(outcomes)[:count]]
+    return [outcomes.pop(position) for position in sorted(outcomes)[:count]] if outcomes else []

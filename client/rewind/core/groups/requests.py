@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from rewind.core.copies.rereader import Missing
 from rewind.core.feed import StartPosition
 from rewind.core.groups.claim import Granted, PartitionClaim
-from rewind.core.groups.report import Report, encodable
-from rewind.core.groups.window import BacklogGap, Missing
+from rewind.core.groups.report import ACK_INTERVAL_US, Report, encodable
+from rewind.core.groups.window import BacklogGap
 from rewind.core.reads import StreamRead
 from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, read_range
 from rewind.core.requests import Request, RequestTarget
@@ -63,6 +64,7 @@ class MemberSpec:
     max_attempts: int
     window: int = GROUP_WINDOW
     skip_expired: bool = False
+    ack_interval_us: int = ACK_INTERVAL_US
 
     @property
     def wire_filter(self) -> Wanted:
@@ -180,6 +182,7 @@ def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *,
             release,
             deadline_us,
             None if report.waits is None else list(report.waits),
+            report.may_wait and not release,
         )
 
     def accept(message: SettledIs, _: Frames) -> SettleResult:
@@ -191,11 +194,14 @@ def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *,
 
 
 def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -> Request:
-    """Return a request for one event, by its position, to any replica. Its result is an `Event` or `Missing`."""
+    """Return a request for one event, by its position. Its result is an `Event` or `Missing`.
+
+    It goes to the leader, because another replica may not know yet that the event is erased.
+    """
     request = read_range(
         origin,
         partition,
-        ReadConsistency(fresh=False, at_least=position),
+        ReadConsistency(fresh=True, at_least=position),
         timeout_us,
         Filter(),
         after=position - 1,

@@ -17,6 +17,7 @@ from enum import Enum
 from itertools import pairwise
 from typing import Generic, TypeVar
 
+from rewind.core.copies.rereader import CopyLease, Missing
 from rewind.events import Event
 from rewind_cluster.group_messages import BACKLOGS_BYTES_MAX, Backlog, backlog_bytes
 
@@ -36,13 +37,6 @@ class EventState(Enum):
     SETTLED = "acknowledged or parked"
 
 
-class Missing(Enum):
-    """The reason why an event cannot be read again."""
-
-    DELETED = "deleted"
-    EXPIRED = "expired"
-
-
 @dataclass(frozen=True, slots=True)
 class BacklogGap:
     """The missing beginning of a backlog. What is left begins with `version`, at `position` or later.
@@ -58,11 +52,13 @@ class BacklogGap:
 
 @dataclass(slots=True, eq=False)
 class OpenEvent:
-    """An unsettled event in the window. `attempts`: how often it has failed."""
+    """An unsettled event in the window. `attempts`: how often it has failed. `lease`: see `rewind.core.copies`."""
 
     event: Event
-    attempts: int
-    replayed: bool
+    position: int
+    lease: CopyLease
+    attempts: int = 0
+    replayed: bool = False
     state: EventState = EventState.QUEUED
     due_us: int = 0
     reason: str | None = None  # why it is parked
@@ -71,11 +67,6 @@ class OpenEvent:
     consumer_id: int | None = None  # the thread or task that it was delivered to
     number: int = 0  # its place in the order of the member's deliveries
     batch_size: int = 0  # 0 unless `poll` has delivered it
-
-    @property
-    def position(self) -> int:
-        """The event's position."""
-        return self.event.position
 
 
 E = TypeVar("E", bound=OpenEvent)
@@ -110,10 +101,14 @@ class Window(Generic[E]):
     def add(self, held: E) -> bool:
         """Queue an event, and return whether it is the first of its stream."""
         self.open[held.position] = held
-        self._bytes += len(held.event.data)
-        queue = self.queues.setdefault(held.event.stream, deque())
-        queue.append(held)
-        return len(queue) == 1
+        event = held.event
+        self._bytes += len(event.data)
+        queue = self.queues.get(event.stream)
+        if queue is None:
+            self.queues[event.stream] = deque((held,))
+        else:
+            queue.append(held)
+        return queue is None
 
     def remove(self, held: E) -> E | None:
         """Remove a settled event, and return the next one of its stream if that is queued."""
@@ -226,7 +221,7 @@ class Window(Generic[E]):
             self._bytes -= len(held.event.data)
             held.event, held.loaded = held.event._replace(data=b""), False
 
-    def load(self, held: E, event: Event) -> None:
-        """Give an event its data back."""
-        self._bytes += len(event.data)
-        held.event, held.loaded = event, True
+    def load(self, held: E, event: Event, lease: CopyLease) -> None:
+        """Replace an event by a copy that was read again."""
+        self._bytes += len(event.data) - len(held.event.data)
+        held.event, held.lease, held.loaded = event, lease, True

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from rewind.core.copies.rereader import Rereader
 from rewind.core.expiry import check_overtaken
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
@@ -234,6 +235,11 @@ class OrderedRead:
     def rest(self) -> Iterator[Event]:
         """Yield the events that `pop` would return until the next chunk is needed."""
         return self._merge.rest()
+
+    def rereader(self) -> Rereader:
+        """Return a reader for the events of this read that have been buffered for too long."""
+        where = self._origin, self._filter, self._timeout_us
+        return Rereader(*where, skip_expired=self._skip_expired, reverse=self._reverse)
 
     def pop(self) -> Event | None:
         """Return the next event, or None if another chunk is needed."""

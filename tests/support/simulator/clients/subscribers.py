@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from histories.history import Mark, ReadDone, ScanDone, ScannedEvent
 from histories.recording import scanned_event
 
+from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import NOW, Batch, Now, StartPosition, SubscriptionState
-from rewind.core.order.buffer import make_buffer
 from rewind.core.requests import Call
 from rewind.engine.calls import Calls
 from rewind.errors import RewindError
@@ -199,7 +199,9 @@ class Life:
         self._keep = keep
         self._feeds = application.machine.core.subscriptions
         self._tail = tail
-        self._inbox = make_buffer(tail, self._spent)
+        self._inbox = LeasedBuffer(
+            tail, self._feeds, application.machine.tell, lambda: application.machine.monotonic_us
+        )
         begun = dict.fromkeys(tail.positions, 0)
         # Where it begins is what the application says, which need not be what the client library makes of it.
         self._after = read_checkpoint(after, tail.origin, begun) if isinstance(after, str) else begun
@@ -241,9 +243,6 @@ class Life:
     def what(self) -> str:
         """A description for messages."""
         return f"operation {self._operation.number} on {self._application.machine.name}"
-
-    def _spent(self, batch: Batch) -> None:
-        self._application.machine.tell(partial(self._feeds.consumed, batch))
 
     # Callbacks of the core.
 

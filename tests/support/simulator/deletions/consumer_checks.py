@@ -3,6 +3,7 @@
 A *ceiling* is the partition's commit index when a consumer saw something. No later deletion can explain what it saw.
 
 * A consumer gets events as they were logged, or erased if an erasure was committed.
+* It gets no content that was erased, deleted or had expired by the *floor*: the commit index some seconds before.
 * A subscription gets each event once and in order, across its restarts. It misses one only if that was deleted, or if
   it has expired and the subscription got `EventsDeleted` or skips expired events. It gets that error only then.
 * That includes a subscription to one stream that resumes from a checkpoint or a version. But if the stream has begun
@@ -24,7 +25,14 @@ from histories.deletion_model import Lifetime
 from rewind.events import Event
 from rewind.tokens import parse_token
 from simulator.deletions.call_checks import Write
-from simulator.findings import FALSELY_OVERTAKEN, GROUP_MISSES, SUBSCRIPTION_MISSES, WRONG_DELIVERY, Finding
+from simulator.findings import (
+    FALSELY_OVERTAKEN,
+    GROUP_MISSES,
+    OUTDATED_COPY,
+    SUBSCRIPTION_MISSES,
+    WRONG_DELIVERY,
+    Finding,
+)
 
 Lifetimes = Mapping[int, Mapping[int, Lifetime]]  # by partition and position
 
@@ -37,6 +45,7 @@ class Step(NamedTuple):
     ceiling: int
     event: Event | None = None
     is_told: bool = False
+    floor: int = 0
 
 
 @dataclass(slots=True)
@@ -71,6 +80,7 @@ class Delivery(NamedTuple):
     event: Event
     ceiling: int
     is_settlement: bool
+    floor: int = 0
 
 
 @dataclass(slots=True)
@@ -96,13 +106,15 @@ class GroupHistory:
             self.starts[partition] = max(starts[partition], self.starts.get(partition, 0))
 
 
-def _check_event(name: str, event: Event, ceiling: int, lifetimes: Lifetimes) -> Iterator[Finding]:
+def _check_event(name: str, event: Event, floor: int, ceiling: int, lifetimes: Lifetimes) -> Iterator[Finding]:
     lifetime = lifetimes[event.partition].get(event.position)
     got = event.stream, event.version, event.timestamp, event.type, event.packed_id, event.data, event.packed_metadata
     if lifetime is None or lifetime.logged > ceiling:
         yield Finding(WRONG_DELIVERY, f"{name} got {event}, which was not committed")
     elif got != lifetime.event and not (got == lifetime.event.erased and lifetime.erased <= ceiling):
         yield Finding(WRONG_DELIVERY, f"{name} got {event} in place of {lifetime}")
+    elif lifetime.is_missing(floor, or_expired=True) or (lifetime.erased <= floor and not event.erased):
+        yield Finding(OUTDATED_COPY, f"{name} got {event} long after index {floor}, although it is {lifetime}")
 
 
 def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, has_policy: bool) -> Iterator[Finding]:
@@ -126,7 +138,7 @@ def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, ha
         positions[step.partition] = step.position
         may_skip = arguments["skip_expired"]
         if step.event:
-            yield from _check_event(name, step.event, step.ceiling, lifetimes)
+            yield from _check_event(name, step.event, step.floor, step.ceiling, lifetimes)
             if step.position in own and not history.wants(own[step.position]):
                 yield Finding(WRONG_DELIVERY, f"{name} got {step.event}, which its filter excludes")
     yield from _check_order(history)
@@ -197,11 +209,11 @@ class GroupChecks:
                 yield each
 
     def _check_deliveries(self) -> Iterator[Finding]:
-        for event, ceiling, is_settlement in self._history.deliveries:
+        for event, ceiling, is_settlement, floor in self._history.deliveries:
             if is_settlement:
                 self._settled.setdefault((event.partition, event.position), ceiling)
                 continue
-            yield from _check_event(self._name, event, ceiling, self._lifetimes)
+            yield from _check_event(self._name, event, floor, ceiling, self._lifetimes)
             for each in self._unsettled(event.partition, event.position - 1, ceiling):
                 if each.event.stream == event.stream:
                     yield Finding(WRONG_DELIVERY, f"{self._name} got {event} before it had settled {each}")

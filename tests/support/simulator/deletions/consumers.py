@@ -2,7 +2,7 @@
 
 They take `work_ms` for an event, close after `open_ms`, and come back after `rest_ms`, so that deletions and retention
 overtake them. After `EventsDeleted` a subscription continues from the error's checkpoint, and a member joins again with
-`skip_expired`. The operations have further arguments:
+`skip_expired`. With `stall_ms`, their first event takes that long. The operations have further arguments:
 
 | operation | arguments |
 |---|---|
@@ -19,32 +19,39 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rewind.core.copies.buffer import LeasedBuffer
+from rewind.core.copies.read import LeasedRead
 from rewind.core.feed import NOW, Batch, StartPosition, SubscriptionState
 from rewind.core.groups.claim import HeldEvent
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import PendingMember
-from rewind.core.order.buffer import make_buffer
 from rewind.core.order.read import OrderedRead
 from rewind.core.reads import ContextRead
 from rewind.core.requests import Call
 from rewind.engine.calls import Calls
 from rewind.errors import ContextNotFound, EventsDeleted, InvalidArgument, RewindError
+from rewind.events import Event
 from rewind.tokens import make_token, parse_token
 from rewind_cluster.group_messages import MEMBER_BYTES
 from rewind_node.partition.data_partition import DataPartition
 from simulator.deletions.callers import AGAIN_US, Caller
+from simulator.deletions.commits import Commits
 from simulator.deletions.consumer_checks import Delivery, GroupHistory, Step, SubscriptionHistory
 from simulator.plan import Operation
 from simulator.randomness import source
 
 if TYPE_CHECKING:
     from rewind.core.receive_buffer import BaseBuffer
-    from rewind.events import Event
 
 REACTION_US = 20
 ATTEMPTS_MAX = 100  # So only the members park events.
 RETRY_US = (1_000, 400_000)
 HANDS = 3  # A member works on so many events at once.
+
+
+def _step(event: Event, commits: Commits) -> Step:
+    partition = event.partition
+    return Step(partition, event.position, commits.ceiling(partition), event, floor=commits.copy_floor(partition))
 
 
 class Consumer(ABC):
@@ -59,6 +66,7 @@ class Consumer(ABC):
         self._machine = caller.machine
         self._commits = caller.shared.commits
         self._is_hurried = False
+        self._stalls_until_us = caller.world.now_us + operation.arguments.get("stall_ms", 0) * 1000
         self._is_active = False  # It is open, or about to be.
 
     def begin(self) -> None:
@@ -143,7 +151,8 @@ class Consumer(ABC):
 
     @property
     def _work_us(self) -> int:
-        return REACTION_US + (0 if self._is_hurried else self._arguments["work_ms"] * 1000)
+        work_us = 0 if self._is_hurried else self._arguments["work_ms"] * 1000
+        return REACTION_US + max(work_us, self._stalls_until_us - self._caller.world.now_us)
 
     @abstractmethod
     def _prepare(self, calls: Calls) -> tuple[StartPosition, Callable[[], None]]:
@@ -197,7 +206,7 @@ class Follower(Consumer):
         state = self._state = start.subscription()
         state.window = self._arguments["window_bytes"] or state.window
         state.consumer, feeds = self, self._machine.core.subscriptions
-        self._buffer = make_buffer(state, lambda batch: self._machine.tell(partial(feeds.consumed, batch)))
+        self._buffer = LeasedBuffer(state, feeds, self._machine.tell, lambda: self._machine.monotonic_us)
         self._machine.tell(partial(feeds.add, state))
         if self._checkpoint is None:
             self.history.starts = dict(state.positions)
@@ -228,9 +237,7 @@ class Follower(Consumer):
         event = self._buffer.pop()
         if event is not None:
             self._last_event = event
-            self.history.steps.append(
-                Step(event.partition, event.position, self._commits.ceiling(event.partition), event)
-            )
+            self.history.steps.append(_step(event, self._commits))
             self._visit_soon()
         elif (wait_us := self._buffer.wait_us(self._caller.world.now_us)) is not None:
             self._caller.later(wait_us, self._visit_soon)
@@ -282,43 +289,57 @@ class Scanner:
         self._caller = caller
         self._calls = calls
         self._checkpoint = make_token(calls.origin, starts)
+        self._stall_us = operation.arguments.get("stall_ms", 0) * 1000
 
     def read_page(self) -> None:
         """Read the page after the checkpoint."""
         arguments = self.history.arguments
         options = {name: arguments[name] for name in ("ordered", "skip_expired")}
         wanted = arguments["limit"], arguments["types"], "", False
-        self._continue(self._calls.read_all(self._checkpoint, *wanted, "linearizable", None, None, **options))
+        read = self._calls.read_all(self._checkpoint, *wanted, "linearizable", None, None, **options)
+        self._continue(read, LeasedRead(read, lambda: self._caller.machine.monotonic_us * 1000))
 
-    def _continue(self, read: ContextRead | OrderedRead) -> None:
-        if read.full:
-            self._caller.later(self.history.arguments["work_ms"] * 1000, self.read_page)
-        elif (asked := read.next_request()) is not None:
-            self._caller.start(asked[1], partial(self._received, read, asked[0]))
-
-    def _received(self, read: ContextRead | OrderedRead, partition: int, call: Call) -> None:
+    def _continue(
+        self,
+        read: ContextRead | OrderedRead,
+        leased: LeasedRead,
+        accept: Callable[[Call], None] | None = None,
+        call: Call | None = None,
+    ) -> None:
+        """Accept the result of a call, if there is one, and go on reading."""
         caller, history = self._caller, self.history
-        ceiling = caller.shared.commits.ceiling
         try:
-            if call.error is not None:
+            if call is not None and call.error is not None:
                 raise call.error
-            read.accept(partition, call.result)
+            if call is not None:
+                accept(call)
+            self._consume(read, leased)
         except EventsDeleted as error:
             caller.world.tally["reads overtaken"] += 1
             history.errors.append((len(history.steps), str(error)))
             self._checkpoint = error.checkpoint
-            history.reach(self._checkpoint, ceiling, is_told=True)
+            history.reach(self._checkpoint, caller.shared.commits.ceiling, is_told=True)
             self.read_page()
         except RewindError as error:
             caller.check_error(history.name, history.context, error)
-        else:
-            history.steps += [
-                Step(each.partition, each.position, ceiling(each.partition), each) for each in read.rest()
-            ]
-            with suppress(InvalidArgument):  # It has no checkpoint until all partitions have answered.
-                self._checkpoint = read.checkpoint
-                history.reach(self._checkpoint, ceiling)
-            self._continue(read)
+
+    def _consume(self, read: ContextRead | OrderedRead, leased: LeasedRead) -> None:
+        caller, resume = self._caller, partial(self._continue, read, leased)
+        for event in leased.rest():
+            self.history.steps.append(_step(event, caller.shared.commits))
+            if self._stall_us:
+                caller.later(self._stall_us, resume)
+                self._stall_us = 0
+                return
+        with suppress(InvalidArgument):  # It has no checkpoint until all partitions have answered.
+            self._checkpoint = leased.checkpoint
+            self.history.reach(self._checkpoint, caller.shared.commits.ceiling)
+        if (request := leased.reread_request()) is not None:
+            caller.start(request, partial(resume, leased.accept_reread))
+        elif read.full:
+            caller.later(self.history.arguments["work_ms"] * 1000, self.read_page)
+        elif (asked := read.next_request()) is not None:
+            caller.start(asked[1], partial(resume, partial(leased.accept, asked[0])))
 
 
 class _Closed:
@@ -381,12 +402,16 @@ class Member(Consumer):
             deliveries.nack(held, attempt, self._random.randint(*RETRY_US))
         else:
             self._record(held, is_settlement=True)
-            deliveries.park(held, attempt, "it is bad") if fails else deliveries.ack(held, attempt)
+            deliveries.park(held, attempt, f"{held.event.data.hex()} is bad") if fails else deliveries.ack(
+                held, attempt
+            )
         self._visit(deliveries)
 
     def _record(self, held: HeldEvent, *, is_settlement: bool) -> None:
         ceiling = self._commits.ceiling(held.claim.partition)
-        self._history.deliveries.append(Delivery(held.event, ceiling, is_settlement))
+        self._history.deliveries.append(
+            Delivery(held.event, ceiling, is_settlement, self._commits.copy_floor(held.claim.partition))
+        )
 
     def _overtaken(self, error: EventsDeleted) -> None:
         self._caller.world.tally["groups overtaken"] += 1

@@ -45,6 +45,8 @@ ELASTIC_FAULTS = ("replace", "replace", "leave", "drain", "rearrange", "controll
 NETWORKS = (CALM, CALM, NetworkProfile((200, 5_000), 0.01, 0.01, 0.05))
 DISASTERS = (disasters.LOST_MAJORITY, disasters.LOST_MAJORITY, disasters.TOTAL_LOSS, disasters.TOTAL_LOSS)
 DISASTER_CHANCE = 0.06
+STALL_CHANCE = 0.15  # So many runs have consumers that stall until their buffered events are outdated.
+STALL_MS = 9_000
 
 
 def draw_plan(seed: int) -> Plan:
@@ -77,6 +79,12 @@ def draw_plan(seed: int) -> Plan:
         faults += [replace(fault, at_us=fault.at_us + shift_us) for fault in own]
         for at_us, client, kind, arguments in _draw_operations(random, own_shape):
             operations.append(Operation(len(operations) + 1, at_us + shift_us, client, kind, arguments))
+    if not sequence and source(seed, "stall").random() < STALL_CHANCE:
+        stalling = {"stall_ms": STALL_MS, "open_ms": 2 * STALL_MS}
+        operations = [
+            replace(each, arguments=each.arguments | stalling) if each.kind in ("follow", "scan", "join") else each
+            for each in operations
+        ]
     faults.sort(key=lambda fault: fault.at_us)
     operations.sort(key=lambda operation: operation.at_us)
     return Plan(seed, shape, tuple(faults), tuple(operations))

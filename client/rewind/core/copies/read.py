@@ -1,0 +1,138 @@
+"""Reads of a stream or a context that hand out no event whose lease has ended; see `rewind.core.copies`."""
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+
+from rewind.core.copies.rereader import CopyLease, Leases, Missing, checkpoint_before
+from rewind.core.expiry import with_consumer_checkpoint
+from rewind.core.order.read import OrderedRead
+from rewind.core.reads import ContextRead, StreamRead
+from rewind.core.request_types import ContextRange
+from rewind.core.requests import Request
+from rewind.errors import EventsDeleted
+from rewind.events import Event
+from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
+
+
+class StreamPage:
+    """The buffered `events` of a stream's read. From `until_ns` on, the shell must call `put_back`.
+
+    The read itself fetches them again, because it knows when a missing event is an error.
+    """
+
+    __slots__ = ("_read", "_was_late", "events", "until_ns")
+
+    def __init__(self, read: StreamRead) -> None:
+        self.events: deque[Event] = deque()
+        self.until_ns = 0
+        self._read = read
+        self._was_late = False
+
+    def accept(self, request: Request, called_ns: int, now_ns: int) -> None:
+        """Accept the next chunk for a caller that has waited since `called_ns`, or ignore it if it is outdated."""
+        self.until_ns = (request.sent_us + COPY_AGE_MAX_US) * 1000
+        if called_ns >= self.until_ns:
+            return
+        is_late = now_ns >= self.until_ns
+        if is_late and self._was_late:  # The link is slow; see `Rereader.accept`.
+            self.until_ns = now_ns + COPY_AGE_MAX_US * 1000
+        self._was_late = is_late
+        self.events.extend(self._read.accept(request.result))
+
+    def put_back(self) -> None:
+        """Drop the events, so that the read's next request asks for them."""
+        self._read.put_back(self.events[0], len(self.events))
+        self.events.clear()
+
+
+class LeasedRead:
+    """The consumer's side of a read. `clock_ns` counts nanoseconds, so that it can be a built-in: each event calls it.
+
+    When `pop` returns None, the shell executes `reread_request` if there is one, and only otherwise gets a new chunk.
+    """
+
+    def __init__(self, read: ContextRead | OrderedRead, clock_ns: Callable[[], int]) -> None:
+        self._read = read
+        self._clock_ns = clock_ns
+        self._rereader = read.rereader()
+        self._leases = Leases()  # Its positions are negated in a reverse read.
+        self._until_ns: defaultdict[int, int] = defaultdict(int)  # No lease of a partition ends before this time.
+        self._outdated: Event | None = None  # This is the next event, if it must be read again.
+        self._has_skipped = False
+
+    @property
+    def checkpoint(self) -> str:
+        """The checkpoint of the read, including the event that was popped last."""
+        if self._outdated is None or self._rereader.reverse:
+            return self._read.checkpoint
+        return checkpoint_before(self._read.checkpoint, [self._outdated])
+
+    def is_full(self) -> bool:
+        """Return whether the read has reached its `limit`. Raises `EventsDeleted` if skipped events count towards it.
+
+        A page with fewer events than its limit would look like the last one.
+        """
+        if self._has_skipped and self._read.full:
+            text = "events were deleted during this read, so it ends before its limit"
+            if self._rereader.reverse:
+                raise EventsDeleted(f"{text}: read again")
+            raise EventsDeleted(f"{text}: continue after this error's checkpoint", checkpoint=self.checkpoint)
+        return self._read.full
+
+    def accept(self, partition: int, request: Request) -> None:
+        """Pass the result of one of the read's requests to it."""
+        chunk = request.result
+        self._read.accept(partition, chunk)
+        if isinstance(chunk, ContextRange) and chunk.rows.count:
+            through = -chunk.through - 1 if self._rereader.reverse else chunk.through
+            self._leases.add(partition, through, CopyLease(request.sent_us + COPY_AGE_MAX_US))
+
+    def reread_request(self) -> Request | None:
+        """Return the request that reads the next event again, if that is needed."""
+        return None if self._outdated is None else self._rereader.request(self._outdated)
+
+    def accept_reread(self, request: Request) -> None:
+        """Accept the result of a `reread_request`."""
+        self._rereader.accept(request, self._clock_ns() // 1000)
+
+    def pop(self) -> Event | None:
+        """Return the next event, or None if a request is needed."""
+        while (event := self._outdated or self._read.pop()) is not None:
+            if self._clock_ns() < self._until_ns[event.partition]:
+                return event
+            if (current := self._current(event)) is not None or self._outdated is not None:
+                return current
+        return None
+
+    def rest(self) -> Iterator[Event]:
+        """Yield the events that `pop` would return until a request is needed."""
+        clock_ns, until_ns = self._clock_ns, self._until_ns
+        while (first := self.pop()) is not None:
+            yield first
+            for event in self._read.rest() if self._outdated is None else ():
+                if clock_ns() >= until_ns[event.partition]:
+                    self._outdated = event
+                    break
+                yield event
+                if self._outdated is not None:  # Another caller has used `pop` while this generator was suspended.
+                    break
+
+    def _current(self, event: Event) -> Event | None:
+        """Return an event as it may be handed out, or None if it is gone or becomes `_outdated`."""
+        now_us = self._clock_ns() // 1000
+        lease = self._leases.at(event.partition, -event.position if self._rereader.reverse else event.position)
+        if now_us < lease.until_us:
+            self._outdated, self._until_ns[event.partition] = None, lease.until_us * 1000
+            return event
+        self._outdated = event
+        try:
+            found = self._rereader.find(event, now_us)
+        except EventsDeleted as error:
+            raise with_consumer_checkpoint(error, self.checkpoint) from None
+        if found is None:
+            return None
+        self._outdated = None
+        if isinstance(found, Missing):
+            self._has_skipped = True
+            return None
+        return found[0]

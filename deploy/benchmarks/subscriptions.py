@@ -1,6 +1,7 @@
-"""Measures the CPU time that many subscriptions of one store cost the nodes, idle and under appends.
+"""Measures the CPU time that many subscriptions or consumer groups of one store cost, idle and under appends.
 
     python deploy/benchmarks/subscriptions.py [--subscriptions 1000] [--rate 100] [--seconds 10]
+    python deploy/benchmarks/subscriptions.py --groups 2 --groups 20 [--ack-interval 0.1]
 
 Three nodes with 16 partitions are started in a temporary directory (`TMPDIR`). Each subscription has a task that
 consumes it, and the appends go to as many streams in turn. The figures are in percent of one core: the three nodes
@@ -10,20 +11,23 @@ together, and this process, which also appends. The exit code is 1 if a subscrip
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from uuid import uuid4
 
 import click
 from own_cluster import cpu_s_of, running
 from programs import exit_on_error
 
 import rewind
-from rewind import NOW, AsyncStore, AsyncSubscription, NewEvent
+from rewind import NOW, AsyncDelivery, AsyncGroup, AsyncStore, AsyncSubscription, NewEvent
 from rewind.bench.fleet import BenchError
 from rewind_node.local.local_cluster import LocalCluster
 
 PARTITIONS = 16
 EVENT = NewEvent("Measured", bytes(256))
+STREAMS_MIN = 1000  # So even a few readers of all events get them from all partitions.
 DELIVERY_TIMEOUT_S = 120.0
-KINDS: dict[str, Callable[[AsyncStore, str], AsyncSubscription] | None] = {
+Subscribe = Callable[[AsyncStore, str], AsyncSubscription | AsyncGroup]
+KINDS: dict[str, Subscribe | None] = {
     "none": None,
     "one stream each": lambda store, stream: store.subscribe_stream(stream, NOW),
     "one prefix each": lambda store, stream: store.subscribe(after=NOW, prefix=stream),
@@ -39,16 +43,21 @@ async def cpu_percent(cluster: LocalCluster, work: Awaitable[None], seconds: flo
     return f"nodes {nodes_s / seconds:4.0%}, client {own_s / seconds:4.0%}"
 
 
-async def measure(cluster: LocalCluster, kind: str, streams: list[str], rate: int, seconds: int) -> str:
-    """Return the line of figures for one kind of subscriptions."""
-    subscribe = KINDS[kind]
+async def measure(
+    cluster: LocalCluster, kind: str, subscribe: Subscribe | None, count: int, *, rate: int, seconds: int
+) -> str:
+    """Return the line of figures for `count` readers of one kind."""
+    gets_all = not kind.startswith("one ")
+    streams = [f"order-{number:04}" for number in range(max(count, STREAMS_MIN) if gets_all else count)]
     events = rate * seconds
-    missing = 0 if subscribe is None else events * (len(streams) if kind == "all events each" else 1)
+    missing = 0 if subscribe is None else events * (count if gets_all else 1)
     delivered = asyncio.Event()
 
-    async def consume(subscription: AsyncSubscription) -> None:
+    async def consume(subscription: AsyncSubscription | AsyncGroup) -> None:
         nonlocal missing
-        async for _ in subscription:
+        async for each in subscription:
+            if isinstance(each, AsyncDelivery):
+                each.ack()
             missing -= 1
             if not missing:
                 delivered.set()
@@ -66,9 +75,9 @@ async def measure(cluster: LocalCluster, kind: str, streams: list[str], rate: in
             raise BenchError(f"{missing} events were not delivered") from None
 
     async with rewind.connect_async(cluster.servers, timeout=DELIVERY_TIMEOUT_S) as store:
-        subscriptions = [await subscribe(store, stream) for stream in streams] if subscribe else []
+        subscriptions = [await subscribe(store, stream) for stream in streams[:count]] if subscribe else []
         tasks = [asyncio.create_task(consume(subscription)) for subscription in subscriptions]
-        await asyncio.sleep(2)  # until all feeds have started
+        await asyncio.sleep(4)  # until all feeds have started, and have moved to the leaders
         idle = await cpu_percent(cluster, asyncio.sleep(seconds), seconds)
         loaded = await cpu_percent(cluster, append(store), seconds)
         for subscription in subscriptions:
@@ -81,12 +90,19 @@ async def measure(cluster: LocalCluster, kind: str, streams: list[str], rate: in
 @click.option("--subscriptions", default=1000, type=click.IntRange(1, 4096), show_default=True)
 @click.option("--rate", default=100, type=click.IntRange(1), show_default=True, help="Events a second.")
 @click.option("--seconds", default=10, type=click.IntRange(1), show_default=True, help="Length of each measurement.")
-def main(subscriptions: int, rate: int, seconds: int) -> None:
-    """Measure what subscriptions cost."""
-    streams = [f"order-{number:04}" for number in range(subscriptions)]
+@click.option("--groups", multiple=True, type=click.IntRange(1, 40), help="Measure so many groups instead; repeatable.")
+@click.option("--ack-interval", default=0.1, type=click.FloatRange(0, 2), show_default=True, help="Of the groups.")
+def main(subscriptions: int, rate: int, seconds: int, groups: tuple[int, ...], ack_interval: float) -> None:
+    """Measure what subscriptions or groups cost."""
+
+    def join(store: AsyncStore, _: str) -> AsyncGroup:
+        return store.group(f"group-{uuid4().hex}", after=NOW, ack_interval=ack_interval)
+
+    rows = [(kind, subscribe, subscriptions) for kind, subscribe in KINDS.items() if not (groups and subscribe)]
+    rows += [(f"{count} groups", join, count) for count in groups]
     with exit_on_error("subscriptions"), running("subscriptions", PARTITIONS) as cluster:
-        for kind in KINDS:
-            click.echo(asyncio.run(measure(cluster, kind, streams, rate, seconds)))
+        for row in rows:
+            click.echo(asyncio.run(measure(cluster, *row, rate=rate, seconds=seconds)))
 
 
 if __name__ == "__main__":

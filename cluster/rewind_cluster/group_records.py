@@ -121,6 +121,7 @@ _SHAPES: dict[int, tuple[type[Any], tuple[type, ...]]] = {
 }
 # Trailing fields that older records lack.
 _OPTIONAL_FIELD_TYPES: dict[type[Any], tuple[type, ...]] = {Claim: (bool,), Settle: (list, int)}
+_SETTLE_TYPES = [int, *_SHAPES[GroupOperation.SETTLE][1]]
 _CODES = {operation_type: GroupOperation(code) for code, (operation_type, _) in _SHAPES.items()}
 
 
@@ -140,12 +141,24 @@ def pack_operation(operation: Operation) -> bytes:
 def unpack_operation(payload: Sequence[Any]) -> Operation:
     """Return the operation in a record's payload, or raise `DamagedError`."""
     try:
+        if (settle := _unpack_acknowledgements(payload)) is not None:
+            return settle
         code = check_shape("a group's record", payload, int)[0]
         if code not in _SHAPES:
             raise DamagedError(f"a group's record holds the unknown operation {code}; upgrade this node")
         return _unpack(*_SHAPES[code], payload[1:])
     except (ProtocolError, InvalidArgumentError) as error:
         raise DamagedError(f"a group's record cannot be read: {error}") from error
+
+
+def _unpack_acknowledgements(payload: Sequence[Any]) -> Settle | None:
+    """Return a settlement that only acknowledges, or None. Nearly all records are such, and each replica reads them."""
+    match payload:
+        case [GroupOperation.SETTLE, context, group, epoch, settled, [], [], [], False] if (
+            list(map(type, payload)) == _SETTLE_TYPES and 1 <= context <= CONTEXT_NUMBER_MAX and 0 <= epoch <= UINT_MAX
+        ):
+            return Settle(context, check_group_name(group), epoch, unpack_ranges(settled), [], [], [], release=False)
+    return None
 
 
 def _unpack(operation_type: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) -> Operation:

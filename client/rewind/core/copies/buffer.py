@@ -45,10 +45,13 @@ class LeasedBuffer(BaseBuffer):
         self._withheld: list[Batch] = []  # These ranges were consumed by setting their events aside.
         self._requested: set[int] = set()  # These partitions have a read in flight.
         self._wait_until_us: int | None = None  # The consumer waits for such reads until this time.
+        self._final: tuple[str, bool] | None = None  # These are `checkpoint` and `caught_up` at the end.
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the popped events and the filtered events around them."""
+        if self._final is not None:
+            return self._final[0]
         if not self._next and not self._aside:
             return self._inner.checkpoint
         waiting = chain(self._next, (copies[0] for copies in self._aside.values()))
@@ -57,6 +60,8 @@ class LeasedBuffer(BaseBuffer):
     @property
     def caught_up(self) -> bool:
         """Whether all past events were popped."""
+        if self._final is not None:
+            return self._final[1]
         return self._inner.caught_up and not self._next and not self._aside
 
     @property
@@ -158,4 +163,8 @@ class LeasedBuffer(BaseBuffer):
         return self._inner.wait_us(now_us) if self._wait_until_us is None else self.reread_wait_us(now_us)
 
     def _discard(self) -> None:
-        self._inner.end(None)
+        """Free all events now: this object is in reference cycles, and may outlive its use by far."""
+        self._final = self.checkpoint, self.caught_up
+        self._inner = make_buffer(self._state, self._consumed)
+        for holder in (self._next, self._aside, self._withheld, self._rereader):
+            holder.clear()

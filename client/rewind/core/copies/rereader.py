@@ -118,6 +118,10 @@ class Rereader:
         """Free the copy that `find` has just returned. It must not be asked for that event again."""
         self._pages[event.partition].events.pop(event.position, None)
 
+    def clear(self) -> None:
+        """Free all pages."""
+        self._pages.clear()
+
     def request(self, event: Event) -> Request:
         """Return the request for the page that begins with an event."""
         position = event.position

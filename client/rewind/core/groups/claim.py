@@ -124,6 +124,7 @@ class PartitionClaim:
         self.reread_until_us = NEVER_US  # the member's other claims wait for it too, until this time
         self.is_overtaken = False  # an event has expired before its delivery
         self._rereader = rereader
+        self._reread_failed = False  # other claims do not wait for the repetition of a failed read
         self._max_attempts = terms.max_attempts
         self._on_consumed = on_consumed
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
@@ -254,8 +255,8 @@ class PartitionClaim:
             self.is_overtaken = self.wants_reads = True
             return None
         if found is None:
-            self.reread, self.reread_until_us = self._rereader.request(event), now_us + REREAD_WAIT_US
-            self.wants_reads = True
+            self.reread, self.wants_reads = self._rereader.request(event), True
+            self.reread_until_us = NEVER_US if self._reread_failed else now_us + REREAD_WAIT_US
         return found
 
     def check_upcoming(self, now_us: int) -> None:
@@ -270,7 +271,7 @@ class PartitionClaim:
 
     def reread_ended(self, request: Request, now_us: int) -> None:
         """Resume delivery. If the request has failed, the next `take` makes another."""
-        self.reread, self.reread_until_us = None, NEVER_US
+        self.reread, self.reread_until_us, self._reread_failed = None, NEVER_US, request.error is not None
         if request.error is None:
             self._rereader.accept(request, now_us)
 
@@ -613,18 +614,12 @@ class PartitionClaim:
         )
 
     @property
-    def is_plain(self) -> bool:
-        """Whether nothing but the next report can make the claim due, as while events are simply acknowledged."""
-        return (
-            not (
-                self.wants_reads
-                or self._delayed
-                or self._serial_until_us
-                or self._isolated
-                or self.stop_by_us is not None
-            )
-            and self._slow_us >= self.scheduled_us
-        )
+    def may_be_due_earlier(self) -> bool:
+        """Whether `due_us` may be before `scheduled_us`. It is a quick no while events are simply acknowledged."""
+        if self.wants_reads or self._delayed or self._serial_until_us or self._isolated or self.stop_by_us is not None:
+            return True
+        reporting, scheduled_us = self.reporting, self.scheduled_us
+        return self._slow_us < scheduled_us or (reporting.due_us < scheduled_us and reporting.in_flight is None)
 
     def due_us(self) -> int:
         """Return when the core must next process this claim."""

@@ -81,7 +81,7 @@ class Deliveries:
         now_us = self.clock()
         while not self.ended and (claim := self._next_claim(now_us)) is not None:
             held = claim.take(now_us, in_batch=in_batch)
-            if not claim.is_plain or claim.reporting.due_us < claim.scheduled_us:
+            if claim.may_be_due_earlier:
                 self._wake_core_if_due(claim)
                 if claim.is_isolating(now_us):
                     self._isolating = claim
@@ -109,7 +109,7 @@ class Deliveries:
         now_us = self.clock()
         for claim in self._schedule:
             claim.check_upcoming(now_us)
-            if not claim.is_plain or claim.reporting.due_us < claim.scheduled_us:
+            if claim.may_be_due_earlier:
                 self._wake_core_if_due(claim)
         if self.reread_wait_us():
             return batch  # Otherwise a slow consumer would get only the partition whose read is the fastest.
@@ -201,7 +201,7 @@ class Deliveries:
                 return False
             now_us = self.clock()
             record_outcome(now_us)
-            if not claim.is_plain or claim.reporting.due_us < claim.scheduled_us or claim not in self._schedule:
+            if claim.may_be_due_earlier or claim not in self._schedule:
                 self.schedule(claim)
                 self._wake_core_if_due(claim)
             if claim.is_ours(now_us):

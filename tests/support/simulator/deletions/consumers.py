@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 REACTION_US = 20
 ATTEMPTS_MAX = 100  # So only the members park events.
 RETRY_US = (1_000, 400_000)
+ACK_INTERVALS_US = (100_000, 100_000, 100_000, 0, 500_000, 2_000_000)
 HANDS = 3  # A member works on so many events at once.
 
 
@@ -370,6 +371,7 @@ class Member(Consumer):
     def _join(self, pending: PendingMember) -> None:
         machine, member = self._machine, self._random.randbytes(MEMBER_BYTES)
         spec = replace(pending.resolved_spec(), member=member, label=machine.name, window=self._arguments["window"])
+        spec = replace(spec, ack_interval_us=ACK_INTERVALS_US[member[0] % len(ACK_INTERVALS_US)])
         self._history.joined(spec.starts)
 
         def changed() -> None:

@@ -54,7 +54,7 @@ def _object(name: str, raw: Raw) -> dict[str, Any] | None:
     try:
         fields = json_values.load(compact)  # This refuses what it would have to round or to drop.
     except InvalidArgument as error:
-        raise InvalidArgument(f"{name} is invalid: {str(error).removesuffix(', or the data as data_base64')}") from None
+        raise InvalidArgument(f"{name} is invalid: {error}") from None
     if fields is not None and not isinstance(fields, dict):
         raise InvalidArgument(f"{name} is not a JSON object")
     return fields

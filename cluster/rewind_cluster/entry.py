@@ -48,6 +48,7 @@ import msgspec
 from xxhash import xxh3_128_digest as digest
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import native_fast_path
 
 HEADER = Struct(">BBHIQQQIIQ16s16s")
 CHECKSUM = Struct(">I")
@@ -208,6 +209,7 @@ class Entry(msgspec.Struct, frozen=True):
         return self.decode(b"".join((sealed, CHECKSUM.pack(crc32(sealed)), body)))
 
     @classmethod
+    @native_fast_path(RECORDS)
     def decode(cls, data: bytes) -> "Entry":
         """Return the entry in `data`, its checksums and its body's digest verified, or raise `DamagedError`."""
         (

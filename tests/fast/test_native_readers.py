@@ -18,7 +18,7 @@ from xxhash import xxh3_128_digest
 from rewind.core import rows
 from rewind.core.rows import Filter, accept_chunk, accept_rows
 from rewind_cluster.client_messages import pack_chunk
-from rewind_cluster.entry import HEADER_BYTES
+from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.fast import PAIRS
 from rewind_cluster.ranges import pack_rows
@@ -43,6 +43,13 @@ MODULES = {
 }
 
 
+def outcome(function, *arguments):
+    try:
+        return function(*arguments)
+    except (DamagedError, ProtocolError, TypeError, OverflowError) as error:
+        return repr(error)
+
+
 @pytest.fixture
 def agreed(native, monkeypatch):
     """Switch the native code on. Return a function that calls another with and without it, and compares."""
@@ -51,17 +58,14 @@ def agreed(native, monkeypatch):
     for name, module in MODULES.items():
         monkeypatch.setattr(module, name, compiled[name])
 
-    def outcome(versions, function, arguments):
+    def call_with(versions, function, arguments):
         for name, module in MODULES.items():
             setattr(module, name, versions[name])
-        try:
-            return function(*arguments)
-        except (DamagedError, ProtocolError, TypeError, OverflowError) as error:
-            return repr(error)
+        return outcome(function, *arguments)
 
     def compare(function, *arguments):
-        expected = outcome(references, function, arguments)
-        assert outcome(compiled, function, arguments) == expected
+        expected = call_with(references, function, arguments)
+        assert call_with(compiled, function, arguments) == expected
         return expected
 
     return compare
@@ -160,6 +164,16 @@ def test_corrupt_entries_are_reported_and_wrong_ones_are_handled_identically(agr
 
                 assert data is not corrupt or "DamagedError" in found
         log.store.engine.put(layout.log_table(1), [(key, entry.data)])
+
+
+def test_entries_are_decoded_identically(native):
+    log, pair = StoredLog(0, 12, sizes=(1,)), PAIRS["decode"]
+    compiled = pair.replacement(native)
+
+    for entry in log.entries:
+        for corrupt in flipped(entry.data, log.chance):
+            for data in (corrupt, resealed(corrupt, entry)):
+                assert outcome(compiled, Entry, data) == outcome(pair.reference, Entry, data)
 
 
 @pytest.mark.parametrize("reverse", [False, True])

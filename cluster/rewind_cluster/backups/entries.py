@@ -1,5 +1,6 @@
 """The uncompressed form of a block, the unit of compression in a backup file: whole log entries, concatenated."""
 
+import re
 from collections.abc import Iterable
 from struct import Struct
 
@@ -8,7 +9,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body
 
 _BODY_LENGTH = Struct(">36xI")  # An entry's header has the length of its body at byte 36.
-_TOMBSTONE_TYPES = (b"$deleted", b"$truncated", b"$erased")
+_TOMBSTONE_TYPE = re.compile(rb"\$(?:deleted|truncated|erased)")
 
 
 def split_entries(data: bytes) -> list[Entry]:
@@ -29,6 +30,6 @@ def count_deletions(entries: Iterable[Entry]) -> int:
 
     Each follows a tombstone event in the same entry. So only entries that contain a tombstone's type are decoded.
     """
-    likely = (entry for entry in entries if b"$" in entry.data and any(map(entry.data.__contains__, _TOMBSTONE_TYPES)))
+    likely = (entry for entry in entries if b"$" in entry.data and _TOMBSTONE_TYPE.search(entry.data))
     records = (record for entry in likely if entry.event_count for record in iterate_body(entry.body))
     return sum(record.kind == RecordKind.DELETION for record in records)

@@ -11,12 +11,14 @@ cdef object pack = Encoder().encode, record_digest = xxh3_64_intdigest, body_dig
 cdef enum:  # These are part of the stored format, so they never change; see `rewind_cluster.entry`.
     FORMAT_AT = 1
     CONTEXT_AT = 4
+    TERM_AT = 8
     INDEX_AT = 16
     POSITION_AT = 24
     COUNT_AT = 32
     BODY_BYTES_AT = 36
     TIMESTAMP_AT = 40
     BODY_DIGEST_AT = 48
+    PREVIOUS_DIGEST_AT = 64
     BODY_CHECKSUM_AT = 80
     HEADER_CHECKSUM_AT = 84
     BODY_AT = 88
@@ -29,6 +31,7 @@ cdef enum:  # These are part of the stored format, so they never change; see `re
     COMPACTED_FORMAT = 2
     SPLIT_FORMAT = 3
 
+cdef Py_ssize_t COPIED_BYTES_MAX = 4096  # Up to this size, a copy is cheaper than a view.
 cdef uint64_t OFFSET_MAX = 0xFFFFFFFF
 cdef uint64_t BASE_MAX = 0xFFFF000000000000  # Offsets can be added to a number up to this without an overflow.
 
@@ -40,6 +43,35 @@ cdef inline bint has_at(bytes data, Py_ssize_t start, bytes part, Py_ssize_t siz
         if <uint8_t>data[start + place] != <uint8_t>part[place]:
             return False
     return True
+
+
+cdef int verify_header(bytes data) except -1:
+    expect(len(data) >= BODY_AT and data[0] == RECORDS_KIND)
+    return expect(number_at(data, HEADER_CHECKSUM_AT, 4) == crc32_of_slice(data, 0, HEADER_CHECKSUM_AT, 0))
+
+
+cdef int verify_body(bytes data) except -1:
+    cdef bytes digest = body_digest(data[BODY_AT:] if len(data) <= COPIED_BYTES_MAX else memoryview(data)[BODY_AT:])
+    expect(number_at(data, BODY_BYTES_AT, 4) == <uint64_t>(len(data) - BODY_AT))
+    return expect(has_at(data, BODY_DIGEST_AT, digest, 16) and has_at(data, BODY_CHECKSUM_AT, digest, 4))
+
+
+def decode(reference, kind, Entry, stored):
+    cdef bytes data
+    try:
+        data = stored
+        verify_header(data)
+        expect(data[FORMAT_AT] == ENTRY_FORMAT)
+        verify_body(data)
+        index = number_at(data, INDEX_AT, 8)
+        return Entry(
+            kind, number_at(data, CONTEXT_AT, 4), number_at(data, TERM_AT, 8), index, number_at(data, POSITION_AT, 8),
+            number_at(data, COUNT_AT, 4), number_at(data, TIMESTAMP_AT, 8), data[PREVIOUS_DIGEST_AT:BODY_CHECKSUM_AT],
+            body_digest(data[:BODY_CHECKSUM_AT]), data, index, 0,
+        )
+    except (ValueError, TypeError):
+        pass
+    return reference(Entry, stored)
 
 
 @cython.final
@@ -186,8 +218,7 @@ cdef class EntryCursor:
 
     cdef int open(self, bytes data) except -1:
         """Verify an entry's header and any trailer, and move before its first record."""
-        expect(len(data) >= BODY_AT and data[0] == RECORDS_KIND)
-        expect(number_at(data, HEADER_CHECKSUM_AT, 4) == crc32_of_slice(data, 0, HEADER_CHECKSUM_AT, 0))
+        verify_header(data)
         self.data = self.walk.data = data
         self.walk.place, self.body_end, self.format = BODY_AT, len(data), data[FORMAT_AT]
         self.first_index = self.index = number_at(data, INDEX_AT, 8)
@@ -206,11 +237,6 @@ cdef class EntryCursor:
         else:
             expect(self.format == ENTRY_FORMAT)
         return 0
-
-    cdef int verify_body(self) except -1:
-        cdef bytes data = self.data, digest = body_digest(data[BODY_AT:])
-        expect(number_at(data, BODY_BYTES_AT, 4) == <uint64_t>(len(data) - BODY_AT))
-        return expect(has_at(data, BODY_DIGEST_AT, digest, 16) and has_at(data, BODY_CHECKSUM_AT, digest, 4))
 
     cdef uint64_t split_offset(self, uint64_t number):
         """Return the distance of a split entry's event from the entry's first position."""

@@ -66,7 +66,7 @@ cdef int seek_record(EntryCursor entry, uint64_t offset, uint64_t length) except
 cdef int search_record(EntryCursor entry, bytes name, uint64_t first_version, uint64_t event_count) except -1:
     """Verify a compacted entry, whose records have moved, and move to the run that has a part."""
     cdef Py_ssize_t found = 0
-    entry.verify_body()
+    verify_body(entry.data)
     while entry.next_run():
         if find_part(entry.parts, name, first_version, event_count) >= 0:
             found = entry.record_at

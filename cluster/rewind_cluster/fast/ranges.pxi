@@ -149,7 +149,7 @@ cdef class RangeBuilder:
     cdef int read_entry(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
         cdef EntryCursor entry = self.entry
         entry.open(data)
-        entry.verify_body()
+        verify_body(data)
         self.new_size = self.new_events = self.new_visible = 0
         self.new_timestamp = entry.timestamp
         if entry.format == COMPACTED_FORMAT and not entry.count:  # It is a gap.

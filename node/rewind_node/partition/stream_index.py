@@ -138,15 +138,14 @@ def _unpacked(rows: list[bytes], numbers: range) -> Iterator[StreamRow]:
 
 
 def _first_version(row: bytes) -> int:
-    version: int
-    version, *_ = ROW.unpack(row)
+    version: int = ROW.unpack(row)[0]
     return version
 
 
 def _last_version(row: bytes) -> int:
     first_version: int
     event_count: int
-    first_version, event_count, *_ = ROW.unpack(row)
+    first_version, event_count, _, _, _ = ROW.unpack(row)
     return first_version + event_count - 1
 
 
@@ -274,14 +273,14 @@ class StreamIndex:
         Forward, these are the rows with a version beyond `after`. In reverse, they begin with the row that holds
         version `after`. Exhaust or drop the iterator before the next write.
         """
-        rows = self._all_rows(context, stream, after, reverse=reverse)
+        rows = chain.from_iterable(self._rows_by_table(context, stream, after, reverse=reverse))
         if context not in self._watermarks:
             return rows
         expired_index = self._watermarks[context].index
         # In reverse, the first expired row ends the search, because all further rows are older.
         return (takewhile if reverse else filter)(lambda row: row.entry_index > expired_index, rows)
 
-    def _all_rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:
+    def _rows_by_table(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[Iterator[StreamRow]]:
         after = min(after, VERSION_MAX)
         in_memory = [
             _rows(table[stream])
@@ -291,15 +290,15 @@ class StreamIndex:
         if reverse:
             for rows in reversed(in_memory):
                 number = bisect_right(rows, after, key=_first_version)
-                yield from _unpacked(rows, range(number - 1, -1, -1))
-            yield from self.segments.rows(context, stream, after, reverse=True)
+                yield _unpacked(rows, range(number - 1, -1, -1))
+            yield self.segments.rows(context, stream, after, reverse=True)
         else:
             if not in_memory or after + 1 < _first_version(in_memory[0][0]):
-                yield from self.segments.rows(context, stream, after, reverse=False)
+                yield self.segments.rows(context, stream, after, reverse=False)
             for rows in in_memory:
                 number = max(0, bisect_right(rows, after, key=_first_version) - 1)
                 number += _last_version(rows[number]) <= after
-                yield from _unpacked(rows, range(number, len(rows)))
+                yield _unpacked(rows, range(number, len(rows)))
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:
         """Return up to `count_max` streams that start with `prefix`, in bytewise order from beyond `after` on.

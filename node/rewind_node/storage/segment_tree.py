@@ -13,9 +13,10 @@ Under retention a segment is dropped whole once its last entry has expired, and 
 events. An expired stream and a new one that reuses its name may both have rows here, but never in the same segment.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import merge as in_order
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import attrgetter
 from zlib import crc32
 
@@ -33,6 +34,7 @@ from rewind_node.storage.tables import Tables
 MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
+_LAST_VERSION = attrgetter("last_version")
 _FILTER = attrgetter("filter")
 
 
@@ -101,33 +103,26 @@ class StreamSegments:
         """
         name = stream.encode()
         segments = self._candidates(context, name)
-        if reverse:
-            for segment in reversed(segments):
-                yield from self._rows_reversed(segment, name, after)
-        else:
-            for segment in segments:
-                yield from self._rows_forward(segment, name, after)
+        by_block = self._rows_reversed if reverse else self._rows_forward
+        ordered = reversed(segments) if reverse else segments
+        return chain.from_iterable(rows for segment in ordered for rows in by_block(segment, name, after))
 
-    def _rows_forward(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:
+    def _rows_forward(self, segment: Segment, name: bytes, after: int) -> Iterator[Iterable[StreamRow]]:
         blocks = self._blocks(segment)
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             _, block = found
-            for row in block.rows(*block.row_range(name)):
-                # The first test saves most rows a property call.
-                if row.first_version > after or row.last_version > after:
-                    yield row
+            rows = block.rows(*block.row_range(name))
+            yield rows[bisect_right(rows, after, key=_LAST_VERSION) :] if after else rows
             # The stream can continue in the next block only if no later name follows it in this one.
             found = blocks.after(block) if block.names[-1] <= name else None
 
-    def _rows_reversed(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:
+    def _rows_reversed(self, segment: Segment, name: bytes, after: int) -> Iterator[Iterable[StreamRow]]:
         blocks = self._blocks(segment)
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             key, block = found
-            for row in reversed(block.rows(*block.row_range(name))):
-                if row.first_version <= after:
-                    yield row
+            yield [row for row in reversed(block.rows(*block.row_range(name))) if row.first_version <= after]
             found = blocks.before(key) if block.names[0] >= name else None
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:

@@ -117,18 +117,21 @@ class OverHttp:
                     raise BenchError("the gateway has ended the subscription")
                 count -= line.count(b'"type":"Measured"')
 
-    async def read(self) -> None:
-        """Read the whole context."""
-        page = {"more": True, "checkpoint": "start"}
+    async def read(self) -> int:
+        """Read the whole context, and return the number of events."""
+        page: dict[str, Any] = {"more": True, "checkpoint": "start"}
+        count = 0
         with self._connect() as connection:
             while page["more"]:
-                page = json.load(self._call(connection, "read-all", after=str(page["checkpoint"])))
+                page = json.load(self._call(connection, "read-all", after=page["checkpoint"]))
+                count += len(page["events"])
+        return count
 
 
 async def costs_us(side: Direct | OverHttp, events: int, cpu_s: Callable[[], float]) -> dict[str, float]:
     """Run the workloads, and return the CPU time for each unit of them."""
 
-    async def cost_us(workload: Awaitable[None], units: int) -> float:
+    async def cost_us(workload: Awaitable[object], units: int) -> float:
         before_s = cpu_s()
         await workload
         return (cpu_s() - before_s) * 1e6 / units
@@ -143,10 +146,10 @@ async def costs_us(side: Direct | OverHttp, events: int, cpu_s: Callable[[], flo
 
 
 @contextmanager
-def gateway_of(servers: str) -> Iterator[tuple[str, psutil.Process]]:
+def gateway_of(servers: str, python: str = sys.executable) -> Iterator[tuple[str, psutil.Process]]:
     """Run a gateway, and yield its URL and its process."""
     options = ("--servers", servers, "--credentials", "", "--timeout", str(TIMEOUT_S))
-    command = dying_with_this_process([sys.executable, "-m", "rewind", *options, "gateway", "--listen", "127.0.0.1:0"])
+    command = dying_with_this_process([python, "-m", "rewind", *options, "gateway", "--listen", "127.0.0.1:0"])
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603 - It is our own program.
         try:
             assert process.stdout is not None

@@ -135,6 +135,22 @@ def test_ranges_and_their_events_are_the_same(agreed, seed):
         assert len(events) == found.events
 
 
+@pytest.mark.usefixtures("agreed")
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_read_from_any_position_advances_and_gives_what_the_uncompacted_log_does(reverse):
+    plain, log = (StoredLog(2, 40, sizes=(5,), compacted=share) for share in (0, 1))
+    whole = read_range(plain, 1, 0)
+    *_, expected = decode_range(pack_rows(whole.rows), whole, ALL, False)
+
+    for position in range(whole.through):
+        found = read_range(log, 1, position + reverse, ALL, Limits(2, MUCH, 1 + position % 2 * MUCH), reverse)
+        *_, events = decode_range(pack_rows(found.rows), found, ALL, reverse)
+
+        low, high = sorted((found.after, found.through))
+        assert low < high
+        assert events[:: -1 if reverse else 1] == [event for event in expected if low < event.position <= high]
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_chunks_and_their_events_are_the_same(agreed, seed):
     log = StoredLog(seed, 60)

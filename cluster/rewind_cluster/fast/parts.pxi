@@ -25,7 +25,7 @@ def read_parts(
     cdef Py_ssize_t opened_bytes = 0, other_bytes = runs.opened_bytes
     get, table, parts, remaining = store.engine.get, log_table(partition), [], None
     for row, remaining in rows:
-        first_version, event_count, index, offset, length = row
+        first_version, event_count, index, offset, length = row[:]  # A plain tuple is unpacked much faster.
         # The reference keeps large entries unpacked, because they may have many parts of the stream.
         data = get(table, log_key(index)) if length < <uint64_t>piece_bytes else None
         part = None

@@ -1,11 +1,11 @@
 # Native reads by position, for `rewind_node.partition.range_reader`.
 #
 # An entry is added to a range whole or not at all. The reference gets those that are large, corrupt or unusual, those
-# in which the range begins or ends, and those with a run that is partly deleted and not yet compacted.
+# inside which a range begins or ends, and those with a run that is partly deleted and not yet compacted.
 
-cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 500 for a microsecond.
-    ENTRY_COST = 400
-    RUN_COST = 250
+cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 600 for a microsecond.
+    ENTRY_COST = 700
+    RUN_COST = 450
     EVENT_COST = 250  # This is charged for each event of a run that cannot be copied as it is stored.
     LOOKUP_COST = 3000  # This is a lookup of a stream's deletions, of a gap, or of an entry's further pieces.
     # Entries that are far apart lie in different pages, each of which may have to be read from the disk.
@@ -40,7 +40,7 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
             if not read.add_entry(row):
                 return False
             builder.load()
-        elif builder.cost >= builder.cost_max or builder.through <= builder.expired:
+        elif builder.has_ended():
             builder.save()
             return False
     builder.save()
@@ -119,6 +119,9 @@ cdef class RangeBuilder:
         found.through, found.last_timestamp, found.deleted = self.through, self.last_timestamp, self.deleted
         found.size, found.events, found.cost = self.size, self.events, self.cost
 
+    cdef bint has_ended(self) noexcept:
+        return self.events >= self.count_max or self.cost >= self.cost_max or self.through <= self.expired
+
     cdef bint try_add(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
         """Add the entry of an index row, or return False and leave the range as it is."""
         cdef Py_ssize_t row_count = len(self.rows)
@@ -129,8 +132,10 @@ cdef class RangeBuilder:
         try:
             self.read_entry(data, index, position, count)
             expect(count > 0 and (self.new_visible == count or self.skips_missing))
-            expect(self.events + self.new_events < self.count_max and self.size + self.new_size < self.bytes_max)
-            expect(self.new_size <= self.first_bytes_max)
+            # A range ends after the run that reaches `count_max`, which is the entry's end if it has nothing else.
+            is_one_row = len(self.rows) == row_count + 1 and <uint64_t>self.new_events == count
+            expect(self.events + self.new_events < self.count_max or is_one_row)
+            expect(self.size + self.new_size < self.bytes_max and self.new_size <= self.first_bytes_max)
         except (ValueError, TypeError):
             del self.rows[row_count:]
             return False

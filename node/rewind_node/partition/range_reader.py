@@ -186,8 +186,10 @@ class RangeReader:
         if timestamp < watermark.timestamp:
             return max(0, watermark.position - 1)
         low, high = watermark.position, index.position(context)
+        head = high
         while low < high:
-            middle = (low + high + 1) // 2
+            # The newest entry is tried first, because each ordered read asks for the present.
+            middle = head if high == head else (low + high + 1) // 2
             row = _row_of(index, context, middle)
             position, stamped = self._store.entry_position_and_timestamp(index.partition, row.index)
             if not position:  # The row leads to a gap, whose timestamp stands for those of all its events.

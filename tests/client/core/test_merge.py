@@ -8,7 +8,8 @@ import pytest
 
 from rewind.core.order import merge
 from rewind.core.order.merge import Merge
-from rewind.core.rows import Rows
+from rewind.core.rows import EventList, Rows
+from rewind.events import Event
 from rewind_cluster.columns import Events
 from rewind_cluster.ranges import EventRow
 
@@ -29,6 +30,7 @@ def draw_ranges(random, partition, reverse):
             position, newest = position + size, timestamp + size - 1
             timestamp = newest + random.choice([1, 1, 2, 9])
         found = Rows(partition, rows[::-1] if reverse else rows, sum(row.event_count for row, _ in rows), reverse)
+        found = random.choice([found, EventList(partition, list(found.events()), found.count)])
         ranges.append((found, after, oldest) if reverse else (found, position - 1, newest))
     return ranges[::-1] if reverse else ranges
 
@@ -60,3 +62,16 @@ def test_events_come_sorted_and_the_checkpoint_covers_exactly_the_delivered(seed
         if not reverse:
             assert [event for event in events if event.position <= merging.positions[event.partition]] == delivered
     assert unmerged == []
+
+
+def test_a_decoded_range_counts_as_merged_only_when_the_consumer_is_near_its_end():
+    merging, merged = Merge({1: 0, 2: 0}), []
+    for partition, count in ((1, 500), (2, 1000)):
+        events = [Event("s", number, "T", b"", number, number, partition, b"", None) for number in range(1, count + 1)]
+        merging.add(EventList(partition, events, count), count, partial(merged.append, partition))
+    merging.set_watermark(1000)
+
+    counts = [len(merged) for _ in merging.rest()]
+
+    assert 999 - merge.SLICE_EVENTS <= counts.index(1) < 999
+    assert 1500 - merge.SLICE_EVENTS <= counts.index(2) < 1500

@@ -10,6 +10,7 @@ from both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import NOW, NewEvent
+from rewind.core import request_types
 from rewind.core.order import merge, read, resolver
 from rewind_node.testing import MemoryCluster
 
@@ -72,6 +73,26 @@ def read_all(shell, **options):
 @pytest.mark.parametrize("limit", [None, 0, 1, 77])
 def test_an_ordered_read_gives_the_first_events_of_the_one_order(shell, events, reverse, limit):
     assert read_all(shell, ordered=True, reverse=reverse, limit=limit) == events[:: -1 if reverse else 1][:limit]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_read_with_a_limit_fetches_little_more_than_it_returns(ordered, monkeypatch):
+    fetched, accept_rows = [], request_types.accept_rows
+
+    def counting(*arguments, **options):
+        fetched.append(accept_rows(*arguments, **options))
+        return fetched[-1]
+
+    monkeypatch.setattr(request_types, "accept_rows", counting)
+    with MemoryCluster(partitions=4) as cluster, rewind.connect(cluster.url) as store:
+        streams = {store.partition_of(f"s{number}"): f"s{number}" for number in range(100)}
+        for stream in [*streams.values()] * 25:
+            store.append(stream, [EVENT] * 16)
+
+        assert len(list(store.read_all(limit=400, ordered=ordered))) == 400
+        store.version("s0")  # The replies that were in flight arrive before this one.
+
+    assert 400 <= sum(rows.count for rows in fetched) < 700
 
 
 @pytest.mark.parametrize("reverse", [False, True])

@@ -53,7 +53,7 @@ class StoredLog:
             Deletion("b-erased", erased, 1, ((1, 1 + erased // 2),), False),
         ]
         for deletion in deletions:
-            self.index.deletions.apply(1, index, deletion)
+            self.index.deletions.apply(1, index, deletion, lambda version: version)
         return {each.stream: [(index, each)] for each in deletions}
 
     def _index_new_entry(self, index: int) -> Entry:

@@ -116,7 +116,7 @@ services:
       gateway-user: {condition: service_completed_successfully}
     restart: unless-stopped
     stop_grace_period: 30s
-    # Slow subscribers must not take the nodes' memory: see ../GATEWAY.md.
+    # Subscribers take up to 512 MB (--subscriber-memory), and requests about 1 GiB: see ../GATEWAY.md.
     mem_limit: 2g
     # It has no certificate, so it is published on loopback only. Callers still need their keys.
     command: [rewind, --credentials, /var/lib/rewind/gateway.rewind, gateway, --listen, "0.0.0.0:7073", --insecure]

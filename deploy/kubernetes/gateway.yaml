@@ -74,8 +74,8 @@ spec:
             preStop:
               exec: {command: [sleep, "5"]}
           resources:
-            requests: {cpu: 500m, memory: 512Mi}
-            # Slow subscribers must not take the nodes' memory: see ../GATEWAY.md.
+            requests: {cpu: 500m, memory: 1Gi}
+            # Subscribers take up to 512 MB (--subscriber-memory), and requests about 1 GiB: see ../GATEWAY.md.
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -427,7 +427,7 @@ class Backup:
             self._listener.warn(f"nothing is pruned, because chain {chain.name} cannot be verified: {error}")
             return None
         if verdict is None or not verdict.problems:
-            return verdict and chain  # Without a verdict, another run has pruned the chain meanwhile.
+            return chain if verdict else None  # Without a verdict, another run has pruned the chain meanwhile.
         if survey.current is not None and chain.name == survey.current.chain.name:
             self._current = None
             yield from self._source.report_problem(BackupProblem.DAMAGE)

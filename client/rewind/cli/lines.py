@@ -373,12 +373,6 @@ def _flat_metadata(packed: bytes) -> dict[str, Any] | None:
     return metadata if packed[0] == SMALL_MAP + len(metadata) else None  # With fewer keys, one came twice.
 
 
-@lru_cache(NAMES_CACHED_MAX)
-def name_text(name: str) -> bytes:
-    """Return a name as a JSON string."""
-    return dump(name)
-
-
 def time_field(timestamp: int) -> bytes:
     """Return the JSON field `time` for a timestamp, with the comma before it."""
     seconds, left_us = divmod(timestamp >> COUNTER_BITS, SECOND_US)

@@ -62,7 +62,7 @@ class Buffered:
     def _resize(self, partition: int, change: int) -> None:
         before = self._sizes[partition]
         after = self._sizes[partition] = before + change
-        # What is not consumed yet is held twice, packed and unpacked. That is one append at most.
+        # Up to one append may be held twice: packed and unpacked, or as it arrived and as the client has read it again.
         self._bytes += change + min(after, APPEND_BYTES_MAX) - min(before, APPEND_BYTES_MAX)
         self.peak_bytes = max(self.peak_bytes, self._bytes)
 

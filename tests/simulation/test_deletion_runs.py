@@ -213,7 +213,7 @@ def resuming_plan() -> Plan:
     truncate = {"tombstone": "$truncated", "back": 0, "expected": "known"}
     writes = [(0.95, "cart-1", 3), (0.95, "cart-2", 1), (0.95, "cart-3", 2), (1.3, "cart-2", 2), (1.7, "cart-2", 1)]
     scheduled = [
-        (0.9, "join", pace | {"group": "billing", "window": 4, "failures": 0, "open_ms": 10_000}),
+        (0.9, "join", pace | {"group": "billing", "window": 4, "failures": 0}),
         *((0.9, "follow", follow | {"stream": stream}) for stream in ("cart-1", "cart-2")),
         *((at_s, "write", {"streams": {stream: count}, "expected": "any"}) for at_s, stream, count in writes),
         (1.4, "remove", truncate | {"stream": "cart-3", "force": False}),

@@ -43,7 +43,7 @@ T = TypeVar("T")
 Steps = Generator[Call, Any, T]
 Ranges = list[tuple[int, int]]  # Each range is a first and a last position.
 
-POLL_US = 50_000  # Group members report their acknowledgements at this interval, so polling faster would gain nothing.
+POLL_US = 50_000  # Group members usually report their acknowledgements less often, so polling faster would gain little.
 SEARCH_BYTES_MAX = 64 * 1024  # A search for unsettled events needs only their positions, so it reads little at once.
 _FRESH = ReadConsistency(fresh=True, at_least=0)
 

@@ -151,12 +151,13 @@ def test_live_subscribers_use_the_leaders_unless_one_partition_is_crowded(world)
     leaders = {partition: world.leads(partition).node_id for partition in (1, 2, 3)}
     assert [each.nodes for each in subscribers] == [leaders] * 16
 
-    hold(world, [], 40)
-    world.wait(3 * S)
+    for _ in range(4):
+        hold(world, [], 20)
+        world.wait(500 * MS)
 
     assert len(Counter(each.nodes[1] for each in subscribers)) == 3
     assert {each.nodes[2] for each in subscribers} == {leaders[2]}
-    assert {len(each.take()) for each in subscribers} == {40}
+    assert {len(each.take()) for each in subscribers} == {80}
 
 
 def test_buffered_events_are_read_again_only_in_a_partition_with_a_deletion(world):

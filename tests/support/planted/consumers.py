@@ -2,6 +2,7 @@
 
 from planted.places import ALL
 from planted.plant import Change, Plant
+from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.fanout import Follower, SharedFeed
 from rewind.core.feed import PartitionFeed, StartPosition
 from rewind.core.receive_buffer import ReceiveBuffer
@@ -218,10 +219,10 @@ PLANTS = (
         ALL,
         (
             Change(
-                ReceiveBuffer.poll,
+                LeasedBuffer.poll,
                 """
-                - while len(events) < max_events and (event := self.pop()) is not None:
-                + while (event := self.pop()) is not None and len(events) < max_events:
+                - while len(taken) < max_events and not self.ended and (copy := self._next_copy()) is not None:
+                + while not self.ended and (copy := self._next_copy()) is not None and len(taken) < max_events:
                 """,
             ),
         ),

@@ -57,6 +57,7 @@ PLANS = {
     "settling during an outage": _plan(
         [*_STEADY, _member(0, work_ms=200)], _faults("crash", 5_500, 6_000), duration_s=12
     ),
+    "restart after a checkpoint": _plan([*_STEADY, _member(0)], _faults("crash", 12_000, 500), duration_s=13),
     "reset of a busy group": _plan([*_STEADY, _member(0), _reset(6_000)]),
     "killed member": _plan([*_STEADY, _member(0), _member(1, lives=[[5_000, "kill"]])], partitions=2),
     "member that is cut off": _plan(
@@ -69,6 +70,7 @@ PLANS = {
 SHOWN_BY = {
     "claim trusted beyond its lease": "member that is cut off",
     "dead members not forgotten": "killed member",
+    "groups left out of checkpoints": "restart after a checkpoint",
     "report without an answer forgotten": "settling during an outage",
     "reset without an end of the claim": "reset of a busy group",
     "settlement answered before it is committed": "settling at a deposed leader",

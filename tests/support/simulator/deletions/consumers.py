@@ -9,7 +9,7 @@ overtake them. After `EventsDeleted` a subscription continues from the error's c
 | `follow` | `after`: `oldest` or `now`; `ordered`; `types`; `stream`, or "" for all; `skip_expired`; `window_bytes` |
 | `follow` of one stream | perhaps `by_version` too |
 | `scan` | `ordered`; `types`; `skip_expired`; `limit`: the number of events in a page |
-| `join` | `group`; `window`; `skip_expired`; `failures`: the share of deliveries that are retried or parked |
+| `join` | `group`; `window`; `skip_expired`; `ack_interval_ms`; `failures`: the share that is retried or parked |
 """
 
 from abc import ABC, abstractmethod
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 REACTION_US = 20
 ATTEMPTS_MAX = 100  # So only the members park events.
 RETRY_US = (1_000, 400_000)
-ACK_INTERVALS_US = (100_000, 100_000, 100_000, 0, 500_000, 2_000_000)
 HANDS = 3  # A member works on so many events at once.
 
 
@@ -371,7 +370,7 @@ class Member(Consumer):
     def _join(self, pending: PendingMember) -> None:
         machine, member = self._machine, self._random.randbytes(MEMBER_BYTES)
         spec = replace(pending.resolved_spec(), member=member, label=machine.name, window=self._arguments["window"])
-        spec = replace(spec, ack_interval_us=ACK_INTERVALS_US[member[0] % len(ACK_INTERVALS_US)])
+        spec = replace(spec, ack_interval_us=self._arguments.get("ack_interval_ms", 100) * 1000)
         self._history.joined(spec.starts)
 
         def changed() -> None:

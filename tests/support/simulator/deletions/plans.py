@@ -47,6 +47,7 @@ DISASTERS = (disasters.LOST_MAJORITY, disasters.LOST_MAJORITY, disasters.TOTAL_L
 DISASTER_CHANCE = 0.06
 STALL_CHANCE = 0.15  # So many runs have consumers that stall until their buffered events are outdated.
 STALL_MS = 9_000
+ACK_INTERVALS_MS = (100, 100, 100, 0, 500, 2_000)
 
 
 def draw_plan(seed: int) -> Plan:
@@ -85,6 +86,10 @@ def draw_plan(seed: int) -> Plan:
             replace(each, arguments=each.arguments | stalling) if each.kind in ("follow", "scan", "join") else each
             for each in operations
         ]
+    acks = {"ack_interval_ms": source(seed, "acks").choice(ACK_INTERVALS_MS)}
+    operations = [
+        replace(each, arguments=each.arguments | acks) if each.kind == "join" else each for each in operations
+    ]
     faults.sort(key=lambda fault: fault.at_us)
     operations.sort(key=lambda operation: operation.at_us)
     return Plan(seed, shape, tuple(faults), tuple(operations))

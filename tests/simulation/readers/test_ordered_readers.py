@@ -89,7 +89,7 @@ def streams(world):
 
 def test_a_subscription_waits_for_a_partition_without_a_leader_and_warns_each_minute(world, streams, caplog):
     def warnings():
-        return [record.getMessage() for record in caplog.records if "ordered=False" in record.getMessage()]
+        return [record.getMessage() for record in caplog.records if "only ordered" in record.getMessage()]
 
     early = Subscriber(world)
     world.append(streams[2])

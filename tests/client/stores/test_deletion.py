@@ -14,6 +14,7 @@ from rewind import ALL, NO_STREAM, EventsDeleted, InvalidArgument, NewEvent, Wro
 from rewind.core import reads
 from rewind.engine.deleting import StreamDeletion
 from rewind_cluster import feature_levels
+from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_node.testing import MemoryCluster
 
 SHORT_S = 0.3  # This is the timeout of a call that is to fail.
@@ -327,7 +328,7 @@ def test_a_deleted_parked_event_stays_listed_until_a_replay_drops_it(store: rewi
 
         while store.parked("mailer"):
             assert group.poll(timeout=0.05) == []
-    assert (parked.event.erased, parked.event.position, parked.reason) == (True, appended.position, "no address")
+    assert (parked.event.erased, parked.event.position, parked.reason) == (True, appended.position, ERASED_REASON)
 
 
 # Older clients.

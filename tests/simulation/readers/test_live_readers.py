@@ -140,9 +140,10 @@ def test_a_live_subscriber_returns_credit_only_when_the_node_needs_it(world):
             subscriber.take()
         assert not consumed.called
 
-    execute(world, world.clients[0].calls.append(stream, NewEvent("Happened", bytes(100_000)), ANY, 9))
+    for size in (100_000, 1, 100_000, 1, 100_000):  # They follow faster than a filter's progress is reported.
+        execute(world, world.clients[0].calls.append(stream, NewEvent("Happened", bytes(size)), ANY, 9))
 
-    assert [len(each.data) for each in subscriber.take(limit_us=30 * MS)] == [100_000]
+        assert [len(each.data) for each in subscriber.take(limit_us=30 * MS)] == [size]
 
 
 def test_live_subscribers_use_the_leaders_unless_one_partition_is_crowded(world):

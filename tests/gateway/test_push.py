@@ -202,6 +202,19 @@ def test_retry_after_outlasts_a_restart(store, service):
     assert attempts(service, 0) == [1]
 
 
+def test_an_event_that_is_erased_while_it_waits_is_sent_without_its_content(store, service):
+    service.judge = lambda event: (404, "") if event.get("data") == "Ada" else (200, "")
+    store.append("person", NewEvent("T", b'"Ada"', metadata={"name": "Ada"}))
+
+    with pushing(store, service):
+        wait_until_waiting(store, 1)
+        store.erase("person", [1])
+        wait_until_settled(store)
+
+    assert (service.handled[0]["erased"], service.handled[-1]["is_tombstone"]) == (True, True)
+    assert "Ada" not in str(service.handled)
+
+
 def test_the_command_takes_a_timeout_for_answers(memory, context, store, service, start):
     service.judge = lambda _: None
     append_numbers(store, [0])

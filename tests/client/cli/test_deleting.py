@@ -140,7 +140,7 @@ def test_a_long_wait_for_deletions_does_not_keep_idle_nodes_throttled(monkeypatc
     monkeypatch.setattr(deletions, "time", SimpleNamespace(sleep=pauses.append))
     store = SimpleNamespace(deletions=lambda: Deletions(start + timedelta(seconds=sum(pauses)), (), start))
 
-    deletions._wait(store, store.deletions(), start + timedelta(minutes=10))
+    deletions.wait_until_gone(store, store.deletions(), start + timedelta(minutes=10))
 
     assert len(pauses) * BUSY_US / 1e6 < 0.2 * sum(pauses)
     assert max(pauses) <= 5

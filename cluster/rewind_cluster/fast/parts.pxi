@@ -21,16 +21,16 @@ def read_parts(
 ):
     cdef EntryCursor entry = EntryCursor(stream_max, version_max)
     cdef bytes data, name = stream.encode()
-    cdef uint64_t index, offset, length, ahead, last_index = 0, last_offset = 0
-    cdef Py_ssize_t opened_bytes = 0, other_bytes = runs.opened_bytes
-    get, table, parts, remaining = store.engine.get, log_table(partition), [], None
-    for row, remaining in rows:
-        first_version, event_count, index, offset, length = row[:]  # A plain tuple is unpacked much faster.
-        # The reference keeps large entries unpacked, because they may have many parts of the stream.
-        data = get(table, log_key(index)) if length < <uint64_t>piece_bytes else None
-        part = None
-        if data is not None and len(data) < piece_bytes:
+    cdef uint64_t ahead
+    cdef Py_ssize_t offset, length, last_offset = 0, opened_bytes = 0, other_bytes = runs.opened_bytes
+    parts, remaining, last_index = [], None, None
+    with store.engine.getter(log_table(partition)) as get:
+        for row, remaining in rows:
+            first_version, event_count, index, offset, length = row[:]  # A plain tuple is unpacked much faster.
+            # The reference keeps large entries unpacked, because they may have many parts of the stream.
+            data = get(log_key(index)) if length < piece_bytes else None
             try:
+                expect(data is not None and len(data) < piece_bytes)
                 entry.open(data)
                 if entry.format == COMPACTED_FORMAT:
                     search_record(entry, name, first_version, event_count)
@@ -42,15 +42,15 @@ def read_parts(
                     ahead = entry.split_offset(ahead)
                 part = ChunkRow(first_version, entry.position + ahead, entry.timestamp + ahead, events)
             except (ValueError, TypeError):
-                pass
-        if part is None:
-            part = runs.part(store, partition, stream, row)
-            other_bytes = runs.opened_bytes
-        elif index != last_index or offset != last_offset:
-            opened_bytes, last_index, last_offset = opened_bytes + length, index, offset
-        parts.append(part)
-        if remaining <= enough or opened_bytes + other_bytes >= bytes_max:
-            break
+                part = None
+            if part is None:
+                part = runs.part(store, partition, stream, row)
+                other_bytes = runs.opened_bytes
+            elif index != last_index or offset != last_offset:
+                opened_bytes, last_index, last_offset = opened_bytes + length, index, offset
+            parts.append(part)
+            if remaining <= enough or opened_bytes + other_bytes >= bytes_max:
+                break
     runs.opened_bytes += opened_bytes
     return parts, remaining
 

@@ -28,21 +28,21 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
     cdef RangeBuilder builder = RangeBuilder(EntryCursor(stream_max, version_max), erased, read)
     cdef bytes data
     store, partition = read.store, read.index.partition
-    get, table = store.engine.get, log_table(partition)
-    for row in rows:
-        index = row.index
-        data = get(table, log_key(index))
-        if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= BODY_BYTES_MAX):
-            data = store.entry(partition, index)
-            builder.cost += LOOKUP_COST
-        if not builder.try_add(data, index, row.first_position, row.count):
-            builder.save()
-            if not read.add_entry(row):
+    with store.engine.getter(log_table(partition)) as get:
+        for row in rows:
+            index = row.index
+            data = get(log_key(index))
+            if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= BODY_BYTES_MAX):
+                data = store.entry(partition, index)
+                builder.cost += LOOKUP_COST
+            if not builder.try_add(data, index, row.first_position, row.count):
+                builder.save()
+                if not read.add_entry(row):
+                    return False
+                builder.load()
+            elif builder.has_ended():
+                builder.save()
                 return False
-            builder.load()
-        elif builder.has_ended():
-            builder.save()
-            return False
     builder.save()
     return True
 

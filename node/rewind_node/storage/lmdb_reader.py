@@ -7,7 +7,8 @@ not see the commits that only the journal has; `offline_reader` adds those.
 import errno
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from struct import Struct
@@ -86,6 +87,14 @@ class LmdbReader:
         """Return the value of `key`, or None."""
         try:
             return self._cursor(table).get(key)
+        except lmdb.Error as error:
+            raise self._failure(error) from error
+
+    @contextmanager
+    def getter(self, table: str) -> Iterator[Callable[[bytes], bytes | None]]:
+        """Return a block with a faster `get` for one table. The block must not write or commit."""
+        try:
+            yield self._cursor(table).get
         except lmdb.Error as error:
             raise self._failure(error) from error
 

@@ -5,7 +5,7 @@ that log and a crash replays it backwards. Both take time for the writes since t
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from rewind_cluster.errors import DamagedError
@@ -78,6 +78,11 @@ class MemoryEngine:
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
         return self._table(table).values.get(key)
+
+    @contextmanager
+    def getter(self, table: str) -> Iterator[Callable[[bytes], bytes | None]]:
+        """Return a block with `get` for one table."""
+        yield lambda key: self.get(table, key)
 
     def floor(self, table: str, key: bytes) -> Pair | None:
         """Return the pair with the greatest key at or below `key`, or None."""

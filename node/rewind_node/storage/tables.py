@@ -12,7 +12,7 @@ There are two implementations, `lmdb_engine.LmdbEngine` and, for the simulator, 
 contract suite checks both.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -31,6 +31,10 @@ class TablesReader(Protocol):
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
+        ...
+
+    def getter(self, table: str) -> AbstractContextManager[Callable[[bytes], bytes | None]]:
+        """Return a block with a faster `get` for one table. The block must not write or commit."""
         ...
 
     def floor(self, table: str, key: bytes) -> Pair | None:

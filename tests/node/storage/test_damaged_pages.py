@@ -1,6 +1,7 @@
 """Unreachable pages: a replica that cannot be repaired is abandoned, and the attempt loses nothing."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 from struct import Struct
 from typing import Any
@@ -103,6 +104,18 @@ class Unwritable(MemoryEngine):
         if self.broken and table == "log:1":
             raise DamagedError("a page is damaged")
         super().put(table, items)
+
+
+def test_a_getter_reports_a_corrupt_page_and_leaves_the_engine_usable(tmp_path: Path, entries: list[Entry]) -> None:
+    filled(Store(LmdbEngine.open(tmp_path)), entries).engine.close()
+    lead_astray(tmp_path, (U64.pack(100), entries[99].data))
+    table = f"log:{PARTITION}"
+
+    with closing(LmdbEngine.open(tmp_path)) as engine:
+        with pytest.raises(DamagedError), engine.getter(table) as get:
+            get(U64.pack(100))
+        with engine.getter(table) as get:
+            assert [get(U64.pack(index)) for index in (1, ENTRIES + 1)] == [entries[0].data, None]
 
 
 def test_a_replica_that_cannot_take_what_its_leader_sends_is_given_up_and_the_leader_is_not_blamed(

@@ -6,10 +6,12 @@ import pytest
 from planted import disasters
 from planted.disaster_plans import PLANS, SHOWN_BY
 from planted.hunt import hunt
-from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED
+from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED, SPLIT_SEEDS
 from simulator.plan import from_json
 from simulator.profiles import draw_plan
 from simulator.run import run
+
+from rewind_node.restore.splitting import Splitter
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 6))
@@ -43,3 +45,25 @@ def test_a_planted_bug_without_a_plan_is_found_by_its_test(plant) -> None:
     catch = hunt(plant, seeds_max=0)
 
     assert catch.good, catch
+
+
+# Split clusters.
+
+ORDINARY, WITH_DELETIONS = SPLIT_SEEDS[8], SPLIT_SEEDS[1]
+
+
+@pytest.mark.parametrize("seed", [ORDINARY, WITH_DELETIONS])
+def test_every_invariant_holds_in_a_split_cluster(seed: int) -> None:
+    outcome = run(draw_plan(seed))
+
+    assert not outcome.findings, f"see its report with: python tests/support/simulate.py --seed {seed}"
+    assert outcome.counts["cluster"]["split clusters"]
+
+
+def test_streams_in_the_wrong_child_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Splitter, "_owner", lambda *_: 0)
+
+    outcome = run(draw_plan(WITH_DELETIONS))
+
+    assert outcome.counts["cluster"]["split clusters"]
+    assert any("Traceback" not in finding.text for finding in outcome.findings)

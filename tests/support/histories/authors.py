@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from histories.history import ANY, AppendDone, Outcome
-from histories.logs import StoredAppend, StoredEntry
+from histories.logs import SIBLING, StoredAppend, StoredEntry
 from histories.stored import Group, Shape, Stored
 from histories.timeline import Timeline
 from histories.violations import Kind, Violation, short
@@ -100,7 +100,8 @@ class Authors:
         self._places: list[tuple[int, AppendDone]] = []
         by_shape: defaultdict[tuple[int, Shape], list[Group]] = defaultdict(list)
         for group in stored.groups:
-            by_shape[group.context, group.shape].append(group)
+            if group.parts[0].stream != SIBLING:
+                by_shape[group.context, group.shape].append(group)
         for key, groups in by_shape.items():
             alike = appends.by_shape.get(key)
             if alike is None:

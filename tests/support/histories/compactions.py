@@ -44,6 +44,7 @@ class CompactionChecker:
         if replica.leading and replica.applied < max(row.horizon, replica.raft.log.horizon):
             yield WRONG_STATE, f"it leads at entry {replica.applied}, before its horizon"
         if (always or now != before) and (replica.compacted or row.horizon):
-            yield from self._logs.check_log(replica.store, replica.partition, replica.compacted)
+            logs = self._logs.of(replica.partition)
+            yield from logs.check_log(replica.store, replica.partition, replica.compacted)
             if replica.is_complete and replica.applied:
-                yield from self._logs.check_state(replica.index, replica.raft.log.entry(replica.applied).digest)
+                yield from logs.check_state(replica.index, replica.raft.log.entry(replica.applied).digest)

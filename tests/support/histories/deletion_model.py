@@ -7,11 +7,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import ClassVar, NamedTuple
 
+from histories.logs import SIBLING
 from histories.uncompacted import LoggedEvent, events_of, records_of
 from rewind.events import Event
 from rewind_cluster.deletion.records import Deletion, unpack_deletion, unpack_watermark
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.records import RecordKind, iterate_body
+
+_OF_SIBLING = LoggedEvent(SIBLING, 0, 0, "", b"", b"", None)
 
 
 class Visible(NamedTuple):
@@ -112,12 +115,19 @@ class Lifetime:
 
 
 def lifetimes_of(log: Iterable[Entry], context: int) -> dict[int, Lifetime]:
-    """Return the lifetimes of a context's events in an uncompacted log, by position."""
+    """Return the lifetimes of a context's events in an uncompacted log, by position.
+
+    A position that a split has given to a sibling has an event that is removed from the start. It expires as others do.
+    """
     found: dict[int, Lifetime] = {}
     kept: list[Lifetime] = []  # These have not expired. A stream's name may be used again after that.
     for entry in log:
-        for (_, position), event in sorted(events_of(entry).items()) if entry.context == context else ():
-            kept.append(found.setdefault(position, Lifetime(position, event, entry.index)))
+        events = events_of(entry)
+        for offset in range(entry.event_count) if entry.context == context else ():
+            position = entry.first_position + offset
+            event = events.get((context, position))
+            lifetime = Lifetime(position, event or _OF_SIBLING, entry.index, removed=Lifetime.NEVER if event else 0)
+            kept.append(found.setdefault(position, lifetime))
         for record in records_of(entry, RecordKind.DELETION) if entry.context == context else ():
             deletion = unpack_deletion(record.payload)
             own = {each.event.version: each for each in kept if each.event.stream == deletion.stream}

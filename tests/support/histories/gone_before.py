@@ -43,7 +43,9 @@ class GoneChecker:
 
     def _search(self, state: State, replica: DataPartition, since: int) -> None:
         try:
-            history = self._world.uncompacted.history(replica.raft.log.entry(replica.applied).digest)
+            history = self._world.uncompacted.of(replica.partition).history(
+                replica.raft.log.entry(replica.applied).digest
+            )
         except DamagedError:
             return
         events = gone_events(history, state.map.deleted_at, since)

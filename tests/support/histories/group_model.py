@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from histories.logs import GroupView, GroupViews, StoredEntry
+from histories.logs import SIBLING, GroupView, GroupViews, StoredEntry
 from rewind_cluster.group_messages import Backlog, Waits
-from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset, Settle
+from rewind_cluster.group_records import Claim, Delete, Operation, Prune, Replay, Reset, Settle
 
 Key = tuple[int, str]  # context and group
 
@@ -196,8 +196,23 @@ class GroupModel:
             if not group.owner or group.epoch == operation.from_epoch:
                 self._end(key, group.epoch, index, operation)
                 del self._groups[key]
+        elif isinstance(operation, Prune):
+            self._end(key, group.epoch, index, operation)
+            self._prune(key[0], index, group)
         else:
             _replay(group, operation)
+
+    def _prune(self, context: int, index: int, group: Group) -> None:
+        """Keep only the state of this partition's own events, whatever the leader's record lists."""
+        own = {
+            position: stream
+            for (other, stream, _), position in self._positions.items()
+            if other == context and stream != SIBLING
+        }
+        group.failed = {position: each for position, each in group.failed.items() if position in own}
+        group.parked = {position: each for position, each in group.parked.items() if position in own}
+        group.backlogs = [backlog for backlog in group.backlogs if backlog.stream in own.values()]
+        group.owner, group.epoch = "", index
 
     def _backlogged(self, key: Key, group: Group) -> set[int]:
         return {

@@ -23,6 +23,9 @@ from rewind_cluster.records import RecordBatch, RecordKind, iterate_body, unpack
 from rewind_node.partition.group_table import GroupTable
 from rewind_node.storage.store import Store
 
+# A position whose event went to a sibling in a split is an append to this stream, which no client can write or read.
+SIBLING = ""
+
 
 class StoredAppend(NamedTuple):
     """The events that one append added to one stream.
@@ -133,6 +136,11 @@ def _stored_entry(entry: Entry) -> StoredEntry:
                 groups.append(unpack_operation(record.payload))
             elif record.kind == RecordKind.MARK:
                 marks += unpack_marking(record.payload).marks.items()
+    if entry.is_split:
+        for offset in set(range(entry.event_count)) - set(entry.event_offsets):
+            position, timestamp = entry.first_position + offset, entry.timestamp + offset
+            appends.append(StoredAppend(SIBLING, 0, position, timestamp, ("no event",), ("none",), types=("",)))
+        appends.sort(key=lambda append: append.first_position)
     header = entry.index, entry.term, entry.digest.hex(), entry.context
     return StoredEntry(*header, tuple(appends), tuple(groups), tuple(marks))
 
@@ -162,11 +170,12 @@ def _stored_appends(entry: Entry, run: RecordBatch, events: Events) -> Iterator[
     for sequence, (first, beyond) in enumerate(starts(run.parts, run.append_count), run.first_sequence):
         for part in range(first, beyond):
             start, stop = pieces[part]
+            offset = entry.event_offsets[run.offset + start]
             yield StoredAppend(
                 run.streams[part],
                 run.first_versions[part],
-                entry.first_position + run.offset + start,
-                entry.timestamp + run.offset + start,
+                entry.first_position + offset,
+                entry.timestamp + offset,
                 tuple(ids[start:stop]),
                 tuple(digests[start:stop]),
                 run.session,

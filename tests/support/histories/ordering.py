@@ -15,7 +15,7 @@ from itertools import accumulate, zip_longest
 from typing import NamedTuple
 
 from histories.history import AppendDone, History, Outcome
-from histories.logs import StoredLog
+from histories.logs import SIBLING, StoredLog
 from histories.replicas import final_log
 from histories.violations import Kind, Violation
 from rewind_cluster.ranges import WHOLE_LOG, CutRow
@@ -96,7 +96,7 @@ def check_order(
 def _events(logs: Sequence[StoredLog]) -> Iterator[_Event]:
     for partition in {log.partition for log in logs}:
         for entry in final_log([log for log in logs if log.partition == partition]):
-            for part in entry.appends:
+            for part in (each for each in entry.appends if each.stream != SIBLING):
                 for offset, (event_id, kind) in enumerate(zip(part.ids, part.types, strict=True)):
                     key = OrderKey(part.first_timestamp + offset, partition, part.first_position + offset)
                     yield _Event(key, entry.index, entry.context, part.stream, kind, event_id)

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from histories.history import Mark, ScanDone, ScannedEvent
+from histories.logs import SIBLING
 from histories.stored import Stored
 from histories.timeline import Bounds
 from histories.violations import Kind, Violation
@@ -65,7 +66,9 @@ class ContextLog:
         events = [
             event
             for number, event in enumerate(self.events)
-            if event.stream.startswith(prefix) and (types is None or self.types[number] in types)
+            if event.stream != SIBLING
+            and event.stream.startswith(prefix)
+            and (types is None or self.types[number] in types)
         ]
         if stream:
             events = [event for event in events if event.stream == stream and event.version > version]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from histories.history import SeenEvent
-from histories.logs import StoredAppend, StoredEntry
+from histories.logs import SIBLING, StoredAppend, StoredEntry
 from histories.violations import Kind, Violation
 
 Space = tuple[int, str]  # context and stream
@@ -110,7 +110,7 @@ class Stored:
 
     def _check(self, group: Group, part: StoredAppend, stream: StreamLog) -> None:
         where = f"partition {self.partition}, entry {group.entry}, context {group.context}"
-        if part.first_version != stream.head + 1 and not stream.broken:
+        if part.first_version != stream.head + 1 and not stream.broken and part.stream != SIBLING:
             stream.broken = True
             text = f"stream {part.stream!r} continues at version {part.first_version} after {stream.head}"
             self.violations.append(Violation(Kind.VERSION_HOLE, f"{where}: {text}"))

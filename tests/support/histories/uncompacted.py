@@ -69,7 +69,7 @@ class RecordingStore(Store):
 
     def append_entries(self, partition: int, entries: Sequence[Entry]) -> None:
         """Record entries, and add them at the log's end."""
-        self._logs.record(entries)
+        self._logs.of(partition).record(entries)
         super().append_entries(partition, entries)
 
 
@@ -83,6 +83,17 @@ class UncompactedLogs:
         self._valid: set[bytes] = set()  # These compacted entries have passed the check.
         self._references: dict[int, tuple[EventIndex, Store, bytes]] = {}  # by partition, with the last digest
         self._states: dict[bytes, tuple[Snapshot, Versions]] = {}  # by the digest of the last entry
+        self._children: dict[int, UncompactedLogs] = {}
+
+    def split(self, logs: Mapping[int, Sequence[Entry]]) -> None:
+        """Keep each partition's entries apart from now on, starting with these, because siblings share digests."""
+        for partition, log in logs.items():
+            self._children[partition] = UncompactedLogs()
+            self._children[partition].record(log)
+
+    def of(self, partition: int) -> "UncompactedLogs":
+        """Return the object that has a partition's entries: this one, unless the cluster was split."""
+        return self._children.get(partition, self)
 
     def record(self, entries: Sequence[Entry]) -> None:
         """Keep the original ones of some entries."""
@@ -188,7 +199,8 @@ class UncompactedLogs:
 
     def events(self) -> Iterator[LoggedEvent]:
         """Yield the events of all entries."""
-        return (event for entry in self._entries.values() for event in events_of(entry).values())
+        entries = (entry for logs in (self, *self._children.values()) for entry in logs._entries.values())
+        return (event for entry in entries for event in events_of(entry).values())
 
 
 def deleted_by(history: Sequence[Entry]) -> Deleted:
@@ -259,12 +271,13 @@ def events_of(entry: Entry) -> Mapping[EventKey, LoggedEvent]:
 @lru_cache(CACHED_ENTRIES)
 def _events_of(data: bytes) -> Mapping[EventKey, LoggedEvent]:
     entry, found = Entry.decode(data), {}
+    places = entry.event_offsets
     for record in records_of(entry, RecordKind.RUN):
         run, events = unpack_run(record.payload), unpack_events(record.events)
         offset = 0
         for stream, first, last in zip(run.streams, run.first_versions, run.last_versions, strict=True):
             for version in range(first, last + 1):
-                place = run.offset + offset
+                place = places[run.offset + offset]
                 found[entry.context, entry.first_position + place] = LoggedEvent(
                     stream,
                     version,

@@ -23,6 +23,7 @@ class Shape:
     shipped controller does that itself, with `simulator.faults.elastic`; `old_level`: the feature level that its nodes
     begin with, 0 for the current one. `small`: see `simulator.small_runs`; `short`: `simulator.short_runs`.
     `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
+    `split`: how many partitions the restore after the first disaster makes of each.
     """
 
     profile: str
@@ -40,6 +41,7 @@ class Shape:
     short: bool = False
     zones: int = 0
     ntp: bool = False
+    split: int = 1
 
 
 @dataclass(frozen=True, slots=True)

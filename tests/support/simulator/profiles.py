@@ -79,16 +79,21 @@ PROFILES = (
 )
 
 
+def _has_deletions(seed: int) -> bool:
+    """Return whether a seed is a deletion run. Of the seeds with a split, the even ones are."""
+    return seed >= deletions.FIRST_SEED and (seed not in disasters.SPLIT_SEEDS or seed % 2 == 0)
+
+
 def profile_of(seed: int) -> Profile:
     """Return a seed's profile."""
-    if seed >= deletions.FIRST_SEED:
+    if _has_deletions(seed):
         return Profile(deletions.PROFILE)
     return Profile(disasters.PROFILE) if seed >= disasters.FIRST_SEED else PROFILES[seed % len(PROFILES)]
 
 
 def draw_plan(seed: int) -> Plan:
     """Return a seed's plan."""
-    if seed >= deletions.FIRST_SEED:
+    if _has_deletions(seed):
         return deletions.draw_plan(seed)
     return disasters.draw_plan(seed, _draw_plan) if seed >= disasters.FIRST_SEED else _draw_plan(seed)
 

@@ -378,7 +378,7 @@ class Verdict:
             hidden = {partition_of(flip) for flip in host.engine.damaged_rows() if flip.table.startswith(LOG_PREFIX)}
             for partition, replica in sorted(host.node.state.replicas.items() if host.node is not None else ()):
                 if partition not in hidden:
-                    originals = self._world.uncompacted.originals
+                    originals = self._world.uncompacted.of(partition).originals
                     log = log_of_store(replica.store, partition, host.name, replica.applied, originals)
                     if isinstance(replica, DataPartition):
                         log.groups = views_of(replica.index.groups)

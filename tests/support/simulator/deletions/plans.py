@@ -69,6 +69,8 @@ def draw_plan(seed: int) -> Plan:
         ntp=True,
     )
     sequence = [random.choice(DISASTERS)] if random.random() < DISASTER_CHANCE else []
+    if seed in disasters.SPLIT_SEEDS:
+        shape, sequence = disasters.draw_split(random, shape)
     faults: list[Fault] = []
     operations: list[Operation] = []
     for number, disaster in enumerate([*sequence, None]):
@@ -90,6 +92,7 @@ def draw_plan(seed: int) -> Plan:
     operations = [
         replace(each, arguments=each.arguments | acks) if each.kind == "join" else each for each in operations
     ]
+    operations += disasters.backups_before_split(shape, faults)
     faults.sort(key=lambda fault: fault.at_us)
     operations.sort(key=lambda operation: operation.at_us)
     return Plan(seed, shape, tuple(faults), tuple(operations))

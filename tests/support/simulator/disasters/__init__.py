@@ -12,6 +12,7 @@ for all that the disaster has destroyed.
 | `backups` | the machines that run `rewind backup`, and their repository |
 | `remains` | the copies that a disaster leaves |
 | `procedures` | the operator, who recovers or restores a cluster from those |
+| `splits`, `split_checks` | the past of a split cluster in its own partitions; a split restore beside an ordinary one |
 | `logs` | reading logs from disks, from running nodes and from a repository |
 | `backup_checks`, `fork_checks` | the invariants of recovery points, and of a cluster that has inherited logs |
 """

@@ -119,7 +119,7 @@ def _check_compacted(world: World, store: Store, partition: int, wanted: Sequenc
     if not any(entry.horizon for entry in entries):
         return
     world.tally["restores of compacted logs"] += 1
-    yield from world.uncompacted.check_log(store, partition, 0)
+    yield from world.uncompacted.of(partition).check_log(store, partition, 0)
     index, reader = EventIndex(partition, store, store.known_state(partition).applied), RangeReader(store)
     for entry in entries:
         if entry.index > index.applied:
@@ -127,7 +127,7 @@ def _check_compacted(world: World, store: Store, partition: int, wanted: Sequenc
     if not index.snapshots.is_complete:
         yield WRONG_RESTORE, "the log ends before the snapshot that its compacted entries depend on"
         return
-    yield from world.uncompacted.check_state(index, wanted[-1].digest)
+    yield from world.uncompacted.of(partition).check_state(index, wanted[-1].digest)
     for context in sorted({entry.context for entry in wanted if entry.event_count}):
         view = views_of(wanted, context)[-1]
         found = reader.read(index, context, view.expired, Selection(), NO_LIMITS, reverse=False)

@@ -21,6 +21,7 @@ from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.clock import microseconds
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import RECORDS, Entry
+from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.recovery.preparation import prepare_recovery
@@ -154,7 +155,8 @@ class ForkChecks:
         applied = common[: done.applied.get(partition, 0)] if old is self._old else []
         safe = [entry for entry in applied if not done.snapshot_time or entry.last_timestamp <= done.snapshot_time]
         position = last_position(safe, context)
-        removed = deleted_by(committed_logs(self._world)[partition]).removed
+        logs, siblings = committed_logs(self._world), children(parent_of(partition, old.split), old.split)
+        removed = {key for sibling in siblings for key in deleted_by(logs[sibling]).removed}
         while (context, position) in removed:
             position -= 1
         return position
@@ -164,7 +166,10 @@ class ForkChecks:
         world, machine = self._world, self._world.clients[0]
         origin = Origin(self._record.cluster_id, context)
         tokens = OldTokens(origin, machine.core.routing.ancestors, list(positions), TIMEOUT_US)
-        tokens.convert("checkpoint", make_token(Origin(old.cluster_id, context), positions))
+        # An old checkpoint has one position for all children of a partition, so it is valid up to their lowest.
+        descending = sorted(positions.items(), key=lambda item: item[1], reverse=True)
+        in_parents = {parent_of(partition, old.split): position for partition, position in descending}
+        tokens.convert("checkpoint", make_token(Origin(old.cluster_id, context), dict(sorted(in_parents.items()))))
         requests, ended = tokens.requests(), []
         for _, request in requests:
             machine.on_done(request, ended.append)

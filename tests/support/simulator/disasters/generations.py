@@ -34,6 +34,7 @@ from simulator.disasters.plans import (
 )
 from simulator.disasters.procedures import OldCluster, Operator
 from simulator.disasters.remains import Remains
+from simulator.disasters.splits import SplitPast
 from simulator.faults.elastic import await_map
 from simulator.findings import HALF_COPIED, TWO_HISTORIES, TWO_LEADERS, Finding, of_exception
 from simulator.host import Host
@@ -100,15 +101,26 @@ class Generation:
         self._leaders: dict[tuple[int, int], str] = {}
         self._findings: dict[str, Finding] = {}
         self._operator: Operator | None = None
+        self._split: SplitPast | None = None
         self.snapshot_time = 0
         if previous is not None:
             self.world.now_us = previous.world.now_us
             self.world.uncompacted = previous.world.uncompacted
+            if number == 1 and plan.shape.split > 1:
+                self._split_past(plan.shape.split)
             self.world.compaction_checker = CompactionChecker(self.world.uncompacted)
             self.world.note("generation", after=self._cause, previous=previous.world.trace_hash())
             self.snapshot_time = previous.snapshot_time if self._cause == LATE_RECOVERY else self._snapshot_time()
             self._operator = Operator(self.world, self.past[-1], self._origin, self.snapshot_time)
         self.world.turn_listeners.append(self._observe_replicas)
+
+    def _split_past(self, split: int) -> None:
+        """Convert the logs and writes of the first generation to this one's partitions."""
+        self._split = SplitPast(self.past[-1].committed, split)
+        self.past[-1] = replace(self.past[-1], committed=self._split.logs, split=split)
+        self.history = self._split.writes(self.history)
+        self.world.uncompacted.split(self._split.logs)
+        self.world.tally["split clusters"] += 1
 
     @property
     def _cause(self) -> str:
@@ -198,7 +210,9 @@ class Generation:
         yield from backup_checks.check_backups(backups, history, committed)
         if not is_rolled_back:  # After a rollback, chains may belong to either history.
             yield from check_chains(world, cluster_map, backups.repository.files, committed)
-        if origin:
+        if self._split:  # The old backup restores to the parents' logs, which the first generation has checked.
+            yield from self._split.check()
+        elif origin:
             yield from self._check_old_backup(committed)
         if origin and not is_rolled_back:
             checks = ForkChecks(world, committed, self.past, self._operator.preparation)

@@ -42,7 +42,7 @@ def read_log(world: World, store: Store, partition: int) -> list[Entry]:
     with suppress(DamagedError):
         while len(entries) < store.farthest_index(partition):
             entry = Entry.decode(store.entry(partition, len(entries) + 1))
-            entries += world.uncompacted.originals(entry)
+            entries += world.uncompacted.of(partition).originals(entry)
             horizon = max(horizon, entry.horizon)
     return entries if horizon <= len(entries) else []
 

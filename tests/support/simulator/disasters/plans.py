@@ -34,6 +34,7 @@ from simulator.plan import Fault, Operation, Plan, Shape
 from simulator.randomness import source
 
 FIRST_SEED = 1_000_001
+SPLIT_SEEDS = range(3_000_001, 4_000_001)  # Their first disaster is a total loss, and its restore has `--split`.
 PROFILE = "disasters"
 LOST_MAJORITY, TOTAL_LOSS, ROLLBACK = "lost-majority", "total-loss", "rollback"
 UNNOTICED_ROLLBACK, LATE_RECOVERY = "unnoticed-rollback", "late-recovery"
@@ -58,6 +59,8 @@ SEQUENCES = {  # The disasters of a run, with their weights.
     (TOTAL_LOSS, LOST_MAJORITY): 1,
     (TOTAL_LOSS, TOTAL_LOSS): 1,
 }
+SPLITS = ((1, 2), (1, 3), (1, 4), (2, 2), (2, 2), (2, 3))  # the partitions before a split, and the children of each
+AFTER_SPLIT = ((), (), (), (), (LOST_MAJORITY,), (TOTAL_LOSS,))
 HOSTS = ((3, 0), (3, 0), (3, 1), (3, 1), (3, 2), (5, 0))  # the first generation's seeds and late nodes
 DURATION_US = 5_000_000
 DISASTER_US = (3_000_000, 4_700_000)
@@ -84,6 +87,8 @@ def draw_plan(seed: int, draw_short_run: Callable[[int, Shape | None], Plan]) ->
         old_level=0,
         ntp=True,
     )
+    if seed in SPLIT_SEEDS:
+        shape, disasters = draw_split(random, shape)
     left_out = {SPARE_HOST, *(WRONG_CLOCKS if UNNOTICED_ROLLBACK in disasters else ())}
     faults: list[Fault] = []
     operations: list[Operation] = []
@@ -97,9 +102,28 @@ def draw_plan(seed: int, draw_short_run: Callable[[int, Shape | None], Plan]) ->
             replace(each, number=each.number + number * SPAN_NUMBERS, at_us=each.at_us + number * SPAN_US)
             for each in (*short.operations, *backups)
         ]
+    operations += backups_before_split(shape, faults)
     faults.sort(key=lambda fault: fault.at_us)
     operations.sort(key=lambda operation: operation.at_us)
     return Plan(seed, shape, tuple(faults), tuple(operations))
+
+
+def draw_split(random: Random, shape: Shape) -> tuple[Shape, list[str]]:
+    """Return the shape and the disasters of a run with a split."""
+    partitions, split = random.choice(SPLITS)
+    return replace(shape, partitions=partitions, split=split), [TOTAL_LOSS, *random.choice(AFTER_SPLIT)]
+
+
+def backups_before_split(shape: Shape, faults: list[Fault]) -> list[Operation]:
+    """Return two more backup runs for a plan with a split, because without a recovery point nothing would be split."""
+    if shape.split == 1:
+        return []
+    loss_us = min(fault.at_us for fault in faults if fault.kind == TOTAL_LOSS)
+    arguments = {"full": False, "keep_ms": None, "full_every_ms": 1_000_000}
+    return [
+        Operation(SPAN_NUMBERS - machine, loss_us - earlier_us, machine, BACKUP, arguments)
+        for machine, earlier_us in enumerate((1_300_000, 400_000))
+    ]
 
 
 def _short_seed(random: Random) -> int:
@@ -141,7 +165,9 @@ def draw_backup(random: Random) -> dict[str, int]:
 
 def shape_of(shape: Shape, number: int) -> Shape:
     """Return the shape of a generation. After a disaster all hosts are seeds, as the procedures require."""
-    return replace(shape, nodes=shape.nodes + shape.late_nodes, late_nodes=0) if number else shape
+    if not number:
+        return shape
+    return replace(shape, nodes=shape.nodes + shape.late_nodes, late_nodes=0, partitions=shape.partitions * shape.split)
 
 
 def generation_plan(plan: Plan, number: int, start_us: int = 0) -> Plan:

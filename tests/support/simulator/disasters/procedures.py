@@ -52,6 +52,7 @@ class OldCluster:
 
     `committed`: its final logs. `commits`: by partition and term, the highest index that the term's leader committed.
     `active`: the IDs of the nodes that were members from the bootstrap to the end. `files`: the final repository.
+    `split`: how many partitions a later restore has made of each. `committed` then has the children's logs.
     """
 
     cluster_id: str
@@ -59,6 +60,7 @@ class OldCluster:
     commits: dict[tuple[int, int], int]
     active: set[str]
     files: dict[str, bytes]
+    split: int = 1
 
 
 @dataclass(slots=True)
@@ -151,7 +153,7 @@ class Operator:
     def _restore(self, host: Host, until_us: int, share: Share | None = None) -> None:
         """Restore one seed. The backup may have grown since the other seeds were restored, and changed its chain."""
         files = self._random.choice(self._repositories(until_us))
-        options = RestoreOptions(cluster_id=self._old.cluster_id, keys=KEYS, share=share)
+        options = RestoreOptions(cluster_id=self._old.cluster_id, keys=KEYS, share=share, split=self._old.split)
         Restorer(open_store(host.engine), repository_of(files), options).restore(until_us)
         self._sync(host)
         self._world.note("restored", host=host.name, until_us=until_us, share=share)

@@ -16,7 +16,7 @@ from rewind.core.requests import Request
 from rewind.core.seek import SeekResult, seek_checkpoint_limit
 from rewind.errors import InvalidArgument, StaleCheckpoint
 from rewind.tokens import Origin, make_token, parse_token
-from rewind_cluster.lineage import children
+from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import shown
 
 T = TypeVar("T")
@@ -35,7 +35,8 @@ class OldTokens:
     Build the call from what `convert` returns. Before the call sends or returns anything, execute `requests` and pass
     their results to `verify`. The object is truthy while it has old tokens that are not verified yet.
 
-    `ancestors` maps each ancestor's ID to the number of children of its partitions. `partitions` are the context's.
+    `ancestors` maps each ancestor's ID to the number of children of its partitions, the oldest ancestor first.
+    `partitions` are the context's.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class OldTokens:
         if not self._tokens:
             return  # Another task has verified them meanwhile.
         needed = self._limits_needed()
-        limits = {needed[number]: result.after for number, result in results}
+        limits = self._shared_by_siblings({needed[number]: result.after for number, result in results})
         for token in self._tokens:
             valid = {
                 partition: min(position, limits.get((token.ancestor, partition), 0))
@@ -96,6 +97,19 @@ class OldTokens:
                 )
                 raise StaleCheckpoint(text, make_token(self._origin, valid))
         self._tokens = []
+
+    def _shared_by_siblings(self, limits: dict[tuple[str, int], int]) -> dict[tuple[str, int], int]:
+        """Give each partition the highest limit among the children of its parent, if this cluster began with a split.
+
+        They have inherited the same positions. But a child whose own last events are deleted answers with a lower
+        limit, although the event at the true one is still there, in a sibling.
+        """
+        split = list(self._ancestors.values())[-1]
+        highest: dict[tuple[str, int], int] = {}
+        for (ancestor, partition), limit in limits.items():
+            parent = ancestor, parent_of(partition, split)
+            highest[parent] = max(limit, highest.get(parent, 0))
+        return {(ancestor, partition): highest[ancestor, parent_of(partition, split)] for ancestor, partition in limits}
 
     def check_verified(self) -> None:
         """Raise `InvalidArgument` until `verify` has succeeded, so that no stale position is saved under the new ID."""

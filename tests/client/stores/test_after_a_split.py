@@ -9,12 +9,14 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from simulator.short_timeouts import frequent_deletions
 
 import rewind
 from rewind import NewEvent, StaleCheckpoint
 from rewind.cli.program import run
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.names import slot
 from rewind_node import testing
 from rewind_node.peers.lineage import SeedReport, Seeds
 from rewind_node.recovery.preparation import report_at_start
@@ -156,3 +158,16 @@ def test_a_group_gets_each_unsettled_event_once_and_keeps_its_parked_ones(moved:
             assert not group.poll(1, 0.05)
 
     assert sorted(delivered) == expected
+
+
+def test_an_old_checkpoint_outlasts_the_deletion_of_a_stream_in_a_sibling_partition(tmp_path: Path) -> None:
+    deleted, kept = min(STREAMS, key=slot), max(STREAMS, key=slot)
+    with frequent_deletions(), MemoryCluster(partitions=1) as source, rewind.connect(source.url) as old:
+        old.append_many([(stream, NewEvent("T", b"{}"), rewind.ANY) for stream in (deleted, kept)])
+        _, checkpoint = read_some(old)
+        with split(source, tmp_path, 2) as cluster, rewind.connect(cluster.url) as store:
+            store.append(deleted, NewEvent("T", b"{}"))
+            store.delete_stream(deleted)
+            assert run(["--servers", cluster.url, "deletions", "--wait"]) == 0
+
+            assert names(store.read_all(after=checkpoint)) == [(deleted, 3)]

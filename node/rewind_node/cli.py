@@ -137,7 +137,7 @@ def recover(**flags: Any) -> None:
     help=f"The key of an encrypted backup. [{BACKUP_KEY_VARIABLE}]",
 )
 @click.option("--only", metavar="P,…", help="Only these partitions, and 0. [default: all, or this seed's share]")
-@click.option("--force", is_flag=True, help="Restore although a descendant of the cluster has a newer backup.")
+@click.option("--force", is_flag=True, help="Go on although a descendant has a newer backup, or a standby is behind.")
 @click.option("--no-retention", is_flag=True, help="End every retention policy, so that no restored event expires.")
 @click.option("--split", type=int, default=1, metavar="K", help="Make K partitions of each one in the backup.")
 @click.option("--follow", is_flag=True, help="Apply each new recovery point until SIGTERM, as a standby.")

@@ -30,13 +30,14 @@ from rewind_cluster.backups.repository import Repository
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTROL, PARTITIONS_MAX, shown
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
 from rewind_node.restore.logs import revert_to_finished, stored_entries
 from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.output import Output
-from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore
+from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore, read_progress
 from rewind_node.restore.undone import contexts_with_retention
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.errors import UnknownFormatError
@@ -78,6 +79,7 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
         share=_share_of(node),
         force=arguments.force,
         split=arguments.split,
+        follow=arguments.follow,
     )
     output = Output(as_json=arguments.as_json, follows=arguments.follow)
     check_owner(node.data_dir)
@@ -87,7 +89,7 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
         closing(DataDirectory.open(node.data_dir)) as directory,
     ):
         if done := _already_done(directory.store, options, until_us):
-            if done.restored and not options.force:
+            if done.restored:
                 done = _reviewed(directory.store, done, arguments, options, output)
             _conclude(directory.store, done, arguments, output)
         else:
@@ -135,7 +137,8 @@ def _conclude(store: Store, restored: Restored, arguments: Arguments, output: Ou
 def _reviewed(store: Store, done: Restored, arguments: Arguments, options: RestoreOptions, output: Output) -> Restored:
     """Compare a finished restore with the repository, if that can be read. This is the switch to a standby.
 
-    Raises `UsageError` if a descendant of the cluster has a newer backup.
+    Without `--force` it raises `UsageError` if a descendant of the cluster has a newer backup, or if a standby has
+    stopped before the newest recovery point.
     """
     try:
         repository = _open_promptly(arguments.url)
@@ -143,12 +146,18 @@ def _reviewed(store: Store, done: Restored, arguments: Arguments, options: Resto
         from rewind_node.restore.restorer import Restorer  # noqa: PLC0415
 
         listing = Listing(repository)
-        listing.check_descendants(done.source_cluster, done.until_us, output.warned)
+        if not options.force:
+            listing.check_descendants(done.source_cluster, done.until_us, output.warned)
         for unreadable in listing.unreadable:
             output.warned(f"a newer backup may exist: {unreadable}")
-        if all(each.cluster_id != done.source_cluster for each in listing.chains):
+        if not (newest_us := listing.newest_us.get(done.source_cluster)):
             output.warned(f"a newer backup may exist elsewhere: {repository.url} has none of this cluster")
             return done
+        if newest_us > done.until_us and read_progress(store).is_standby and not options.force:
+            raise UsageError(
+                f"this standby is left behind: the backup is newer, up to {shown_time(newest_us)}. Give that time with "
+                "--until, or give --force to go on without the later events"
+            )
         options = replace(options, keys=_read_keys(arguments.backup_key))
         return Restorer(store, repository, options, output, listing=listing).review(done)
     except (BackupError, InvalidArgumentError) as error:

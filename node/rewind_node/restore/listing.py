@@ -7,8 +7,9 @@ folder, and names its ancestors in the header of every file.
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 
-from rewind_cluster.backups.chains import Chain, chains_in
+from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import BackupError, UnreadableFolderError
 from rewind_cluster.backups.reader import read_header
 from rewind_cluster.backups.repository import Repository
@@ -22,21 +23,24 @@ _CLUSTER_FOLDER = re.compile(r"([0-9a-f]{32})/")
 
 
 class Listing:
-    """The `chains` of all clusters, oldest first, and the errors of the folders that are `unreadable`."""
+    """The `chains` of all clusters, oldest first, and the errors of the folders that are `unreadable`.
+
+    `newest_us` has each cluster's newest recovery point, or 0.
+    """
 
     def __init__(self, repository: Repository) -> None:
         self.repository = repository
         self.unreadable: list[UnreadableFolderError] = []
         files = repository.list_files(on_unreadable=self.unreadable.append)
         self.chains = [chain for chain in chains_in(files) if chain.sizes or chain.others]
-        self._newest_us: dict[str, int] = {}
+        self.newest_us: dict[str, int] = {}
         for chain in self.chains:
-            known_us = self._newest_us.get(chain.cluster_id, 0)
-            self._newest_us[chain.cluster_id] = max(known_us, chain.listed_until_us or 0)
+            known_us = self.newest_us.get(chain.cluster_id, 0)
+            self.newest_us[chain.cluster_id] = max(known_us, chain.listed_until_us or 0)
 
     def choose_cluster(self, wanted: str | None) -> str:
         """Return the wanted cluster, or else the only one. Raises `UsageError` or `UnreadableFolderError`."""
-        url, newest_us = self.repository.url, self._newest_us
+        url, newest_us = self.repository.url, self.newest_us
         states = {
             cluster: f"up to {shown_time(newest_us[cluster])}" if newest_us[cluster] else "unfinished"
             for cluster in self._newest_first()
@@ -58,20 +62,24 @@ class Listing:
     def newer_descendant(self, cluster_id: str, restored_us: int, warn: Callable[[str], None]) -> str | None:
         """Describe the descendant whose backup is newest, if that is newer than the cluster's own and `restored_us`.
 
-        It only warns of a newer backup that cannot be restored instead, because it is unfinished or unreadable.
+        It only warns of a newer backup that is unfinished or unreadable, or that of another relative: an ancestor that
+        runs again, or a cluster that was restored from an ancestor.
         """
-        own_us = max(restored_us, self._newest_us.get(cluster_id, 0))
+        own_us = max(restored_us, self.newest_us.get(cluster_id, 0))
+        own_ancestors = cache(lambda: set(self._ancestors(cluster_id) or ()))
         for other in self._newest_first():
-            chains, until_us = [chain for chain in self.chains if chain.cluster_id == other], self._newest_us[other]
+            chains, until_us = [chain for chain in self.chains if chain.cluster_id == other], self.newest_us[other]
             if other == cluster_id or (until_us or chains[-1].start_us) <= own_us:
                 continue
-            ancestors, descends = self._ancestors(chains), f"cluster {other} descends from cluster {cluster_id}"
+            ancestors, descends = self._ancestors(other), f"cluster {other} descends from cluster {cluster_id}"
             if ancestors is None:
                 warn(f"cluster {other} has a newer backup that cannot be read: check that it has not replaced this one")
             elif cluster_id in ancestors and until_us:
                 return f"{descends} and has a newer backup, up to {shown_time(until_us)}"
             elif cluster_id in ancestors:
                 warn(f"{descends} and may have newer events, but its first backup is unfinished")
+            elif own_ancestors() & {other, *ancestors}:
+                warn(f"the related cluster {other} has a newer backup: check that it has not replaced this one")
         return None
 
     def check_descendants(self, cluster_id: str, restored_us: int, warn: Callable[[str], None]) -> None:
@@ -80,11 +88,11 @@ class Listing:
             raise UsageError(f"{descendant}: restore that one into an empty directory, or give --force")
 
     def _newest_first(self) -> list[str]:
-        return sorted(self._newest_us, key=self._newest_us.__getitem__, reverse=True)
+        return sorted(self.newest_us, key=self.newest_us.__getitem__, reverse=True)
 
-    def _ancestors(self, chains: list[Chain]) -> tuple[str, ...] | None:
-        """Return the ancestors of these chains' cluster, or None if no header can be read."""
-        for chain in reversed(chains):
+    def _ancestors(self, cluster_id: str) -> tuple[str, ...] | None:
+        """Return a cluster's ancestors, or None if no header can be read."""
+        for chain in (each for each in reversed(self.chains) if each.cluster_id == cluster_id):
             names = sorted(chain.sizes, reverse=True)
             for name in dict.fromkeys([*names[: HEADERS_TRIED_MAX - 1], *names[-1:]]):
                 with suppress(BackupError):

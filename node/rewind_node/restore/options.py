@@ -42,6 +42,7 @@ class RestoreOptions:
     share: Share | None = None
     force: bool = False
     split: int = 1
+    follow: bool = False
 
     def partitions_after_split(self, count: int) -> int:
         """Return the number of partitions of the new cluster, given that of the backup. Raises `UsageError`."""

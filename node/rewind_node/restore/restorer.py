@@ -273,6 +273,7 @@ class Restorer:
         changes = self._find_undone(until_us)
         self._progress.undone = changes.result()
         self._progress.finished_us = until_us
+        self._progress.is_standby = self._options.follow
         self._progress.finished_partitions = tuple(self._logs.partitions)
         self._logs.finish()
         self._commit(finished=True)
@@ -284,10 +285,6 @@ class Restorer:
         """Return an earlier run's result with what it undoes by now, because the backup may have grown since."""
         if self.catalog.newest_us <= restored.until_us:
             return restored
-        self._observer.warned(
-            f"the directory is behind the backup, which is newer, up to {shown_time(self.catalog.newest_us)}: to get "
-            "the later events, give that time with --until"
-        )
         changes = self._find_undone(restored.until_us)
         return structs.replace(restored, undone=changes.result(), deletions=changes.deletions())
 

@@ -54,6 +54,7 @@ class Progress(msgspec.Struct, array_like=True):
       them, as far back as an idle partition's last election.
     - `undone`: the later changes that the last finished run has undone.
     - `since_us`: the earliest time to which these logs can be restored, because they hold compacted entries.
+    - `is_standby`: the last finished run had `--follow`, so nobody has chosen the time at which it stopped.
     """
 
     events: int = 0
@@ -63,6 +64,7 @@ class Progress(msgspec.Struct, array_like=True):
     undone: Undone = Undone()
     waiting: dict[int, list[bytes]] = {}
     since_us: int = 0
+    is_standby: bool = False
 
 
 class Restored(msgspec.Struct, frozen=True):

@@ -338,6 +338,30 @@ def test_a_descendant_without_a_recovery_point_is_named_but_does_not_block_the_s
     assert (code, descendant.cluster_id in warning, descendant.cluster_id in err) == (0, True, True)
 
 
+def test_a_standby_that_has_missed_recovery_points_must_catch_up_or_be_forced(site, monkeypatch):
+    follow(site, monkeypatch, 0, {})
+    stale = switch_flags(site)
+    site.history.delete_stream(1, "order-1")
+    site.names.append(site.history.back_up(site.chain))
+
+    code, line = site.error(*stale)
+
+    assert (code, shown_time(site.history.now_us) in line) == (2, True)
+    assert site.result(*stale, "--force")["undone"]["deletions"] == 1
+    site.result(*switch_flags(site))
+    site.assert_restored(site.history.now_us)
+
+
+def test_a_newer_cluster_from_the_same_ancestor_is_named_and_a_stranger_is_not(site, descendant, make_history):
+    descendant.grow_backup(1)
+    for letter, source in (("c", site.history), ("d", None)):
+        make_history(3, cluster_id=letter * 32, repository=site.history.repository, source=source).grow_backup(6)
+
+    code, _, err = site.restore("--cluster", descendant.cluster_id)
+
+    assert (code, "c" * 32 in err, "d" * 32 in err) == (0, True, False)
+
+
 def test_a_standby_warns_when_recovery_points_stop_coming(site, monkeypatch):
     def back_up():
         site.history.now_us += 40_000_000
@@ -363,21 +387,20 @@ def test_a_switch_does_not_wait_for_a_repository_that_hangs(site, monkeypatch):
 # What the operator is told.
 
 
-@pytest.mark.parametrize("was_standby", [False, True])
-def test_the_undone_deletions_are_named(site, monkeypatch, was_standby):
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_the_undone_deletions_are_named(site, monkeypatch, is_repeated):
     site.history.create_context(2)
     site.names.append(site.history.back_up(site.chain))
-    if was_standby:
+    if is_repeated:
         site.result()
     site.history.delete_stream(1, "order-1")
     site.history.change(ContextDeletion(2))
     newest = shown_time(site.history.back_up(site.chain).time_us)
 
-    _, out, err = site.restore(*switch_flags(site))
+    _, out, _ = site.restore(*switch_flags(site))
 
     assert "delete stream 'order-1' of context default, versions 1" in out
     assert f"{newest}  delete context context-2" in out
-    assert (f"newer, up to {newest}" in err) == was_standby
     deletions = site.result(*switch_flags(site))["undone_deletions"]
     assert [(each["kind"], each.get("stream")) for each in deletions] == [
         ("delete", "order-1"),

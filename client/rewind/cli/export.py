@@ -34,6 +34,7 @@ TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; a
 @click.command()
 @click.argument("stream", required=False)
 @click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
+@click.option("--after", metavar="TIME", help="Only the events that were appended after a time; without marks.")
 @click.option(
     "--until",
     metavar="TIME",
@@ -47,7 +48,9 @@ TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; a
     help="Where to read: at the leaders, or at whichever replicas are reachable, which may lack the newest events.",
 )
 @pass_options
-def export(options: Options, stream: str | None, prefix: str, until: str | None, consistency: Consistency) -> None:
+def export(
+    options: Options, stream: str | None, *, prefix: str, after: str | None, until: str | None, consistency: Consistency
+) -> None:
     """Print the events of the context, or of STREAM, as JSON lines.
 
     They come in one order, causes before their effects. `import` reads this format: the copy has the same events, order
@@ -55,8 +58,9 @@ def export(options: Options, stream: str | None, prefix: str, until: str | None,
     """
     if stream is not None and prefix:
         raise click.UsageError("name a stream or give --prefix, not both")
-    if until is not None and consistency == "any":
-        raise click.UsageError("--until needs the leaders of all partitions; leave it or --consistency any out")
+    if consistency == "any" and (until is not None or after is not None):
+        option = "--after" if until is None else "--until"
+        raise click.UsageError(f"{option} needs the leaders of all partitions; leave it or --consistency any out")
     if not sys.__stdout__:
         raise InvalidArgument("standard output is closed, so the export would be lost; redirect it to a file")
     if consistency == "any":
@@ -65,11 +69,21 @@ def export(options: Options, stream: str | None, prefix: str, until: str | None,
             _export_reachable(survivors, stream, prefix)
         return
     end = None if until is None else _parse_until(until)
+    start = None if after is None else _parse_after(after)
     with options.store() as store:
-        if end is None:
+        if start is not None:
+            _export_after(store, stream, prefix, start, end)
+        elif end is None:
             _export_now(store, stream, prefix)
         else:
             _export_until(store, stream, prefix, end)
+
+
+def _parse_after(given: str) -> datetime:
+    try:
+        return parse_time(given)
+    except InvalidArgument:
+        raise click.BadParameter("give a time like 2025-03-01T12:00 (UTC)", param_hint="--after") from None
 
 
 def _parse_until(given: str) -> datetime | int:
@@ -113,6 +127,12 @@ def _export_until(store: Store, stream: str | None, prefix: str, until: datetime
     _check_complete(store, _write_events(events, stream, prefix), stream)
     if stream is None and not prefix and _marks(store):
         _warn("the context's marks were left out: they have no history, and would be ahead of the exported events")
+
+
+def _export_after(store: Store, stream: str | None, prefix: str, after: datetime, until: datetime | int | None) -> None:
+    """Write the events after a time. Raises `EventsDeleted` if some of them have expired."""
+    events = store.read_all(after=after, until=until, prefix=stream or prefix, ordered=True)
+    _write_events((event for event in events if stream in (None, event.stream)), stream, prefix)
 
 
 def _stream_until(store: Store, stream: str, until: datetime | int) -> Iterator[Event]:

@@ -81,3 +81,15 @@ def test_an_export_from_any_replica_has_the_same_lines_and_a_warning(export, wor
 
     assert (code, sorted(output.splitlines())) == (0, sorted(export(*words)[1].splitlines()))
     assert "the newest events may be missing" in warning
+
+
+@pytest.mark.parametrize("words", [[], ["--prefix", "s-1"], ["s-1"]])
+def test_the_exports_until_and_after_a_time_have_each_event_once(store, export, words):
+    store.append("s-10", EVENT)
+    time = json.loads(export()[1].splitlines()[8])["time"]
+    events = [line for line in export(*words)[1].splitlines() if '"stream"' in line]
+
+    earlier, later = (export(*words, option, time)[1].splitlines() for option in ("--until", "--after"))
+
+    assert earlier + later == events != earlier
+    assert export(*words, "--after", "noon")[0] == export("--after", time, "--consistency", "any")[0] == 2

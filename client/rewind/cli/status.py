@@ -197,7 +197,9 @@ def _partitions(found: Status, *, plain: bool) -> Table:
 def _replica(replica: Status, commit: Any, nodes: Mapping[Any, Status]) -> str:
     role, match = replica.get("role"), replica.get("match")
     node = nodes.get(replica.get("node_id", replica.get("node")), {"name": replica.get("node")})
-    notes = [] if role in ("leader", "follower") else [str(role)]
+    # A replica's own report may be older than its leader's, which already counts it as a voter.
+    is_promoted = role == "learner" and replica.get("voter") and replica.get("in_sync")
+    notes = [] if role in ("leader", "follower") or is_promoted else [str(role)]
     if node.get("state") in ("down", "unresponsive"):
         notes.append(node["state"])  # its lag is unknown: a new leader has not heard from it
     elif isinstance(commit, int) and isinstance(match, int) and commit > match:

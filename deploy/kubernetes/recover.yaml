@@ -9,7 +9,8 @@
 #     kubectl wait pod --selector app.kubernetes.io/name=rewind --for=delete --timeout=10m
 #     kubectl delete pvc data-rewind-1 data-rewind-2
 #
-# Take a snapshot of the surviving volumes. Then, in this folder:
+# Take a snapshot of the surviving volumes. Then run this in this folder. Before its last command, do the steps under
+# "Afterwards" in ../RECOVERY.md: removed users may be valid again, and the status may ask for a backup.
 #
 #     kubectl patch statefulset/rewind --patch-file recover.yaml
 #     kubectl scale statefulset/rewind --replicas 3

@@ -34,6 +34,10 @@ from rewind_node.storage.store import Store
 CLUSTER_ID_DIGITS = 32
 AGE_COUNT_MAX = 999_999
 NO_CLUSTER = "the data directory {} belongs to no cluster: run this on a node that has survived, to learn the ID"
+MAY_BE_UNDONE = (
+    "users and tokens that were removed or revoked after these logs end may be valid again, and deleted events may be "
+    "back. Before you let applications in, check `rewind user list` and `rewind token list`, and repeat such changes"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +70,8 @@ def recover(options: NodeOptions, arguments: Arguments) -> None:
     finally:
         directory.close()
     click.echo(json.dumps(document) if arguments.as_json else escape_lines("\n".join(lines)))
+    if arguments.as_json and MAY_BE_UNDONE in lines:
+        click.echo(MAY_BE_UNDONE, err=True)
 
 
 def _parse(arguments: Arguments) -> Recovery:
@@ -228,6 +234,7 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
             f"warning: no survivor should have an intact log of {partition_list(missing)}. Add a seed that is restored "
             "from a backup, or give --accept-loss"
         )
+    yield MAY_BE_UNDONE
     if document["retentions"]:
         yield "a recovery ends all retention, because it may lose a change of it. Check these, and run them afterwards:"
         yield from map(_retention_command, document["retentions"])

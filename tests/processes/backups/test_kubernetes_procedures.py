@@ -93,8 +93,7 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
     kubernetes.shell([*block("secrets"), *header("rewind.yaml")[0][2:4]])  # the pods start on empty volumes
     rewind(kubernetes, "append too-early --type Said --data 2")
     progress = kubernetes.shell([*block("export"), *block("clear"), *block("restore")])
-    wait, status, *rest = block("finish")
-    assert "all is well" in kubernetes.shell([wait, status])
+    kubernetes.shell(block("finish")[:1])
 
     endpoint = kubernetes.directory / "secrets/rewind-s3/AWS_ENDPOINT_URL"
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -105,7 +104,7 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
         silent.setblocking(False)
         with pytest.raises(BlockingIOError):
             silent.accept()
-    kubernetes.shell([wait, *rest])
+    assert "all is well" in kubernetes.shell(block("finish"))
 
     assert f"up to {choice[1]}: 1 event" in progress
     assert "too-early" in (kubernetes.home / "written-since.jsonl").read_text("utf-8")

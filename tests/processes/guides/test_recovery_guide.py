@@ -27,12 +27,16 @@ def block(language, name):
     return textwrap.dedent(text)
 
 
-def run(name, node=None, variables=None, **words):
+def run(name, node=None, cluster=None, **words):
     """Run a block on a node, with values in place of its capitalized words, and return its output."""
     commands = block("bash", name).replace("/var/lib/rewind", str(node.directory) if node else "")
+    if cluster is not None:
+        credentials = f"--credentials {cluster.key}" if isinstance(cluster, KeyedCluster) else ""
+        commands = commands.replace("a.example:7070 --credentials ~/cluster.key", f"{cluster.servers} {credentials}")
+        commands = commands.replace("> ~/written-since.jsonl", "")
     for word, value in words.items():
         commands = re.sub(rf"\b{word}\b", value, commands)
-    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **(variables or {})}
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     return subprocess.check_output(["/bin/bash", "-e", "-c", commands], env=environment, text=True, timeout=WAIT_MAX_S)
 
 
@@ -48,12 +52,14 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
     with KeyedCluster(tmp_path) as cluster:
         n1, n2, n3 = cluster.serve().nodes
         user = cluster.user("shop", "--read", "*", "--append", "*")
+        cluster.user("former", "--read", "*")
         running = rewind.connect(credentials=user, timeout=WAIT_MAX_S)
         kept = append(running, "Kept", 10)
         stored = sorted(running.read_all())
         cluster.wait_synced()
         cluster.stop_node(n1)
         saw_lost = append(running, "Lost", 10)
+        assert command("--servers", cluster.servers, "--credentials", cluster.key, "user", "remove", "former").code == 0
         for node in (n2, n3):
             cluster.kill(node)
             node.directory.rename(node.directory.with_suffix(".lost"))
@@ -68,10 +74,11 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         for node in cluster.nodes:
             run("lost majority", node, ID=old_id)
         cluster.serve()
-        finished = run("finish", variables={"REWIND_SERVERS": cluster.servers, "REWIND_CREDENTIALS": str(cluster.key)})
+        finished, users = run("finish", cluster=cluster), run("access", cluster=cluster)
 
         assert re.search(".*".join(map(re.escape, block("text", "inspect").split("…"))), shown), shown
         assert "all is well" in finished
+        assert ("may be valid again" in shown, "former" in users) == (True, True)
         with running, pytest.raises(rewind.ProtocolError, match="restart it"):
             running.append("order-0", NewEvent("Late", b""))
         with rewind.connect(credentials=user, timeout=WAIT_MAX_S) as store:
@@ -145,6 +152,7 @@ def test_all_machines_were_rolled_back(make_cluster, recovered):
     with connect() as store:
         append(store, "New", 15)
     if recovered == "after the new events":
+        assert re.findall(r'"type":"(\w+)"', run("export", cluster=cluster, TIME=taken)) == ["New"] * 15
         recover()
         cluster.serve()
 

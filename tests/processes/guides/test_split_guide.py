@@ -1,0 +1,65 @@
+"""The procedure "More partitions" of `deploy/SIZING.md`, and the last steps of `deploy/RESTORE.md`, on real nodes."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from keyed_cluster import KeyedCluster, command, key_command
+from real_cluster import WAIT_MAX_S
+
+pytestmark = pytest.mark.processes
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+PAGES = "".join((DEPLOY / page).read_text(encoding="utf-8") for page in ("SIZING.md", "RESTORE.md"))
+
+
+def run(cluster, *names, **variables):
+    """Run blocks in one shell, as this user and with the cluster's directory for all paths, and return their output."""
+    home, (node,) = cluster.directory, cluster.nodes
+    (home / "node.toml").write_text(f'data-dir = "{node.directory}"', encoding="utf-8")
+    text = "".join(re.search(rf"```bash {name}\n(.*?)```", PAGES, re.DOTALL)[1] for name in names)
+    for written, local in {
+        "runuser -u rewind -- /opt/rewind/bin/": "",
+        "-o rewind ": "",
+        "-g rewind ": "",
+        "/run/": f"{home}/run-",
+        "/var/lib/rewind": node.directory,
+        "/etc/rewind": home,
+        "~": home,
+        "$(hostname)": "127.0.0.1",
+        "a.example:7070": cluster.servers,
+    }.items():
+        text = text.replace(written, str(local))
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **variables}
+    return subprocess.check_output(["/bin/bash", "-e", "-c", text], env=environment, text=True, timeout=WAIT_MAX_S)
+
+
+def test_an_encrypted_backup_is_split_into_a_cluster_with_another_key(tmp_path):
+    old_home, home, repository = folders = [tmp_path / name for name in ("old", "new", "repository")]
+    for folder in folders:
+        folder.mkdir()
+    key = key_command(home / "backup.key")
+
+    def back_up(user):
+        said = command(
+            "--credentials", user, "--timeout", WAIT_MAX_S, "--json", "backup", "run", repository, "--backup-key", key
+        )
+        assert said.code == 0, said.err
+        return json.loads(said.out)
+
+    with KeyedCluster(old_home, nodes=1) as old:
+        old.serve().admin("append", "order", "--type", "Placed", "--data", "{}")
+        old.admin("settings", "replicas", "1")
+        point = back_up(old.user("backup", "--backup"))
+    with KeyedCluster(home, nodes=1) as new:
+        restored = run(new, "split", "switch", URL=str(repository), ID=point["cluster_id"], TIME=point["until"])
+        run(new.serve(), "renew")
+
+        assert "partitions 0-8" in restored
+        assert back_up(home / "new-backup.rewind")["cluster_id"] != point["cluster_id"]
+        assert "Placed" in new.admin("read", "order")
+        assert "all is well" in run(new, "wait")

@@ -12,7 +12,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from histories.uncompacted import deleted_by
+from histories.uncompacted import deleted_by, events_of
 
 from rewind.core.requests import Request
 from rewind.engine.old_tokens import OldTokens
@@ -157,6 +157,10 @@ class ForkChecks:
         position = last_position(safe, context)
         logs, siblings = committed_logs(self._world), children(parent_of(partition, old.split), old.split)
         removed = {key for sibling in siblings for key in deleted_by(logs[sibling]).removed}
+        if any(number == context for number, _ in removed):
+            # The positions that an earlier split has left without an event are compacted together with deleted events.
+            events = {key for sibling in siblings for entry in logs[sibling] for key in events_of(entry)}
+            removed |= {(context, each) for each in range(1, position + 1)} - events
         while (context, position) in removed:
             position -= 1
         return position

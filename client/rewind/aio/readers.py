@@ -103,10 +103,12 @@ class AsyncContextReader(AsyncIterator[Event]):
                 await self._engine.execute_all([(request.partition, request)])
                 self._leased.accept_reread(request)
                 continue
+            if self._leased.replace_skipped():
+                continue
             if self._old:
                 self._old.verify(await self._engine.execute_all(self._old.requests()))
             self._prefetch()
-            if self._leased.is_full() or not self._replies:
+            if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
                 raise StopAsyncIteration
             self._engine.check_loop()
             await self._accept_next()

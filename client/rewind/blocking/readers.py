@@ -106,8 +106,10 @@ class ContextReader(Iterator[Event]):
             self._engine.execute(request)
             self._leased.accept_reread(request)
             return True
+        if self._leased.replace_skipped():
+            return True
         self._prefetch()
-        if self._leased.is_full() or not self._replies:
+        if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
             return False
         partition, reply = self._replies[0]
         try:

@@ -246,6 +246,10 @@ class ContextRead:
         """Whether `limit` events were popped, so that the chunks in flight are not needed."""
         return self._remaining == 0 and self._cursor.at_end and self._seek is None
 
+    def raise_limit(self, count: int) -> None:
+        """Let a read that is `full` return `count` more events."""
+        self._remaining = count - self._cursor.raise_limit(count)
+
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
         if not self._schedule or (self._remaining == 0 and self._seek is None) or self._in_flight == CHUNKS_AHEAD:

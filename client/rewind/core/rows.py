@@ -189,7 +189,8 @@ class Cursor:
         self._events: Iterator[Event] = iter(())
         self._left = 0
         self._through: int | None = None  # the range's end position; None if the checkpoint must not move
-        self._is_limited = False  # a limit excludes some of the range's events
+        self._excluded = 0  # a limit excludes so many of the range's events
+        self._unlimited = self._events  # this goes on with those events
         self._last_popped: Event | None = None  # this event is not reflected in `_positions` yet
 
     @property
@@ -197,6 +198,10 @@ class Cursor:
         """The position up to which each partition was consumed."""
         self._update_positions()
         return self._positions
+
+    @property
+    def _is_limited(self) -> bool:
+        return self._excluded > 0
 
     def _update_positions(self) -> None:
         # Computed lazily, because most events are followed by another before anybody asks.
@@ -224,11 +229,19 @@ class Cursor:
         assert self.at_end
         self._update_positions()
         self._left = rows.count if count_max is None else min(rows.count, count_max)
-        self._is_limited = self._left < rows.count
-        self._events = islice(rows.events(), self._left) if self._is_limited else rows.events()
+        self._excluded, self._unlimited = rows.count - self._left, rows.events()
+        self._events = islice(self._unlimited, self._left) if self._excluded else self._unlimited
         self._through = through
         if through is not None and not rows.count:
             self._positions[rows.partition] = through
+
+    def raise_limit(self, count: int) -> int:
+        """Go on with up to `count` of the events that `count_max` has excluded, and return how many there are."""
+        assert self.at_end
+        self._left = min(count, self._excluded)
+        self._excluded -= self._left
+        self._events = islice(self._unlimited, self._left)
+        return self._left
 
     def extend(self, through: int) -> None:
         """Extend the current range to `through`, over positions that have no matching events."""

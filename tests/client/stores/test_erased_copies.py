@@ -102,9 +102,32 @@ def test_paused_readers_skip_deleted_events_or_say_that_they_are_missing(shell: 
     assert [each.version for each in shell.take(subscription, 2)] == [4, 5]
     with pytest.raises(EventsDeleted, match="version 4"):
         shell.rest(stream)
-    with pytest.raises(EventsDeleted, match="before its limit") as cut:
-        shell.rest(page)
-    assert [each.version for each in shell.rest(shell.call("read_all", after=cut.value.checkpoint))] == [4, 5]
+    assert [each.version for each in shell.rest(page)] == [4]
+
+
+@pytest.mark.parametrize("options", [{}, {"ordered": True}, {"ordered": True, "reverse": True}], ids=str)
+@pytest.mark.parametrize("limit", [2, 7, 50])
+def test_deleted_events_do_not_count_towards_a_limit(shell: Any, outdate: Any, options: Any, limit: int) -> None:
+    streams = [f"person-{number}" for number in range(32)]
+    for stream in streams:
+        shell.call("append", stream, FOUR)
+    doomed = {each.stream for each in shell.rest(shell.call("read_all", limit=limit - 1, **options))}
+    everything = shell.rest(shell.call("read_all", **options))
+    page = shell.call("read_all", limit=limit, types=["Registered"], **options)
+    shell.take(page, 1)
+
+    for stream in doomed:
+        shell.call("delete_stream", stream)
+    outdate()
+    events = shell.rest(page)
+
+    left = [each for each in everything if each.stream not in doomed]
+    assert len(events) == limit - 1
+    if options:
+        assert events == left[: limit - 1]
+    if "reverse" not in options:
+        events += shell.rest(shell.call("read_all", after=page.checkpoint, types=["Registered"]))
+        assert sorted(events) == sorted(left)
 
 
 def test_a_paused_read_of_a_deleted_context_fails_and_keeps_its_checkpoint(shell: Any, outdate: Any) -> None:

@@ -58,7 +58,7 @@ class LeasedRead:
         self._leases = Leases()  # Its positions are negated in a reverse read.
         self._until_ns: defaultdict[int, int] = defaultdict(int)  # No lease of a partition ends before this time.
         self._outdated: Event | None = None  # This is the next event, if it must be read again.
-        self._has_skipped = False
+        self._skipped = 0  # So many events were gone when they were read again, and still count towards `limit`.
 
     @property
     def checkpoint(self) -> str:
@@ -67,17 +67,16 @@ class LeasedRead:
             return self._read.checkpoint
         return checkpoint_before(self._read.checkpoint, [self._outdated])
 
-    def is_full(self) -> bool:
-        """Return whether the read has reached its `limit`. Raises `EventsDeleted` if skipped events count towards it.
+    def replace_skipped(self) -> bool:
+        """Let the read go on if skipped events have used up its `limit`, and return whether to `pop` again.
 
         A page with fewer events than its limit would look like the last one.
         """
-        if self._has_skipped and self._read.full:
-            text = "events were deleted during this read, so it ends before its limit"
-            if self._rereader.reverse:
-                raise EventsDeleted(f"{text}: read again")
-            raise EventsDeleted(f"{text}: continue after this error's checkpoint", checkpoint=self.checkpoint)
-        return self._read.full
+        if not self._skipped or not self._read.full:
+            return False
+        self._read.raise_limit(self._skipped)
+        self._skipped = 0
+        return True
 
     def accept(self, partition: int, request: Request) -> None:
         """Pass the result of one of the read's requests to it."""
@@ -133,6 +132,6 @@ class LeasedRead:
             return None
         self._outdated = None
         if isinstance(found, Missing):
-            self._has_skipped = True
+            self._skipped += 1
             return None
         return found[0]

@@ -110,6 +110,10 @@ class Merge:
         """Let the events up to a timestamp be delivered; with `hold_last`, all but the last of them."""
         self._watermark, self._holds_last = self._sign * timestamp, hold_last
 
+    def raise_limit(self, limit: int) -> None:
+        """Replace `limit` by a higher one, in a merge that holds no event back."""
+        self._limit, self._deliverable = limit, min(len(self._slice), limit - self._count_before)
+
     def beyond_watermark(self, partition: int) -> int:
         """Return how many events of a partition are beyond the watermark. An encoded row counts whole."""
         watermark, count = self._watermark, 0

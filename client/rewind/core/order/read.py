@@ -107,6 +107,14 @@ class OrderedRead:
         """Whether `limit` events were popped."""
         return self._merge.is_full
 
+    def raise_limit(self, count: int) -> None:
+        """Let a read that is `full` return `count` more events."""
+        assert self._limit is not None
+        self._limit += count
+        self._merge.raise_limit(self._limit)
+        if not self._round and not self._in_flight:
+            self._finish_round()
+
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
         if not self._round or self._in_flight == REQUESTS_MAX:

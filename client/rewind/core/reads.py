@@ -75,6 +75,7 @@ class StreamRead:
         self._reverse = reverse
         self._last_version: int | None = None  # the version of the last event returned
         self._last_position = 0
+        self._newest_version = 0  # the stream's version at the last chunk
         self._ended = limit == 0 or self._is_empty_range
         self._seen_position = consistency.at_least
 
@@ -135,12 +136,17 @@ class StreamRead:
         if self._remaining is not None:
             self._remaining -= len(events)
         self._seen_position = max(self._seen_position, chunk.position)
+        self._newest_version = chunk.version
         final_version = self._after + 1 if self._reverse else self._highest
         self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == final_version
         return events
 
     def put_back(self, first: Event, count: int) -> None:
-        """Have the last `count` events that `accept` returned read again. `first` is the first of them."""
+        """Have the last `count` events that `accept` returned read again. `first` is the first of them.
+
+        The read then ends where the stream did. Otherwise a slow consumer that appends to it would never finish.
+        """
+        self._highest = min(self._highest or UINT_MAX, self._newest_version)
         self._last_version, self._last_position = first.version + (1 if self._reverse else -1), first.position
         self._ended = False
         if self._remaining is not None:

@@ -79,6 +79,16 @@ def test_a_paused_reader_gets_no_content_that_was_erased_meanwhile(shell: Any, o
     assert [(each.version, each.data) for each in events] == expected[:: -1 if "reverse" in options else 1]
 
 
+def test_a_slow_read_does_not_chase_the_events_that_its_consumer_appends(shell: Any, outdate: Any) -> None:
+    reader = shell.call("read", "ada")
+    events = shell.take(reader, 1)
+
+    shell.call("append", "ada", FOUR)
+    outdate()
+
+    assert [each.version for each in events + shell.rest(reader)] == [1, 2, 3, 4]
+
+
 def test_a_prefetched_page_is_not_used_after_a_pause(shell: Any, outdate: Any) -> None:
     readers = shell.call("read", "ada"), shell.call("read_all")
     shell.rest(shell.call("read_all"))  # So the earlier requests have been answered.

@@ -1,9 +1,13 @@
 """Deletion, erasure and retention over HTTP."""
 
+from datetime import timedelta
+
+import pytest
 from gateways import new
 from real_cluster import eventually
 
 from rewind import NewEvent
+from rewind.gateway import memory as accounting
 from rewind_node.core import retention
 
 ANY = {"stream": "s", "any_version": True}
@@ -80,3 +84,46 @@ def test_a_reader_that_retention_has_overtaken_gets_an_error_unless_it_skips(cal
     assert [[event["version"] for event in each] for each in (*(page.json["events"] for page in pages), followed)] == [
         [5]
     ] * 3
+
+
+def restart_stream(store, context):
+    """Let the stream expire, and give it three new events."""
+    store.set_retention(context, max_age=timedelta(milliseconds=1))
+    eventually(lambda: store.version("s") == 0, "the stream has expired")
+    store.set_retention(context)
+    store.append("s", [NewEvent("T", b"2")] * 3)
+
+
+def test_a_subscriber_that_waits_for_memory_misses_nothing_of_a_restarted_stream(caller, context, store, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    balance = accounting.Memory.balance
+    monkeypatch.setattr(accounting.Memory, "balance", lambda *_: None)
+    store.append("s", NewEvent("T", b"1"))
+
+    with caller.subscribe(stream="s", after="now") as subscription:
+        restart_stream(store, context)
+        monkeypatch.setattr(accounting.Memory, "balance", balance)
+
+        assert subscription.events(1)[0]["version"] == 1
+
+
+@pytest.mark.parametrize("misses_one", [False, True])
+def test_an_idle_subscriber_resumes_a_restarted_stream_by_its_token(caller, context, store, monkeypatch, misses_one):
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    store.append("s", NewEvent("T", b"1"))
+    with caller.subscribe(stream="s", after=1) as idle, caller.subscribe(stream="s", after=2) as early:
+        after = next(page for page in iter(idle.page, None) if page["caught_up"])["token"]
+        assert "token" not in next(page for page in iter(early.page, None) if page["caught_up"])
+    if misses_one:
+        store.append("s", NewEvent("T", b"1"))
+    restart_stream(store, context)
+
+    if misses_one:
+        with caller.subscribe(stream="s", after=after) as gone:
+            gone.wait_for_end()
+        assert gone.problem["status"] == 410
+        with caller.subscribe(stream="s", after=after, skip_expired=True) as skipping:
+            assert skipping.events(1)[0]["version"] == 1
+        after = gone.problem["checkpoint"]
+    with caller.subscribe(stream="s", after=after) as resumed:
+        assert resumed.events(1)[0]["version"] == 1

@@ -20,7 +20,7 @@ from starlette.types import Receive, Send
 
 from rewind.aio.store import AsyncStore
 from rewind.aio.subscription import AsyncSubscription, SubscriptionControl
-from rewind.core.feed import Batch
+from rewind.core.feed import NOW, Batch
 from rewind.errors import InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.connections import connection_of
 from rewind.gateway.limits import MB, Limits, Quota
@@ -60,14 +60,15 @@ class _ContextCursor:
     async def subscribe(self) -> AsyncSubscription:
         return await self._subscribe(after=self._after)
 
-    def advance(self, checkpoint: str, _: Page | None) -> None:
-        self._after = self.checkpoint = checkpoint
+    def advance(self, subscription: AsyncSubscription, _: Page | None) -> None:
+        self._after = self.checkpoint = subscription.checkpoint
 
 
 class _StreamCursor:
     """A subscriber's place in one stream. Its checkpoint is a version.
 
-    Retention can restart versions. So from the first event on, it resumes by `token`, the client's own checkpoint.
+    Retention can restart versions. So it resumes by `token`, the client's own checkpoint, as soon as that is known to
+    be past the version at which it started.
     """
 
     def __init__(self, store: AsyncStore, query: Query, last_id: str) -> None:
@@ -79,17 +80,24 @@ class _StreamCursor:
         self._parameter = "Last-Event-ID" if last_id else "after"
         self._store = store
         self._stream = query.text("stream")
-        self._skip_expired = query.flag("skip_expired")
+        self._subscribe = partial(store.subscribe_stream, self._stream, skip_expired=query.flag("skip_expired"))
+        self._start_exists = False  # A subscriber may also wait for a future version.
 
     async def subscribe(self) -> AsyncSubscription:
+        if self.token:
+            return await self._subscribe(self.token)
         if self.checkpoint == "now":
             self.checkpoint = str(await self._store.version(self._stream))
-        after = self.token or parse_version(self._parameter, self.checkpoint)
-        return await self._store.subscribe_stream(self._stream, after, skip_expired=self._skip_expired)
+            subscription = await self._subscribe(NOW)
+            self.token = subscription.checkpoint
+            return subscription
+        after = parse_version(self._parameter, self.checkpoint)
+        self._start_exists = not after or after <= await self._store.version(self._stream)
+        return await self._subscribe(after)
 
-    def advance(self, checkpoint: str, page: Page | None) -> None:
-        if page is not None or self.token:
-            self.token = checkpoint
+    def advance(self, subscription: AsyncSubscription, page: Page | None) -> None:
+        if page is not None or self.token or (self._start_exists and subscription.caught_up):
+            self.token = subscription.checkpoint
         if page is not None:
             self.checkpoint = str(page.last_version)
 
@@ -165,7 +173,7 @@ class _Subscriber:
     async def begin(self) -> None:
         """Find the start. Unless there is room, the subscription is closed again before the nodes learn of it."""
         subscription = await self._cursor.subscribe()
-        self._cursor.advance(subscription.checkpoint, None)
+        self._cursor.advance(subscription, None)
         self._account.partitions = tuple(parse_token("checkpoint", subscription.checkpoint)[1])
         self._shared.enqueue(self._account)
         self._adopt(subscription)
@@ -270,11 +278,10 @@ class _Subscriber:
             buffered, size_max = SubscriptionControl(subscription).buffered(), self._limits.message_bytes
             while page.size < size_max and (event := next(buffered, None)) is not None:
                 page.add(event)
-        checkpoint = subscription.checkpoint
-        self._cursor.advance(checkpoint, page)
+        self._cursor.advance(subscription, page)
         self._caught_up |= subscription.caught_up
         if page is not None:
-            positions = parse_token("checkpoint", checkpoint)[1]
+            positions = parse_token("checkpoint", subscription.checkpoint)[1]
             self._memory.message_made(self._account, page.size, positions, time.monotonic())
         return page
 

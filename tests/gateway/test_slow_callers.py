@@ -3,12 +3,16 @@
 import http.client
 import tracemalloc
 from contextlib import ExitStack, closing, contextmanager, suppress
+from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import pytest
-from gateways import Subscription
+from gateways import Caller, Subscription
 
 from rewind import NewEvent
+from rewind.core.copies import rereader
+from rewind.core.feed import Batch
+from rewind.core.rows import EventList
 from rewind.gateway import memory as accounting
 from rewind.gateway.limits import MB
 
@@ -77,6 +81,28 @@ def test_the_longest_stalled_subscriber_is_dropped_if_messages_leave_no_room(mak
 
         with pytest.raises(ConnectionResetError):
             response.read()
+
+
+def test_128_subscribers_leave_room_for_another_by_default(memory, context, store, start):
+    caller = Caller(start("--servers", memory.url, "gateway", "--listen", "127.0.0.1:0").url(), context)
+    store.append("s", NewEvent("T", b"1"))
+
+    with ExitStack() as stack:
+        for _ in range(128):
+            stack.enter_context(caller.stall("/v1/subscribe", stream="s"))
+        assert len(stack.enter_context(caller.subscribe()).events(1)) == 1
+
+
+def test_the_last_page_that_was_read_again_is_counted(store):
+    store.append("s", large(100_000))
+    page = rereader.Page(range(1, 2), {1: next(store.read("s"))}, 0, rereader.CopyLease(0))
+    batch = Batch(SimpleNamespace(partition=1), EventList(1, [], 0), 0, 0, None, reread=SimpleNamespace(result=page))
+    buffered = accounting.Buffered([1])
+
+    buffered.add(batch)
+    buffered.add(batch)
+
+    assert 100_000 < buffered.peak_bytes < 200_000
 
 
 def test_a_subscriber_that_exceeds_the_limit_alone_is_told_the_option(make_caller, store):

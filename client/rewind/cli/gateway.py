@@ -37,7 +37,7 @@ logger = logging.getLogger("rewind.gateway")
 @click.option(
     "--stores",
     type=click.IntRange(min=1),
-    default=128,
+    default=256,
     show_default=True,
     metavar="N",
     help="The most keys in use at once, and the most subscriptions.",

@@ -20,7 +20,7 @@ MB = 1_000_000
 class Limits:
     """The limits of one gateway. The first two are options of the command; tests shorten the others."""
 
-    stores: int = 128  # This limits the keys in use, and separately the subscriptions.
+    stores: int = 256  # This limits the keys in use, and separately the subscriptions.
     subscribers_bytes: int = 512 * MB
     stores_opening: int = 4  # Each unknown key costs the nodes a handshake, so few are tried at once.
     store_idle_s: float = 60

@@ -42,11 +42,19 @@ class Buffered:
         self._bytes = 0
         self._batches: dict[int, deque[tuple[int, int]]] = {}  # Each batch is its last position and its size.
         self._sizes = dict.fromkeys(self.unanswered, 0)
+        self._reread_sizes = dict(self._sizes)  # The client keeps the last page that it has read again.
 
     def add(self, batch: Batch) -> None:
         """Count a batch that has arrived."""
         partition = batch.feed.partition
-        if batch.watermark is None:
+        if batch.reread is not None:
+            events = batch.reread.result.events.values()
+            self._bytes -= self._held_bytes(partition)
+            self._reread_sizes[partition] = sum(
+                EVENT_BYTES + len(each.data) + len(each.packed_metadata or b"") for each in events
+            )
+            self._count(partition)
+        elif batch.watermark is None:
             self.unanswered.discard(partition)
         if batch.rows.count:
             size = batch.size + batch.rows.count * EVENT_BYTES
@@ -60,10 +68,18 @@ class Buffered:
                 self._resize(partition, -batches.popleft()[1])
 
     def _resize(self, partition: int, change: int) -> None:
-        before = self._sizes[partition]
-        after = self._sizes[partition] = before + change
+        self._bytes -= self._held_bytes(partition)
+        self._sizes[partition] += change
+        self._count(partition)
+
+    def _held_bytes(self, partition: int) -> int:
         # Up to one append may be held twice: packed and unpacked, or as it arrived and as the client has read it again.
-        self._bytes += change + min(after, APPEND_BYTES_MAX) - min(before, APPEND_BYTES_MAX)
+        # A page that was read again can be larger than that copy, because it may end with an append yet to arrive.
+        size = self._sizes[partition]
+        return size + max(min(size, APPEND_BYTES_MAX), self._reread_sizes[partition])
+
+    def _count(self, partition: int) -> None:
+        self._bytes += self._held_bytes(partition)
         self.peak_bytes = max(self.peak_bytes, self._bytes)
 
 

@@ -419,8 +419,10 @@ class Backup:
         if keep_us is None or (chain := choose_successor(survey.chains, self._now_us(survey.cut), keep_us)) is None:
             return None
         verifier = Verifier(self._runtime, self._repository, self._policy.keys, self._listener.warn)
+        # Damage that the survey has found may be newer than the marker.
+        trusts_marker = not survey.damage and markers.is_recently_verified(chain, self._runtime.wall_us())
         try:
-            if markers.is_recently_verified(chain, self._runtime.wall_us()) and (yield from verifier.can_open(chain)):
+            if trusts_marker and (yield from verifier.can_open(chain)):
                 return chain
             verdict = yield from verifier.verify(chain, self._during_long_work)
         except (NewerFormatError, RepositoryError, WrongKeyError) as error:

@@ -112,6 +112,20 @@ def test_a_damaged_chain_in_the_middle_does_not_replace_the_one_before(two, faul
     assert [path in text for text in process.warnings] == [True] * (fault == "corrupt")
 
 
+def test_damage_that_the_run_has_found_outweighs_a_recent_verification(two):
+    two.advance(2 * DAY_US)
+    two.run()
+    two.verify()
+    old, new = two.chains
+    two.corrupt(new.head.path, place=-len(two.repository.files[new.head.path]) // 2)
+    two.corrupt(first_file(new))
+
+    process = two.run(keep_us=DAY_US)
+
+    assert (process.point.is_full, process.point.pruned) == (True, [])
+    assert two.chains[0].sizes == old.sizes
+
+
 def test_an_unfinished_chain_replaces_nothing(model):
     model.run()
     model.process().start(full=True).run_until(lambda: len(model.chains) == 2)

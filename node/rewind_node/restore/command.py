@@ -47,6 +47,7 @@ from rewind_node.storage.store import Store
 READER_THREADS = 4
 ANSWER_TIMEOUT_S = 10.0  # A switch to a standby waits this long for a repository, which may be lost with its site.
 TERMINATED = 128 + signal.SIGTERM  # A shell reports a terminated program with this code.
+INTERRUPTED = 128 + signal.SIGINT
 _PARTITION_LIST = re.compile(r"\d{1,4}(,\d{1,4})*", re.ASCII)
 
 
@@ -85,7 +86,8 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
     check_owner(node.data_dir)
     with (
         _exit_codes(),
-        _exit_on_sigterm(0 if arguments.follow else TERMINATED),
+        _exit_on(signal.SIGTERM, 0 if arguments.follow else TERMINATED),
+        _exit_on(signal.SIGINT, INTERRUPTED),
         closing(DataDirectory.open(node.data_dir)) as directory,
     ):
         if done := _already_done(directory.store, options, until_us):
@@ -229,10 +231,15 @@ def _exit_codes() -> Iterator[None]:
 
 
 @contextmanager
-def _exit_on_sigterm(code: int) -> Iterator[None]:
-    """Exit at once on SIGTERM, which a container's first process would ignore. A restore resumes from any moment."""
-    before = signal.signal(signal.SIGTERM, lambda *_: os._exit(code))
+def _exit_on(number: signal.Signals, code: int) -> Iterator[None]:
+    """Exit at once on a signal. A restore resumes from any moment.
+
+    Otherwise a container's first process would ignore SIGTERM, and Ctrl-C would wait for the reader threads' retries.
+    """
+    before = signal.getsignal(number)
+    if before != signal.SIG_IGN:  # A script's background job must outlast Ctrl-C.
+        signal.signal(number, lambda *_: os._exit(code))
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(number, before)

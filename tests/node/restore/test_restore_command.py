@@ -3,6 +3,8 @@
 import json
 import os
 import shutil
+import subprocess
+import sys
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -428,3 +430,33 @@ def test_a_restore_that_is_part_of_a_recovery_does_not_ask_to_restore_the_other_
     cli.execute(["recover", "--data-dir", str(site.data), "--cluster", site.history.cluster_id, "--lost", "n2"])
 
     assert "Next: leave the other seeds" in site.restore()[1]
+
+
+INTERRUPTED_DURING_A_READ = """
+import signal, sys, threading
+from rewind_cluster.backups.directory import DirectoryRepository
+from rewind_node import cli
+
+read, first = DirectoryRepository.read, threading.Lock()
+
+def hang_in_reader_threads(*arguments):
+    if threading.current_thread() is threading.main_thread():
+        return read(*arguments)
+    first.acquire()
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    threading.Event().wait()
+
+DirectoryRepository.read = hang_in_reader_threads
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.exit(cli.execute(sys.argv[1:]))
+"""
+
+
+def test_ctrl_c_does_not_wait_for_a_repository_that_hangs(site):
+    arguments = ["-c", INTERRUPTED_DURING_A_READ, "restore", site.url, "--data-dir", site.data]
+
+    interrupted = subprocess.run([sys.executable, *arguments], capture_output=True, timeout=30, check=False)
+
+    assert interrupted.returncode == 130, interrupted.stderr
+    site.result()
+    site.assert_restored(site.names[-1].time_us)

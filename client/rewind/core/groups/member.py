@@ -217,9 +217,8 @@ class LocalMember:
             for partition in self._assigned - assigned:
                 self._failure_log.forget(partition)
             self._assigned = assigned
-            if not self.deliveries.is_registered:
-                self.deliveries.is_registered = True
-                self.deliveries.changed()
+            self.deliveries.is_registered = True
+            self.deliveries.changed()  # By this, an idle member also notices that its event loop has ended.
 
     def _warn_of_other_filter(self, unlike: str, now_us: int) -> None:
         """Log a warning if another member has a different filter. `unlike` describes that member, or is empty."""

@@ -91,7 +91,9 @@ def test_a_removed_user_loses_its_place_although_a_node_is_down(tmp_path):
             assert successor.get("/v1/marks").status == 200
 
 
-@pytest.mark.parametrize("answer", [b"HTTP/1.1 422 X\r\nContent-Length: 17\r\n\r\nyou sent 70k3n-x.", b"70k3n-x\r\n"])
+@pytest.mark.parametrize(
+    "answer", [b"HTTP/1.1 422 X\r\nContent-Length: 17\r\n\r\nyou sent 70k3n-x.", b"70k3n-x\r\n\r\n"]
+)
 @pytest.mark.parametrize("authorization", ["Bearer 70k3n-x", "70k3n-x"])
 def test_a_service_that_quotes_the_authorization_does_not_get_it_into_a_reason(answer, authorization):
     with socket.create_server(("127.0.0.1", 0)) as listening:

@@ -12,13 +12,13 @@ from nats.aio.client import Client as Connection
 from nats.aio.msg import Msg
 from nats.js.api import DeliverPolicy
 
-from rewind.bench.command_workload import EVENTS_READ
 from stores.nats_servers import STREAM
 from stores.system import PARTITIONS, Client
 
 EXPECTED_SUBJECT_SEQUENCE = "Nats-Expected-Last-Subject-Sequence"
 NEW = {EXPECTED_SUBJECT_SEQUENCE: "0"}
 PENDING_MAX = 1 << 17  # messages published and not yet acknowledged: far more than are ever in flight
+READ_BATCH = 1000  # This is more than any command reads.
 
 
 def _partition(stream: str) -> int:
@@ -91,7 +91,7 @@ class NatsClient(Client):
     async def read_after(self, stream: str, version: int) -> list[int]:
         """Read by a direct get of a batch. A connection runs one such read at a time."""
         number = _partition(stream)
-        request = {"seq": version + 1, "next_by_subj": f"p{number}.{stream}", "batch": 2 * EVENTS_READ}
+        request = {"seq": version + 1, "next_by_subj": f"p{number}.{stream}", "batch": READ_BATCH}
         self._sequences = []
         self._batch_ended.clear()
         await self._connection.publish(

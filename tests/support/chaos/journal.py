@@ -192,8 +192,8 @@ class _Reader:
         self._told.counts["mark read"] += 1
 
     def was_read(self, fields: Line) -> None:
-        *simple, events, version = fields
-        done = ReadDone(*simple, tuple(SeenEvent(*event) for event in events), version)
+        *simple, events, version, before = fields
+        done = ReadDone(*simple, tuple(SeenEvent(*event) for event in events), version, before)
         self._told.history.add(done)
         self._told.counts["version ok" if version is not None else "read ok"] += 1
 

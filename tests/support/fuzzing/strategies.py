@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from msgspec.structs import astuple, fields
 
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, WaitingReport
-from rewind_cluster.peer_messages import ActivityReport, GroupReport, MembersReport, ReplicaReport
+from rewind_cluster.peer_messages import ActivityReport, BackupProblemReport, GroupReport, MembersReport, ReplicaReport
 from rewind_cluster.ranges import CutRow
 
 LONG = os.environ.get("HYPOTHESIS_PROFILE") == "long"
@@ -185,6 +185,7 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
         ActivityReport, NUMBERS, NUMBERS, st.dictionaries(WORDS, NUMBERS, max_size=3), NUMBERS, NUMBERS, NUMBERS
     ),
     DeletionsReport | None: st.none() | DELETIONS_REPORTS,
+    BackupProblemReport | None: st.none() | st.builds(BackupProblemReport, WORDS, NUMBERS, WORDS),
 }
 
 

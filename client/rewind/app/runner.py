@@ -21,6 +21,7 @@ from rewind.events import Event
 from rewind.tokens import Origin, has_reached, make_token, parse_token
 
 POLL_S = 0.1  # the longest delay in noticing `stop`, or a timer that has become due
+POLL_EVENTS_MAX = 500  # Decoding this many holds an event loop for a few milliseconds.
 REBUILD_CHECK_S = 1.0  # the longest delay in noticing a rebuild
 RETRY_MAX_S = 30.0
 # `wait_for` asks the database at growing intervals, because the runner may be in another process.
@@ -145,7 +146,7 @@ class Runner(ABC):
         subscription: Any = await resolve(self._runtime.store.subscribe(after=start or None, **self._selection))
         try:
             while not self.is_stopping:
-                events = await resolve(subscription.poll(self._batch, 0 if is_busy else POLL_S))
+                events = await self._poll(subscription, 0 if is_busy else POLL_S)
                 if (end := subscription.checkpoint) != start:
                     if not await self._commit(start, events, end):
                         return
@@ -161,6 +162,17 @@ class Runner(ABC):
                 self._forget_failure_before(end)
         finally:
             await resolve(subscription.close())
+
+    async def _poll(self, subscription: Any, timeout_s: float) -> list[Event]:
+        """Return a batch of the events that have arrived. Other tasks run while a large one is collected."""
+        events: list[Event] = []
+        while True:
+            more = await resolve(subscription.poll(min(POLL_EVENTS_MAX, self._batch - len(events)), timeout_s))
+            events += more
+            if len(more) < POLL_EVENTS_MAX or len(events) == self._batch:
+                return events
+            timeout_s = 0
+            await self._runtime.sleep(0)
 
     def _forget_failure_before(self, checkpoint: str) -> None:
         error = self.error

@@ -5,6 +5,7 @@ It is a projection of `$timers` events. Times are microseconds since the epoch.
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from operator import attrgetter
 from os import PathLike
 from sqlite3 import Connection
 from typing import NamedTuple
@@ -66,7 +67,7 @@ class TimerIndex:
 
     def apply(self, tx: Connection, events: Sequence[Event]) -> None:
         """Take in `$timers` events and tombstones."""
-        for event in events:
+        for event in sorted(events, key=attrgetter("stream")):  # The table's order saves page reads and writes.
             key = self._prefix, event.stream
             if event.type == TIMERS_TYPE:
                 for name, at in timers_in(event).items():

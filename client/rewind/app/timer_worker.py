@@ -25,7 +25,7 @@ from rewind.tokens import has_reached
 
 Handlers = Mapping[str, Callable[[Any, Timer], object]]
 
-BATCH_EVENTS = 2000  # Rows are scattered over the index, so a larger transaction writes fewer pages for each.
+BATCH_EVENTS = 10_000  # Rows are scattered over the index, so a larger transaction writes fewer pages for each.
 ROUND_TIMERS = 256  # They share one check of the cluster's time, and one transaction.
 RETRY_MAX_S = 300
 

@@ -36,8 +36,7 @@ class NatsClient(Client):
         self._errors = errors
         self._jetstream = connection.jetstream(timeout=30, publish_async_max_pending=PENDING_MAX)
         self._inbox = connection.new_inbox()
-        self._sequences: list[int] = []
-        self._batch_ended = asyncio.Event()
+        self._reads: dict[str, tuple[list[int], asyncio.Event]] = {}  # by reply subject: sequences, and their end
 
     @classmethod
     async def connect(cls, address: Mapping[str, Any], in_flight: int) -> Self:  # noqa: ARG003 - it has its own limits
@@ -48,7 +47,7 @@ class NatsClient(Client):
             errors.append(error)
 
         client = cls(await nats.connect(list(address["servers"]), error_cb=note), errors)
-        await client._connection.subscribe(client._inbox, cb=client._receive)
+        await client._connection.subscribe(f"{client._inbox}.>", cb=client._receive)
         return client
 
     async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
@@ -92,22 +91,25 @@ class NatsClient(Client):
         return min(count, events)
 
     async def read_after(self, stream: str, version: int) -> list[int]:
-        """Read by a direct get of a batch. A connection runs one such read at a time."""
+        """Read by a direct get of a batch. A stream has one such read at a time."""
         number = _partition(stream)
         request = {"seq": version + 1, "next_by_subj": f"p{number}.{stream}", "batch": READ_BATCH}
-        self._sequences = []
-        self._batch_ended.clear()
+        reply = f"{self._inbox}.{stream}"
+        self._reads[reply] = [], asyncio.Event()
+        sequences, ended = self._reads[reply]
         await self._connection.publish(
-            f"$JS.API.DIRECT.GET.{STREAM.format(number)}", json.dumps(request).encode(), self._inbox
+            f"$JS.API.DIRECT.GET.{STREAM.format(number)}", json.dumps(request).encode(), reply
         )
-        await self._batch_ended.wait()
-        return self._sequences
+        await ended.wait()
+        return sequences
 
     async def _receive(self, message: Msg) -> None:
+        sequences, ended = self._reads[message.subject]
         if message.data and message.headers:
-            self._sequences.append(int(message.headers["Nats-Sequence"]))
+            sequences.append(int(message.headers["Nats-Sequence"]))
         else:  # a status: the end of the batch, or nothing was found
-            self._batch_ended.set()
+            del self._reads[message.subject]
+            ended.set()
 
     async def append_after(self, stream: str, version: int, data: bytes) -> int:
         """Publish with the subject's last sequence expected."""

@@ -118,7 +118,7 @@ def compare(partitions: int, measure: Callable[[bool], Figures], rounds: int) ->
     results = [(measure(False), measure(True)) for _ in range(rounds)]
     for name in results[0][0]:
         plain, ordered = (median(each[side][name] for each in results) for side in (0, 1))
-        ratio = f"{ordered / plain:.2f}" if plain else "-"
+        ratio = f"{ordered / plain:.2f}" if round(plain, 1) else "-"  # Delivery can precede the acknowledgement.
         click.echo(f"{partitions:>10}  {name:44}{plain:>12,.1f}{ordered:>12,.1f}{ratio:>8}")
 
 

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -64,12 +63,6 @@ def engine(server, create=sqlalchemy.create_engine, **options):
     return create(server.replace(":", "+psycopg:", 1), poolclass=sqlalchemy.NullPool, **options)
 
 
-@asynccontextmanager
-async def connect_async(server):
-    async with await psycopg.AsyncConnection.connect(server) as connection:
-        yield connection
-
-
 BLOCKING = {
     "psycopg": lambda server: partial(psycopg.connect, server, row_factory=psycopg.rows.dict_row),
     "engine": lambda server: engine(server).begin,
@@ -77,7 +70,7 @@ BLOCKING = {
     "serializable": lambda server: engine(server, isolation_level="SERIALIZABLE").begin,
 }
 ASYNCIO = {
-    "psycopg": lambda server: partial(connect_async, server),
+    "psycopg": lambda server: partial(psycopg.AsyncConnection.connect, server),
     "engine": lambda server: engine(server, create_async_engine).begin,
     "session": lambda server: async_sessionmaker(engine(server, create_async_engine)).begin,
 }
@@ -129,6 +122,20 @@ async def test_asyncio_rivals_are_exact(url, server, admin, token, driver):
 def test_a_handler_that_commits_is_refused(store, server, driver):
     with pytest.raises(rewind.InvalidArgument, match="has committed"):
         Projection(store, "log", CODEC, BLOCKING[driver](server), lambda tx, *_: tx.commit()).run()
+
+
+@pytest.mark.parametrize("driver", BLOCKING)
+def test_a_handler_that_rolls_back_and_then_commits_in_sql_is_not_retried(store, server, admin, driver):
+    def apply(tx, *_):
+        for statement in ("ROLLBACK", "INSERT INTO log VALUES (1)", "COMMIT"):
+            tx.execute(statement if driver == "psycopg" else sqlalchemy.text(statement))
+
+    append(store, "s", 1)
+
+    for _ in range(2):
+        with pytest.raises(rewind.InvalidArgument, match="rebuild"):
+            Projection(store, "log", CODEC, BLOCKING[driver](server), apply).catch_up()
+    assert numbers(admin) == [1]
 
 
 @pytest.mark.usefixtures("admin")

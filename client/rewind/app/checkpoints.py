@@ -4,6 +4,7 @@ In SQL, each projection has a row in `rewind_checkpoints`. The empty checkpoint 
 transaction, so any other committed value proves that a handler has committed a part of a batch.
 """
 
+import inspect
 import re
 import threading
 from abc import ABC, abstractmethod
@@ -15,7 +16,7 @@ from typing import Any
 from uuid import uuid4
 
 from rewind.app.databases import BUSY_PAUSE_S, Memory, SqliteFile
-from rewind.app.runtimes import Runtime, now_s, resolve
+from rewind.app.runtimes import Asyncio, Runtime, now_s, resolve
 from rewind.errors import InvalidArgument
 
 Clear = Callable[[Any], object] | None
@@ -144,7 +145,8 @@ class SqlCheckpoint(Checkpoint):
                 await self._execute(tx, _RELEASE)
                 await self._execute(tx, _SAVE, checkpoint=update.checkpoint)
         except Exception as error:
-            if "no such savepoint" in str(error) or getattr(error, "sqlstate", None) == _NO_SAVEPOINT_SQLSTATE:
+            cause = getattr(error, "orig", error)  # SQLAlchemy wraps the driver's error.
+            if "no such savepoint" in str(cause) or getattr(cause, "sqlstate", None) == _NO_SAVEPOINT_SQLSTATE:
                 await self._commit(_LOCK)  # A rollback has removed the mark, and a commit may have followed.
             await self.read()  # This raises the real cause if a handler has committed.
             raise
@@ -178,6 +180,8 @@ class SqlCheckpoint(Checkpoint):
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[Any]:
         manager = self._begin()
+        if inspect.iscoroutine(manager) and isinstance(self._runtime, Asyncio):  # as from psycopg's `connect`
+            manager = await manager
         if hasattr(manager, "__aenter__"):
             async with manager as tx:
                 yield tx

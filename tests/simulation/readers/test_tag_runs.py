@@ -73,6 +73,10 @@ def test_tags_are_refused_only_until_the_news_of_the_upgrade_arrives(seed: int) 
     assert not run(draw_plan(seed)).findings
 
 
+def test_a_removed_replica_returns_only_unchanged_while_the_cluster_map_is_under_repair() -> None:
+    assert not run(draw_plan(4_004_273)).findings
+
+
 def test_a_stored_plan_is_the_drawn_one() -> None:
     plan = draw_plan(FIRST_SEED)
 

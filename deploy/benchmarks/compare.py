@@ -24,6 +24,7 @@ from stores.umadb_servers import UmadbServers
 from tables import OUTPUT, conditions, publish
 from workloads import READ_BATCHED, WORKLOADS, Figures, Sizes, measure
 
+from rewind.bench.fleet import BenchError
 from rewind.bench.machine import sample_machine_load
 from rewind.errors import RewindError
 
@@ -92,6 +93,8 @@ def main(
         publish("compare", {"conditions": measured, **tables_of(results)}, results.rounds, output)
         if output is not None:
             draw(results, output.with_suffix(".svg"))
+        if failed := [name for name in results.versions if name in results.left_out]:
+            raise BenchError(f"the results lack {', '.join(failed)}; the last table says what failed")
 
 
 def compare(

@@ -7,6 +7,7 @@ from typing import Any
 
 import compare
 import pytest
+from click.testing import CliRunner
 from compare import STORES
 from comparison_tables import Results, tables_of
 from programs import rotated
@@ -138,6 +139,18 @@ def test_stores_that_are_missing_or_fail_are_named_and_the_others_measured(monke
         "absent": "not installed; apt-get install absent",
         "failing": "failed in round 1: it does not start",
     }
+
+
+@pytest.mark.parametrize(("rival", "exit_code"), [(Absent, 0), (Failing, 1)])
+def test_a_rival_that_fails_sets_the_exit_code_after_the_results_are_printed(monkeypatch, rival, exit_code) -> None:
+    monkeypatch.setattr(compare, "measure", lambda *_: figures(1.0))
+    monkeypatch.setattr(compare, "RewindServers", Ours)
+    monkeypatch.setitem(STORES, "nats", rival)
+
+    result = CliRunner().invoke(compare.main, ["--stores", "nats", "--workloads", "command"])
+
+    assert (result.exit_code, "the results lack nats" in result.output) == (exit_code, bool(exit_code))
+    assert "| commands a second, 32 connections | **1,000**" in result.output
 
 
 def test_where_rewind_itself_fails_there_are_no_results() -> None:

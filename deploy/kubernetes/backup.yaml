@@ -46,7 +46,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: registry.example/rewind:0.4.0
+              image: registry.example/rewind:0.5.0
               command: [rewind, backup, run, "s3://BUCKET/PREFIX", --keep, 14d]
               env:
                 - {name: REWIND_CREDENTIALS, value: /etc/rewind-backup/user/backup.rewind}
@@ -95,7 +95,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: verify
-              image: registry.example/rewind:0.4.0
+              image: registry.example/rewind:0.5.0
               command: [rewind, backup, verify, "s3://BUCKET/PREFIX"]
               env:
                 - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}

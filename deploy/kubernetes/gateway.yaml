@@ -49,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: registry.example/rewind:0.4.0
+          image: registry.example/rewind:0.5.0
           command:
             - rewind
             - --credentials=/etc/rewind-gateway/user/gateway.rewind

@@ -30,7 +30,7 @@ spec:
     spec:
       initContainers:
         - name: recover
-          image: registry.example/rewind:0.4.0
+          image: registry.example/rewind:0.5.0
           # After a rollback, give --snapshot-time and a quoted time in place of --lost, and delete no claim.
           command: [rewind-node, recover, --cluster, "CLUSTER-ID", --lost, "rewind-1,rewind-2"]
           securityContext:

@@ -13,7 +13,7 @@ spec:
     spec:
       initContainers:
         - name: restore
-          image: registry.example/rewind:0.4.0
+          image: registry.example/rewind:0.5.0
           command: [rewind-node, restore, "s3://BUCKET/PREFIX", --cluster, "CLUSTER-ID", --until, "UNTIL-TIME"]
           env:
             - name: REWIND_NAME

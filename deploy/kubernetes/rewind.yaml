@@ -83,7 +83,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: rewind}
       containers:
         - name: node
-          image: registry.example/rewind:0.4.0
+          image: registry.example/rewind:0.5.0
           env:
             - name: REWIND_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

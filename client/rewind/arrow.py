@@ -17,7 +17,7 @@ from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import TOMBSTONE_TYPES, Event
 from rewind.formats.metadata import json_metadata
 from rewind_cluster.clock import COUNTER_BITS
-from rewind_cluster.deletion.erasure import ERASED_METADATA
+from rewind_cluster.deletion.erasure import ERASED_ID
 from rewind_cluster.deletion.requests import Tombstone
 from rewind_cluster.names import check_tag, shown
 from rewind_cluster.tags import split_tags
@@ -201,7 +201,7 @@ def _batches(events: Iterable[Event]) -> Iterator[list[Event]]:
 def _record_batch(events: Sequence[Event]) -> RecordBatch:
     streams, versions, types, datas, timestamps, positions, partitions, ids, metadatas = zip(*events, strict=True)
     texts = list(map(_json_text, datas))
-    erased = [event.erased for event in events] if ERASED_METADATA in metadatas else [False] * len(events)
+    erased = [event.erased for event in events] if ERASED_ID in ids else [False] * len(events)
     others = [None if text or is_erased else data for data, text, is_erased in zip(datas, texts, erased, strict=True)]
     tags: Sequence[Collection[str]] = [()] * len(events)
     if any(metadatas):

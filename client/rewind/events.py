@@ -14,7 +14,7 @@ import msgpack
 from rewind.new_events import NewEvent
 from rewind.tokens import Origin, make_token
 from rewind_cluster.clock import microseconds
-from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_KEY, ERASED_METADATA
 from rewind_cluster.deletion.requests import Tombstone
 from rewind_cluster.names import NO_STREAM as _NO_STREAM
 from rewind_cluster.protocol.client_messages import ANY_VERSION
@@ -38,6 +38,7 @@ ALL: Final = All.ALL
 """`versions` of `erase` for every event that the stream has so far."""
 
 TOMBSTONE_TYPES: Final = frozenset(tombstone.value for tombstone in Tombstone)
+IMPORT_TIME_KEY: Final = "time"  # the metadata key under which `rewind import` keeps an event's original time
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -102,7 +103,9 @@ class Event(NamedTuple):
     @property
     def erased(self) -> bool:
         """Whether the event's content was erased. Its `data` is then empty, and its `id` is the nil UUID."""
-        return self.packed_metadata == ERASED_METADATA and self.packed_id == ERASED_ID and not self.data
+        if self.data or self.packed_id != ERASED_ID:
+            return False
+        return self.packed_metadata == ERASED_METADATA or _is_imported_erasure(self.packed_metadata)
 
     @property
     def is_tombstone(self) -> bool:
@@ -116,6 +119,27 @@ class Event(NamedTuple):
             f"id={self.id!r}, metadata={self.metadata!r}, time={self.time.isoformat()!r}, position={self.position}, "
             f"partition={self.partition}{tags})"
         )
+
+
+def is_imported_tombstone(event: Event) -> bool:
+    """Return whether an event is a tombstone that `rewind import` has copied. Original tombstones have no metadata.
+
+    It has deleted nothing in the copy. Its data has the original's versions, and an import numbers a stream from 1.
+    """
+    return event.type in TOMBSTONE_TYPES and IMPORT_TIME_KEY in _unpacked(event.packed_metadata)
+
+
+def _is_imported_erasure(packed_metadata: bytes | None) -> bool:
+    metadata = _unpacked(packed_metadata)
+    return metadata.keys() == {ERASED_KEY, IMPORT_TIME_KEY} and metadata[ERASED_KEY] is True
+
+
+def _unpacked(packed_metadata: bytes | None) -> dict[Any, Any]:
+    """Return metadata, or none if Python cannot hold it: nodes store any msgpack map."""
+    try:
+        return dict(msgpack.unpackb(packed_metadata)) if packed_metadata else {}
+    except (ValueError, TypeError):
+        return {}
 
 
 class AppendResult(NamedTuple):

@@ -16,7 +16,7 @@ from rewind.app.fields import changed_field, field_names
 from rewind.app.timer_events import TIMERS_TYPE
 from rewind.arguments import check_type
 from rewind.errors import InvalidArgument, RewindError
-from rewind.events import Event, NewEvent
+from rewind.events import Event, NewEvent, is_imported_tombstone
 from rewind.queries import Match
 
 if TYPE_CHECKING:
@@ -228,6 +228,8 @@ def _decoder(how: Any) -> Callable[[bytes], Any]:
 
 
 def _tombstone(event: Event) -> Tombstone:
+    if event.type == "$truncated" and is_imported_tombstone(event):
+        return Tombstone(event.type)  # The events that it deleted were not copied, and others have their versions.
     try:
         data = msgspec.json.decode(event.data)
         if (versions := data.get("versions", "all")) != "all":

@@ -7,12 +7,13 @@ import msgspec
 
 from rewind.arguments import check_tags
 from rewind.errors import RewindError
+from rewind.events import IMPORT_TIME_KEY
 from rewind.formats.json_values import unique_keys
 from rewind.packing import pack_metadata
 from rewind_cluster.names import METADATA_BYTES_MAX
 from rewind_cluster.tags import join_tags
 
-TIME = "time"  # the key under which an import keeps the time of a line
+TIME = IMPORT_TIME_KEY
 TIME_BYTES = 48  # the size of a time in packed metadata, with its key
 SMALL_MAP = 0x80  # msgpack's "fixmap" header; the number of pairs, up to 15, is added to it
 

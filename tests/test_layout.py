@@ -55,7 +55,7 @@ LAYERS = {
         "bootstrap",
         "placements lineage",
         "control_records group_records",
-        "access batches",
+        "access batches repetitions",
         "protocol",
         "deletion",
         "records",

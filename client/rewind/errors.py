@@ -3,7 +3,7 @@
     RewindError
     ├── InvalidArgument        outside the rules: nothing was sent, or a node rejected it permanently
     │   ├── StaleCheckpoint    a checkpoint or token from before a restore or recovery may cover lost events
-    │   └── DuplicateEventId   an idempotent append has an ID that the stream holds with other content
+    │   └── DuplicateEventId   an append has an event ID that the stream holds with other content or tags
     ├── TooLarge               over a named limit
     ├── CrossPartition         the streams of one append live in several partitions; nothing was written
     ├── WrongExpectedVersion   the stream has another version; nothing was written, nor ever will be
@@ -58,9 +58,10 @@ class StaleCheckpoint(InvalidArgument):
 
 
 class DuplicateEventId(InvalidArgument):
-    """An idempotent append is not a retry, but `stream` has its event ID `id` at `version`. Nothing was written.
+    """An append is not a retry, but `stream` has its event ID `id` at `version`. Nothing was written.
 
-    The stored event has a different type or data, or the append's other events are not stored next to it.
+    With `idempotent=True`, the stored event has a different type or data, or the append's other events are not stored
+    next to it. With a condition, it differs in a tag that the condition names.
     """
 
     def __init__(self, stream: str, event_id: UUID, version: int, difference: str) -> None:

@@ -30,6 +30,7 @@ from rewind.errors import (
 )
 from rewind.events import ANY, AppendResult, Event
 from rewind_cluster.columns import ID_BYTES
+from rewind_cluster.repetitions import fingerprint
 
 CACHE_BYTES_MAX = 16 * 1024 * 1024  # the IDs of a million events, all streams together
 CACHE_ENTRY_BYTES = 512  # overhead per cached stream: its name and the Python objects
@@ -136,13 +137,14 @@ class IdempotentAppend:
     def _first_result(self) -> Steps[AppendResult]:
         """Return the result of the stored events after `_searched`. Raises `DuplicateEventId` unless they are ours."""
         read = self._read(limit=len(self._ids))
-        contents = dict(zip(self._ids, zip(self._events.types, self._events.datas, strict=True), strict=True))
+        own = dict(zip(self._ids, map(fingerprint, self._ids, self._events.types, self._events.datas), strict=True))
         stored: list[Event] = []  # without their data: others' events may be large
         while (request := read.next_request()) is not None:
             for event in read.accept((yield request)):
                 if event.erased:
                     raise retry_unverifiable(self._stream, self._searched, self._first_version)
-                if contents.get(event.packed_id, (event.type, event.data)) != (event.type, event.data):
+                found = fingerprint(event.packed_id, event.type, event.data)
+                if own.get(event.packed_id, found) != found:
                     raise DuplicateEventId(self._stream, event.id, event.version, "with other content")
                 stored.append(event._replace(data=b"", packed_metadata=None))
         if [event.packed_id for event in stored] != self._ids:

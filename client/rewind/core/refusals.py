@@ -16,6 +16,7 @@ from rewind.errors import (
     ContextNotFound,
     CrossPartition,
     DeadlineExceeded,
+    DuplicateEventId,
     EventsDeleted,
     InvalidArgument,
     Overloaded,
@@ -81,6 +82,18 @@ def conflict(answer: list[Any]) -> RewindError:
     if code == Code.EVENTS_DELETED:
         return retry_unverifiable(name, expected, actual)
     return WrongExpectedVersion(name, expected, actual, UUID(more[0]) if more and type(more[0]) is str else None)
+
+
+def final_refusal(append: Append, answer: list[Any]) -> RewindError:
+    """Return the error of an answer with one of the `FINAL` codes. Raises `ValueError` if it is malformed.
+
+    The stream, ID and version of an event follow the text if the append repeats it with other tags.
+    """
+    _, code, text, *repeated = answer
+    if code == Code.INVALID and repeated:
+        stream, event_id, version, *_ = repeated
+        return DuplicateEventId(stream, UUID(str(event_id)), version, "with other tags")
+    return FINAL[code](f"{append.describe()}: {text}; nothing was written")
 
 
 def retry_unverifiable(stream: str, expected: int, first_version: int) -> EventsDeleted:

@@ -315,7 +315,7 @@ class Writer:
             return None
         if code in FINAL:
             self._resolve_attempt(append, epoch)
-            return self._refused_permanently(append, code, str(answer[2]))
+            return self._refused_permanently(append, answer)
         if code == Code.NOT_LEADER:
             self._resolve_attempt(append, epoch)
             leader = str(answer[2])
@@ -335,15 +335,16 @@ class Writer:
             self._orphan(append)
         return Rejection(code)
 
-    def _refused_permanently(self, append: Append, code: int, text: str) -> Rejection | None:
+    def _refused_permanently(self, append: Append, answer: list[Any]) -> Rejection | None:
         """Fail an append, unless it is denied while in doubt: the permission may return, and with it the answer."""
+        code, text = answer[1], str(answer[2])
         if code == Code.ACCESS_DENIED and self._is_in_doubt(append):
             self.refusal = code, text
             return Rejection(code)
         if append.open:
             append.error = outcome_unknown(append, f"an attempt was refused: {text}")
         else:
-            append.error = FINAL[code](f"{append.describe()}: {text}; nothing was written")
+            append.error = final_refusal(append, answer)
         return None
 
     def _is_in_doubt(self, append: Append) -> bool:

@@ -27,7 +27,7 @@ from rewind_cluster.names import (
 )
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.protocol.client_messages import ANY_VERSION, Code
-from rewind_cluster.queries import ConditionRow, prefix_obstacle
+from rewind_cluster.queries import ConditionRow, check_query, prefix_obstacle
 from rewind_cluster.tags import APPEND_TAGS_MAX
 from rewind_node.connections.clients import Client
 from rewind_node.partition.applying import EventIndex
@@ -77,7 +77,10 @@ class AppendValidator:
         if single.condition is not None:
             _check_permission(client, Permission.READ, context.name)  # The answer reveals which tags exist.
             self._check_prefix(context, single, single.condition)
-        return self.validate_with_marks(context, single) if single.marks else self.validate(context, single)
+        validated = self.validate_with_marks(context, single) if single.marks else self.validate(context, single)
+        if validated.mismatch and single.condition:  # The pending refusal keeps the query's tags, so they are limited.
+            check_query(single.condition.query)
+        return validated
 
     def _require_level(self, subject: str, level: int) -> None:
         if obstacle := level_obstacle(self._map, level):

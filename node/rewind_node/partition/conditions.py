@@ -5,6 +5,7 @@ refused, and the client reads the events itself and tries again from a later pos
 """
 
 from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from rewind_cluster.batches import AppendRun
@@ -15,11 +16,13 @@ from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ANY_VERSION, Code
 from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
 from rewind_cluster.queries import Query, check_query
+from rewind_cluster.repetitions import Difference, fingerprint, fingerprints, first_difference, named_tags
 from rewind_node.connections.clients import Client
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.overlay import Overlay, OverlayEvent, stream_of_each_event
 from rewind_node.partition.range_reader import Limits, RangeReader
 from rewind_node.partition.selection import Selection
+from rewind_node.partition.stream_reader import OtherTagsError
 from rewind_node.partition.version_conflicts import Mismatch
 
 # Budgets are in the bytes of `Range.cost`. A MiB takes a few milliseconds.
@@ -34,7 +37,10 @@ OVERLAY_EVENTS_MAX = 200_000  # It is also dropped at this size, which bounds it
 
 
 class Repetition(NamedTuple):
-    """An append that is already stored. `answer` is its first result, without the sequence number."""
+    """An append that is already stored. `answer` is its first result, or the refusal of its other tags.
+
+    The answer lacks the sequence number.
+    """
 
     answer: list[Any]
 
@@ -47,6 +53,7 @@ class _StoredEvent(NamedTuple):
     id: bytes
     type: str
     data: bytes
+    metadata: bytes | None
 
 
 class _UndecidedError(Exception):
@@ -147,26 +154,27 @@ class Conditions:
         """Return the first result if the matching event, with its neighbours, is this same append."""
         if single.marks or set(single.expected) != {ANY_VERSION} or match.id not in single.events:
             return None
-        packed_ids, types, datas, metadatas = unpack_events(single.events)
-        ids = _split_ids(packed_ids)
-        same_id = (number for number, each in enumerate(ids) if each == match.id)  # Events may share an ID.
-        metadatas = metadatas or [None] * len(ids)
-        offset = next((number for number in same_id if query.matches_packed(types[number], metadatas[number])), None)
+        own = unpack_events(single.events)
+        ids, metadatas = _split_ids(own.ids), own.metadatas or [None] * own.event_count
+        same_id = [number for number, each in enumerate(ids) if each == match.id]  # Events may share an ID.
+        matching = (number for number in same_id if query.matches_packed(own.types[number], metadatas[number]))
+        offset = next(chain(matching, same_id), None)  # One that does not match may only have other tags.
         if offset is None or offset >= match.position:
             return None
         if isinstance(match, OverlayEvent):  # The first append may still be lost.
             raise _UndecidedError
         first = match.position - offset
-        wanted = zip(range(first, first + len(ids)), stream_of_each_event(single), ids, types, datas, strict=True)
         # An append lies within one run, and a read returns at least that.
         events, _ = self._read(context, first - 1, Selection(), Limits(len(ids), MESSAGE_BYTES_MAX, CHECK_COST_MAX))
-        stored = [
-            event
-            for own, event in zip(wanted, events, strict=False)
-            if own == (event.position, event.stream, event.id, event.type, event.data)
-        ]
-        if len(stored) < len(ids):
+        stored = list(islice(events, len(ids)))
+        if [(each.position, each.stream) for each in stored] != list(enumerate(stream_of_each_event(single), first)):
             return None
+        named = named_tags(single.condition)
+        found = b"".join(fingerprint(each.id, each.type, each.data, each.metadata, named) for each in stored)
+        if differs := first_difference(found, fingerprints(own, named)):
+            index, difference = differs
+            refusal = OtherTagsError(stored[index].stream, stored[index].id, stored[index].version)
+            return Repetition(refusal.answer) if difference is Difference.TAGS else None
         last_events = [stored[stop - 1] for _, stop in starts(single.counts, len(single.streams))]
         positions, timestamps, _, versions, *_ = map(list, zip(*last_events, strict=True))
         return Repetition([int(Code.OK), versions, positions, timestamps, None, single.parts])
@@ -182,8 +190,9 @@ class Conditions:
 
 def _events_in(rows: list[bytes], after: int, through: int) -> Iterator[_StoredEvent]:
     for row in unpack_rows(pack_rows(rows), after + 1, through) if rows else ():
-        ids, types, datas, _ = unpack_events(row.events)
-        yield from map(_StoredEvent._make, zip(*row.by_event(), _split_ids(ids), types, datas, strict=True))
+        ids, types, datas, metadatas = unpack_events(row.events)
+        columns = _split_ids(ids), types, datas, metadatas or [None] * len(types)
+        yield from map(_StoredEvent._make, zip(*row.by_event(), *columns, strict=True))
 
 
 def _split_ids(ids: bytes) -> list[bytes]:

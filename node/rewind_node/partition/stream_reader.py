@@ -10,10 +10,9 @@ A *split* entry comes from a restore that has divided a partition, and has holes
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
+from uuid import UUID
 
-from xxhash import xxh3_128_digest
-
-from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
+from rewind_cluster.columns import ID_BYTES, pack_events, unpack_events
 from rewind_cluster.entry import (
     HEADER_BYTES,
     SPLIT_FORMAT,
@@ -27,6 +26,7 @@ from rewind_cluster.fast import native_fast_path, native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ChunkRow, Code
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
+from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprints, first_difference
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.deletion_table import StreamDeletions
 from rewind_node.partition.hiding import hide_in_part
@@ -36,7 +36,6 @@ from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
 _SPLIT = bytes([SPLIT_FORMAT])  # An entry's second byte is its format.
-FINGERPRINT_BYTES = ID_BYTES + 16  # A pending version conflict keeps each event's ID and hash, not the event.
 
 
 class Chunk(NamedTuple):
@@ -178,11 +177,15 @@ def _after_holes(part: ChunkRow, data: bytes) -> ChunkRow:
 
 
 class Part(NamedTuple):
-    """The events that an append has for one stream, as their `fingerprints`, and the version that it expects."""
+    """The events that an append has for one stream, as their `fingerprints`, and the version that it expects.
+
+    `named_tags` are those of the append's condition.
+    """
 
     stream: str
     expected: int
     fingerprints: bytes
+    named_tags: frozenset[str] = frozenset()
 
 
 class DuplicateIdError(ClusterError):
@@ -193,6 +196,16 @@ class DuplicateIdError(ClusterError):
         self.event_id = event_id
 
 
+class OtherTagsError(ClusterError):
+    """An event is already stored with the same ID, type and data, but differs in a tag that the condition names."""
+
+    def __init__(self, stream: str, event_id: bytes, version: int) -> None:
+        super().__init__(stream, event_id, version)
+        # Its code is no conflict's, so that even a client that ignores the details does not decide and write again.
+        text = f"event ID {UUID(bytes=event_id)} exists at version {version} with other tags"
+        self.answer = [int(Code.INVALID), text, stream, event_id.hex(), version]
+
+
 class EventsDeletedError(ClusterError):
     """The events with which an append would have to be compared are deleted or erased."""
 
@@ -201,15 +214,6 @@ class EventsDeletedError(ClusterError):
         self.stream = stream
         self.expected = expected
         self.first_version = first_version
-
-
-def fingerprints(events: Events) -> bytes:
-    """Return each event's ID and a hash of its type and data. Metadata is left out: a retry has another trace ID."""
-    ids = (events.ids[at : at + ID_BYTES] for at in range(0, len(events.ids), ID_BYTES))
-    return b"".join(
-        event_id + xxh3_128_digest(b"%b\0%b" % (kind.encode(), data))
-        for event_id, kind, data in zip(ids, events.types, events.datas, strict=True)
-    )
 
 
 class StreamReader:
@@ -280,8 +284,8 @@ class StreamReader:
 
         The result is an item of `AppendsDone.answers` without its sequence number.
 
-        Raises `DuplicateIdError` where the first event that differs has the same ID, and `EventsDeletedError` where it
-        is missing or erased.
+        Raises `DuplicateIdError` or `OtherTagsError` where the first event that differs has the same ID, and
+        `EventsDeletedError` where it is missing or erased.
         """
         last_events: list[tuple[int, int, int]] = []
         for part in parts:
@@ -294,7 +298,7 @@ class StreamReader:
 
     def _find_stored(self, context: int, part: Part, runs: StoredRuns) -> tuple[int, int, int] | None:
         """Return version, position and timestamp of the last event of a part, if all of its events are stored."""
-        stream, expected, wanted = part
+        stream, expected, wanted, named_tags = part
         head = self._index.head(context, stream)
         if not 0 <= expected < head:
             return None
@@ -310,9 +314,9 @@ class StreamReader:
             # Only the events before the first erased one can be compared.
             erased = (offset for offset in range(count) if deletions and deletions.is_erased(version + 1 + offset))
             comparable = next(erased, count)
-            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + comparable))
+            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + comparable), named_tags)
             start = (version - expected) * FINGERPRINT_BYTES
-            if not _are_same(stored, wanted[start : start + len(stored)]):
+            if not _are_same(stored, wanted[start : start + len(stored)], stream, version + 1):
                 return None
             if comparable < count:
                 raise EventsDeletedError(stream, expected, first)
@@ -323,15 +327,17 @@ class StreamReader:
         return None
 
 
-def _are_same(stored: bytes, wanted: bytes) -> bool:
-    """Compare fingerprints. Raises `DuplicateIdError` where the first two that differ have the same ID."""
-    for at in range(0, len(stored), FINGERPRINT_BYTES):
-        event_id = stored[at : at + ID_BYTES]
-        if not wanted.startswith(event_id, at):
-            return False
-        if not wanted.startswith(stored[at : at + FINGERPRINT_BYTES], at):
-            raise DuplicateIdError(event_id)
-    return True
+def _are_same(stored: bytes, wanted: bytes, stream: str, first_version: int) -> bool:
+    """Compare fingerprints. Raises an error where the first two that differ have the same ID."""
+    if (found := first_difference(stored, wanted)) is None:
+        return True
+    index, difference = found
+    event_id = stored[index * FINGERPRINT_BYTES :][:ID_BYTES]
+    if difference is Difference.TAGS:
+        raise OtherTagsError(stream, event_id, first_version + index)
+    if difference is Difference.CONTENT:
+        raise DuplicateIdError(event_id)
+    return False
 
 
 def _hole(stream: str, version: int) -> DamagedError:

@@ -5,9 +5,9 @@ above the stored one. An append with a stale mark is refused like one with a wro
 
 A leader that finds an unexpected version may have validated against log entries that will never be committed, or may
 have been deposed without knowing it. So a refusal waits until the entry that decided it has been committed and applied,
-and a read-index round begun after the request has succeeded. If the events after `expected` then have the request's
-IDs, types and data, the leader returns the original result instead. If an ID is stored with other content, the refusal
-names that ID. If those events are deleted or erased, nothing can be compared, and the refusal says so.
+and a read-index round begun after the request has succeeded. If the request then repeats the events after `expected`,
+the leader returns the original result instead. If an ID is stored with other content or tags, the refusal names that
+ID. If those events are deleted or erased, nothing can be compared, and the refusal says so.
 
 A deletion of a version that its stream has not reached is refused in the same way, because that depends on the state.
 A repeated deletion is recognized by its tombstone's type and data, because its caller cannot choose the event ID.
@@ -28,17 +28,17 @@ from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.errors import TooLargeError
 from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.records import Refusal
+from rewind_cluster.repetitions import FINGERPRINT_BYTES, fingerprints, named_tags
 from rewind_node.connections.clients import Answer, SendEpoch
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.sessions import wrong_version
 from rewind_node.partition.stream_reader import (
-    FINGERPRINT_BYTES,
     DuplicateIdError,
     EventsDeletedError,
+    OtherTagsError,
     Part,
     StoredRuns,
     StreamReader,
-    fingerprints,
 )
 from rewind_node.partition.uncommitted_state import Waiter
 
@@ -89,10 +89,11 @@ class Conflict:
         """Return the refusal of one append. It keeps fingerprints, to find out later whether the events are stored."""
         parts = []
         if single.streams and mismatch.stream:  # A condition fails only if all versions are as expected.
-            events = fingerprints(unpack_columns(single.events, single.event_count))
+            named = named_tags(single.condition)
+            events = fingerprints(unpack_columns(single.events, single.event_count), named)
             bounds = starts(single.counts, len(single.streams))
             parts = [
-                Part(stream, expected, events[start * FINGERPRINT_BYTES : stop * FINGERPRINT_BYTES])
+                Part(stream, expected, events[start * FINGERPRINT_BYTES : stop * FINGERPRINT_BYTES], named)
                 for stream, expected, (start, stop) in zip(single.streams, single.expected, bounds, strict=True)
             ]
         sequence = single.first_sequence
@@ -121,6 +122,10 @@ class Conflict:
         may_be_stored = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
         try:
             earlier = reader.earlier_answer(self.context, parts, runs) if may_be_stored else None
+        except OtherTagsError as error:
+            # Logged, it would become a conflict. A client with an attempt in doubt reports an unknown outcome instead.
+            self.open = False
+            return [self.sequence, *error.answer]
         except DuplicateIdError as error:
             earlier, self.mismatch = None, self.mismatch._replace(duplicate_id=error.event_id.hex())
         except EventsDeletedError as error:
@@ -133,7 +138,7 @@ class Conflict:
         """Return the request's part with the stored tombstone's ID, if it repeats a deletion that has taken effect."""
         if self.deletion is None or not self.deletion.may_be_retry:
             return None
-        ((stream, expected, wanted),) = self.parts
+        ((stream, expected, wanted, _),) = self.parts
         if not self.deletion.version_needed <= expected < index.head(self.context, stream):
             return None
         # An ordinary event can look like a tombstone, so the deletion's effect is checked too.

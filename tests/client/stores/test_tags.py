@@ -353,6 +353,41 @@ def test_a_repetition_from_another_store_gets_the_first_result(shell, connect, e
     assert len(read(shell)) == 4
 
 
+@pytest.mark.parametrize(("expected", "marks"), [(ANY, None), (0, None), (0, {"m": 1})])
+@pytest.mark.parametrize(("first", "second"), [("b", "c"), ("b", "x"), ("x", "b"), ("b", "bc")])
+def test_a_repetition_that_differs_in_a_tag_of_its_condition_is_a_duplicate(shell, expected, marks, first, second):
+    ids = uuid4(), uuid4()
+    options = {"marks": marks, "condition": Condition([A, Match(tags=["b"]), Match(tags=["c"])])}
+
+    def append(tags):
+        parts = [("s", event("a", id=ids[0]), expected), ("t", event(*tags, id=ids[1]), expected)]
+        return shell.call("append_many", parts, **options)
+
+    results = append(first)
+    with pytest.raises(rewind.DuplicateEventId, match="with other tags") as raised:
+        append(second)
+
+    assert (raised.value.stream, raised.value.id, raised.value.version) == ("t", ids[1], 1)
+    assert append(["request:2", first, first]) == results
+    assert positions(shell) == [1, 2]
+
+
+def test_a_repetition_that_lacks_the_matching_tag_is_a_duplicate(shell):
+    stored = event("a", id=uuid4())
+    shell.call("append", "s", stored, condition=NO_A)
+
+    with pytest.raises(rewind.DuplicateEventId):
+        shell.call("append", "s", replace(stored, tags=["b"]), condition=NO_A)
+
+
+@pytest.mark.parametrize("options", [{"expected": 0}, {"idempotent": True}])
+def test_without_a_condition_a_repetition_may_have_other_tags(shell, options):
+    stored = event("a", id=uuid4())
+    first = shell.call("append", "s", stored, **options)
+
+    assert shell.call("append", "s", replace(stored, tags=["b"]), **options) == first
+
+
 def test_an_append_that_only_shares_the_matching_id_is_no_repetition(shell):
     one, two = event("a", id=uuid4()), event(id=uuid4())
     shell.call("append", "s", [one, two], condition=NO_A)

@@ -6,9 +6,11 @@ import pytest
 
 from rewind_cluster.access.grants import Grant, Permission
 from rewind_cluster.access.users import User
+from rewind_cluster.columns import pack_events, unpack_events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.protocol.client_messages import AppendsDone, Code
 from rewind_cluster.queries import ConditionRow, MatchRow
+from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.partition import conditions
 from rewind_node.partition.expiry import watermark_up_to
 from rewind_node.partition.range_reader import RangeReader
@@ -209,6 +211,16 @@ def test_a_repetition_is_undecided_until_its_original_is_applied_and_then_takes_
         assert writer.answer(*writer.send(run(events=original.events))) == first
 
     assert read.call_count == 2
+
+
+@pytest.mark.parametrize("opens", [b"", b"\x01"])
+def test_a_repetition_with_other_tags_is_no_conflict_even_while_an_attempt_is_in_doubt(writer, opens):
+    first = writer.run("a", stream="{k}new", expected=[0], condition=unless("a"))
+    assert writer.append(first) == [OK]
+    events = pack_events(unpack_events(first.events)._replace(metadatas=[join_tags(["b"], EMPTY_MAP)]))
+    repetition = writer.run(events=events, stream="{k}new", expected=[0], condition=unless("b"), opens=opens)
+
+    assert writer.append(repetition) == [Code.INVALID]
 
 
 def test_the_leader_validates_a_condition_itself(writer):

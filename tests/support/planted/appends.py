@@ -4,9 +4,10 @@ from planted.places import ALL
 from planted.plant import Change, Plant
 from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.repetitions import fingerprint
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.stream_reader import StreamReader, fingerprints
+from rewind_node.partition.stream_reader import StreamReader
 from rewind_node.partition.uncommitted_state import UncommittedState
 
 PLANTS = (
@@ -187,7 +188,7 @@ PLANTS = (
             Change(
                 StreamReader._find_stored,
                 """
-                - if not _are_same(stored, wanted[start : start + len(stored)]):
+                - if not _are_same(stored, wanted[start : start + len(stored)], stream, version + 1):
                 + if False:
                 """,
             ),
@@ -230,10 +231,10 @@ PLANTS = (
         ALL,
         (
             Change(
-                fingerprints,
+                fingerprint,
                 """
-                - event_id + xxh3_128_digest(b"%b\\0%b" % (kind.encode(), data))
-                + event_id + bytes(16)
+                + kind, data = "", b""
+                  tags = "\\0".join(sorted(named.intersection(tags_in(metadata)))) if named else ""
                 """,
             ),
         ),

@@ -108,7 +108,7 @@ PLANTS = (
         "the leader does not recognize an append that matches itself",
         ("a stored append is reported as refused", 3),
         Conditions._repetition,
-        "- if len(stored) < len(ids):\n+ if True:",
+        "- if offset is None or offset >= match.position:\n+ if True:",
     ),
     _plant(
         "step passes the smallest reach",

@@ -2,7 +2,8 @@
 
 The node stores the highest replica ID that it has ever had for each partition. An ID belongs to one log on one disk: a
 replica that started empty under an old ID would have forgotten its votes and acknowledgements. The map alone cannot
-prevent that, because it is replayed after a repair and so can be older than the disk.
+prevent that, because it is replayed after a repair and so can be older than the disk. For the same reason the node
+records which replica it has withdrawn from service, so that a restart cannot bring that one back.
 """
 
 from collections.abc import Callable, Iterable
@@ -62,6 +63,19 @@ def _key(partition: int) -> str:
     return f"highest-replica:{partition}"
 
 
+def _withdrawal(state: State, partition: int) -> tuple[str, bytes]:
+    """Return the key and value that record a replica's withdrawal. A recovered cluster uses the same IDs again."""
+    return f"withdrawn:{partition}", U64.pack(own_id(state, partition)) + state.cluster_id.encode()
+
+
+def _was_withdrawn(state: State, partition: int) -> bool:
+    key, value = _withdrawal(state, partition)
+    try:
+        return state.store.node_value(key) == value
+    except DamagedError:
+        return False  # The map decides then.
+
+
 class ReplicaDeletion:
     """The deletion of replicas that the cluster no longer needs on this node.
 
@@ -115,9 +129,10 @@ class ReplicaDeletion:
         """Find the replicas that are no longer needed, and schedule their deletion."""
         if self._state.now_us < self._poll_us:
             return
+        is_first = not self._poll_us  # Only a start loads withdrawn replicas, perhaps with a map from before that.
         self._poll_us = self._state.now_us + POLL_INTERVAL_US
         for partition in (*self._state.replicas, *self._state.repairs):
-            if self._is_obsolete(partition):
+            if self._is_obsolete(partition) or (is_first and _was_withdrawn(self._state, partition)):
                 self._schedule(partition, self._state.now_us + GRACE_US)
         if self._state.storage_full:  # no grace period, because appends are refused until the space is free
             self._scheduled = dict.fromkeys(self._scheduled, self._state.now_us)
@@ -132,6 +147,8 @@ class ReplicaDeletion:
     def _schedule(self, partition: int, due_us: int) -> None:
         state = self._state
         record_id(state.store, partition, own_id(state, partition))
+        state.store.put_node_value(*_withdrawal(state, partition))
+        state.store.commit()
         if partition in state.replicas and state.replicas[partition].damage is None:
             self._intact.add(partition)
         self._withdraw(partition)

@@ -138,6 +138,26 @@ def test_a_new_leader_demotes_no_voter_that_has_had_no_time_to_respond(elastic):
     assert all(late.node_id in each for each in voters)
 
 
+@pytest.mark.parametrize("is_same_cluster", [True, False])
+def test_a_withdrawn_replica_stays_out_of_service_after_a_restart_without_the_map(elastic, is_same_cluster):
+    n1, n2, n3, n4 = elastic.hosts
+    place(elastic, n1, n2, n4)
+    elastic.until(lambda: 1 not in n3.state.replicas)
+    store = n3.state.store
+    if not is_same_cluster:
+        store.put_node_value("withdrawn:1", store.node_value("withdrawn:1") + b"before a recovery")
+        store.commit()
+    n3.crash()
+    store.engine.put(RAFT, [(U16.pack(CONTROL), b"not what it was")])
+    store.commit()
+
+    n3.start()
+    n3.turn()
+
+    assert CONTROL in n3.state.repairs
+    assert (1 not in n3.state.replicas) == is_same_cluster
+
+
 @pytest.mark.parametrize("damage", ["none", "before it left", "of its vote since"])
 def test_a_replica_that_comes_back_in_time_goes_on_with_its_log_unless_that_is_damaged(elastic, named, damage):
     n1, n2, n3, n4 = elastic.hosts

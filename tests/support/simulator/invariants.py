@@ -85,7 +85,6 @@ class Invariants:
         self._found: dict[tuple[str, int], Finding] = {}
         self._disks: dict[tuple[int, ReplicaId], FaultyEngine] = {}  # on which each replica is, or was
         self._gone: set[tuple[int, ReplicaId]] = set()
-        self._rafts: dict[tuple[int, ReplicaId], Raft] = {}  # Each stays as it was when it left service.
         self._here: dict[Host, tuple[int, dict[int, ReplicaId]]] = {}  # in service after the last turn, and its start
         self._groups: dict[tuple[Host, int], Group] = {}  # of leaders
         self._committed: dict[int, dict[int, Membership]] = {}  # by partition and index, as leaders have seen them
@@ -152,9 +151,6 @@ class Invariants:
             disk = self._disks.setdefault(place, host.engine)
             if disk is not host.engine and self._world.bootstrap_record is not None:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]}, which was on another disk")
-            if place in self._gone and host.starts != starts and self._is_unaware_of_removal(state, *place):
-                self._gone.remove(place)
-            self._rafts[place] = state.replicas[place[0]].raft
             if place in self._gone:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]} again, which was withdrawn")
         if host.starts != starts:
@@ -165,12 +161,6 @@ class Invariants:
                 if self._is_needed(partition, replica):
                     text = f"{host.name} has withdrawn replica {replica}, which its group still names"
                     self._note(WITHDRAWN_TOO_SOON, partition, text)
-
-    def _is_unaware_of_removal(self, state: State, partition: int, replica: ReplicaId) -> bool:
-        """Return whether a node has loaded a withdrawn replica unchanged, while its cluster map is under repair."""
-        old, new = self._rafts[partition, replica], state.replicas[partition].raft
-        is_unchanged = (old.term, old.vote, old.log.persisted) == (new.term, new.vote, new.log.persisted)
-        return is_unchanged and CONTROL in state.repairs
 
     def _is_needed(self, partition: int, replica: ReplicaId) -> bool:
         """Return whether a replica is a member by the newest committed membership that a host has or a leader had."""

@@ -35,6 +35,9 @@ TRAFFIC_US = 200_000  # a node this late may be sending a large answer: poll the
 QUIET_US = 2_000_000
 PROGRESS_BYTES = 1024  # pings and heartbeats amount to far less between two polls
 STUCK_US = 4_000_000  # a transfer can pause for longer than `QUIET_US`, because a slow link loses packets
+# A node's level is trusted for this long after its last message. Later it may have been upgraded unnoticed.
+LEVEL_CURRENT_US = 100_000
+LEVEL_RECHECK_US = 10_000  # A call that waits for such a message looks again at this interval.
 
 
 class Phase(Enum):
@@ -199,6 +202,14 @@ class Connection:
         self._pings_unanswered += 1
         self.next_ping_us = now_us + self._ping_interval_us
         return True
+
+    def confirm_level(self, now_us: int) -> bool:
+        """Return whether `level` is recent enough to fail a call for it. If it is not, ask the node for a message."""
+        if now_us - self._received_us <= LEVEL_CURRENT_US:
+            return True
+        if not self.waiting_since_us:
+            self.send(now_us, CLIENT_CODEC.encode(Ping(0)))
+        return False
 
     def next_poll_us(self) -> int | None:
         """Return when to poll the kernel's statistics, if an answer is pending."""

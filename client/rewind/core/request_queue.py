@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from rewind.core.connection import Connection
+from rewind.core.connection import LEVEL_RECHECK_US, Connection
 from rewind.core.connections import Connections
 from rewind.core.requests import Request, RequestKind, RequestTarget
 from rewind.core.retrying import Backoff
@@ -46,6 +46,9 @@ class RequestQueue:
             connection = self._choose(request)
             if connection is None:
                 self.leaderless = True
+                self.waiting.append(request)
+            elif connection.level < request.level and not connection.confirm_level(now_us):
+                request.not_before_us, request.avoid = now_us + LEVEL_RECHECK_US, connection.node_id
                 self.waiting.append(request)
             elif connection.level < request.level:  # the node would close the connection, failing its other calls
                 text = f"node {connection.name} runs a release that cannot do this: upgrade all nodes"

@@ -20,7 +20,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 
-from rewind.core.connection import UNRESPONSIVE_US, Connection
+from rewind.core.connection import LEVEL_RECHECK_US, UNRESPONSIVE_US, Connection
 from rewind.core.connections import Connections, Work
 from rewind.core.fanout import Fanout, SharedFeed
 from rewind.core.feed import HEALTHY_AFTER_US, Batch, PartitionFeed, Producer, SubscriptionState
@@ -258,11 +258,17 @@ class Subscriptions:
                 self._unassigned.append(feed)
             elif connection.level < feed.subscription.event_filter.level:
                 self._unassigned.append(feed)
-                unsupported[feed.subscription] = connection.name
+                if connection.confirm_level(now_us):
+                    unsupported[feed.subscription] = connection.name
+                else:
+                    feed.not_before_us = now_us + LEVEL_RECHECK_US
             else:
                 feed.begin(connection, now_us)
                 self._assigned[connection.address, feed.number] = feed
-        for subscription, name in unsupported.items():
+        self._fail_unsupported(unsupported)
+
+    def _fail_unsupported(self, node_names: dict[SubscriptionState, str]) -> None:
+        for subscription, name in node_names.items():
             text = f"subscription: node {name} runs a release that takes no"
             if subscription.event_filter.query is None:
                 self.fail(subscription, TooLarge(f"{text} filter over 64 KiB: upgrade all nodes, or give fewer types"))

@@ -21,13 +21,23 @@ Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing lin
 
 from collections import deque
 from collections.abc import Iterator
+from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from rewind.core.append import ANSWER_US, Append, results_of, runs_of
 from rewind.core.connection import Connection
 from rewind.core.in_doubt import InDoubtAppends, OutcomeProbe, outcome_unknown
-from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, conflict, not_accepted
+from rewind.core.refusals import (
+    CONFLICTS,
+    FINAL,
+    KNOWN_CODES,
+    SESSION_LOST,
+    Rejection,
+    conflict,
+    final_refusal,
+    not_accepted,
+)
 from rewind.core.requests import Call, Request
 from rewind.errors import AccessDenied, RewindError
 from rewind.tokens import Origin
@@ -202,6 +212,13 @@ class Writer:
             for append in taken:
                 append.open += attempt
         return batches
+
+    @property
+    def has_unsupported(self) -> bool:
+        """Whether the leader is too old for one of the appends that are to be sent next."""
+        assert self.target is not None
+        appends = chain(self._unsent, islice(self.waiting, SESSION_WINDOW))
+        return any(self.target.level < _newest_feature(append)[1] for append in appends)
 
     def _reject_unsupported(self, taken: list[Append], completed: list[Call]) -> list[Append]:
         """Fail the appends that the leader is too old for, and would store as plain events.

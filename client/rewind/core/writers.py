@@ -15,7 +15,7 @@ from itertools import count
 from operator import attrgetter
 
 from rewind.core.append import Append
-from rewind.core.connection import Connection
+from rewind.core.connection import LEVEL_RECHECK_US, Connection
 from rewind.core.connections import Connections
 from rewind.core.refusals import Rejection
 from rewind.core.request_types import open_session
@@ -23,6 +23,7 @@ from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
 from rewind.core.writer import BEHIND_US, LINGER_US, Writer
+from rewind_cluster import feature_levels
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.protocol.client_messages import AppendsDone
 
@@ -127,6 +128,8 @@ class Writers:
         in_round, waiting = self._coalescer.applies_to(writer), len(writer.waiting)
         if in_round:
             due_us = self._coalescer.join(now_us)
+        if target.level < feature_levels.V0_4 and writer.has_unsupported and not target.confirm_level(now_us):
+            due_us = now_us + LEVEL_RECHECK_US
         if due_us > now_us:
             self._lingering[writer] = due_us
             self.has_changes = True

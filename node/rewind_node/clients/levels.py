@@ -6,9 +6,9 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.tags import PACKED_TAGS_KEY
-from rewind_node.state import State, is_map_current
+from rewind_node.state import State, is_level_due, is_map_current
 
-LAGGING = Code.CONTEXT_LAGGING, "the cluster is bootstrapping, or this node does not know its feature level yet"
+LAGGING = Code.CONTEXT_LAGGING, "the cluster's feature level is about to rise, or this node does not know it yet"
 
 
 def query_refusal(state: State) -> tuple[Code, str] | None:
@@ -25,8 +25,8 @@ def awaits_level(state: State, run: AppendRun) -> bool:
     """
     if run.condition or PACKED_TAGS_KEY in run.events:
         return _may_lag(state)
-    cluster_map = state.cluster_map
-    return bool((run.marks or run.deletion) and cluster_map.level < feature_levels.V0_3 and cluster_map.first_changes())
+    level = feature_levels.V0_3 if run.deletion else feature_levels.MARKS if run.marks else 0
+    return state.cluster_map.level < level and _may_lag(state)
 
 
 def _may_lag(state: State) -> bool:
@@ -34,5 +34,12 @@ def _may_lag(state: State) -> bool:
     control = state.control
     if control is None or state.cluster_map.first_changes() or control.applied < control.raft.log.last_index:
         return True
-    hears_leader = control.leading or state.leaders.of(CONTROL)[1] in state.peers.current_reports(state.now_us)
-    return not (hears_leader and is_map_current(state))
+    return is_level_due(state) or not ((control.leading or _hears_controller(state)) and is_map_current(state))
+
+
+def _hears_controller(state: State) -> bool:
+    """Return whether partition 0's leader has reported recently, and since its election."""
+    term, leader = state.leaders.of(CONTROL)
+    report = state.peers.current_reports(state.now_us).get(leader)
+    rows = report.status.replicas if report is not None else ()
+    return any((row.partition, row.role, row.term) == (CONTROL, "leader", term) for row in rows)

@@ -17,7 +17,7 @@ from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_r
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.peer_discovery import moved_nodes
 from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard_nodes
-from rewind_node.state import State
+from rewind_node.state import State, is_level_due
 from rewind_node.trackers.in_sync import infer_in_sync
 
 WARNINGS_MAX = 10  # lines per topic
@@ -46,6 +46,7 @@ def report(state: State) -> PeerStatus:
         deletions=state.deletions,
         retention_time_us=state.retention_time_us,
         backup_problem=state.last_backup.problem(state.cluster_id, state.wall_us),
+        level_is_due=is_level_due(state),
     )
 
 
@@ -136,7 +137,7 @@ class Reporter:
         ]
         # A nonce identifies a process, so this list changes when another node restarts.
         processes = [link.nonce for link in state.peers.primary_links]
-        return led, list(state.converged.items()), processes, unheard_nodes(state), state.draining
+        return led, list(state.converged.items()), processes, unheard_nodes(state), state.draining, is_level_due(state)
 
 
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:

@@ -20,7 +20,7 @@ from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement.reconfiguration import take_step
 from rewind_node.placement.replica_progress import CAUGHT_UP_LAG_MAX, complete_replicas, may_change, ready_replicas
 from rewind_node.placement.reporting import own_replicas
-from rewind_node.state import State
+from rewind_node.state import State, is_level_due
 from rewind_node.trackers.failure_detector import SILENT_US, VOTE_SILENCE_US
 
 PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds with a thousand partitions
@@ -49,6 +49,7 @@ class Controller:
         if control.led_term != self._term:
             self._term = control.led_term
             self._healthy_since_us = self._plan_us = state.now_us
+            state.level_is_due = True  # The previous controller may have logged an increase that is not committed yet.
             state.failure_detector.reset(state.now_us)
         # This must follow the reset, because the failure detector decides whether a new node may take over a name.
         control.learn_nodes(unlogged_nodes(state))
@@ -102,12 +103,18 @@ class Controller:
         return next_changes(current_situation(state))
 
     def _level_increase(self) -> list[Change]:
-        """Return the feature level increase, once the cluster has been healthy for a while after the last upgrade."""
+        """Return the feature level increase, once the cluster has been healthy for a while after the last upgrade.
+
+        The increase is announced first, and waits until all nodes know of it. Otherwise a node that is the last to
+        receive it would refuse a new feature that the others already accept.
+        """
         state = self._state
         possible = state.cluster_map.possible_level()
         if possible <= state.cluster_map.level or state.cluster_map.settings.hold_level or not self._is_healthy():
             self._healthy_since_us = state.now_us
-        if state.now_us - self._healthy_since_us < LEVEL_INCREASE_DELAY_US:
+        state.level_is_due = state.now_us - self._healthy_since_us >= LEVEL_INCREASE_DELAY_US
+        reports = [report.status for node, report in state.peers.reports.items() if node in state.cluster_map.nodes]
+        if not state.level_is_due or (is_level_due(state) and any(each.level_is_due is False for each in reports)):
             return []
         return [FeatureLevelChange(possible)]
 

@@ -321,6 +321,7 @@ def test_a_deleted_context_loses_its_events_and_marks_for_good(make_cluster: Any
 
 def test_deletions_and_retention_need_the_feature_level(make_cluster: Any) -> None:
     script = Script(make_cluster, feature_levels.MARKS)
+    script.cluster.turns(300)  # Until its first reports, a new controller may be about to raise the level.
 
     code, text = script.answer(script.send(-1, DELETE))
     refusal = script.ask_controller(SetRetention, "default", 0, 1)

@@ -7,7 +7,8 @@ from ranges_by_hand import events_in
 
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import Entry
-from rewind_cluster.feature_levels import V0_3
+from rewind_cluster.feature_levels import V0_3, V0_4
+from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Code, Failed
 from rewind_cluster.protocol.ranges import EventsAre, ReadAll, Subscribe, SubscriptionEnded
 from rewind_cluster.queries import ConditionRow, MatchRow
@@ -15,6 +16,7 @@ from rewind_node.clients import levels
 from rewind_node.core import node
 from rewind_node.partition import appender, data_partition
 from rewind_node.partition.repair import Repair
+from rewind_node.placement import controller
 from rewind_node.storage import layout
 from rewind_node.storage.store import Store
 
@@ -129,6 +131,7 @@ def test_a_client_from_before_deletion_is_not_led_past_a_deleted_event_by_the_in
 @pytest.mark.parametrize("code", [Code.INVALID, Code.CONTEXT_LAGGING])
 def test_below_level_6_all_is_refused_but_for_good_only_by_a_current_map(writer, leader, monkeypatch, code):
     monkeypatch.setattr(levels, "is_map_current", lambda _: code is Code.INVALID)
+    writer.cluster.turns(300)  # Until its first reports, a new controller may be about to raise the level.
     writer.client.send(leader, Subscribe(1, 1, 1, 0, None, "", 1 << 20, QUERY))
 
     assert writer.client.await_message(lambda each: type(each) is SubscriptionEnded)[0].code == code
@@ -137,6 +140,28 @@ def test_below_level_6_all_is_refused_but_for_good_only_by_a_current_map(writer,
     assert writer.append(writer.run(metadata=msgpack.packb({"$tags": 7})), epoch=3) == [Code.OK]
     assert read(writer.client, leader) == code
     assert leader.state.store.format < layout.TAGGED_ENTRIES
+
+
+@pytest.mark.parametrize("level", [V0_3])
+def test_no_node_refuses_a_query_once_the_level_has_risen(cluster, monkeypatch):
+    monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 2_000_000)
+    for host in cluster.hosts:
+        host.crash()
+        host.level = V0_4
+        host.start()
+
+    def codes():
+        return {(levels.query_refusal(host.state) or [Code.OK])[0] for host in cluster.hosts}
+
+    cluster.until(lambda: codes() == {Code.INVALID} and cluster.leader(CONTROL).state.map.possible_level() == V0_4)
+    log = cluster.leader(CONTROL).state.control.raft.log
+    cluster.turns(1000)
+    before = log.last_index
+    assert codes() == {Code.INVALID}
+
+    cluster.until(lambda: log.last_index > before)
+    assert codes() == {Code.CONTEXT_LAGGING}
+    cluster.until(lambda: codes() == {Code.OK})
 
 
 def test_level_6_raises_the_data_format(cluster):

@@ -69,11 +69,11 @@ def test_a_leader_that_has_yet_to_apply_the_new_level_refuses_no_query() -> None
 
 
 @pytest.mark.parametrize("seed", [4_002_593, 4_002_695, 4_002_931])
-def test_tags_are_refused_only_until_the_news_of_the_upgrade_arrives(seed: int) -> None:
+def test_tags_are_not_refused_once_the_level_has_risen(seed: int) -> None:
     assert not run(draw_plan(seed)).findings
 
 
-def test_a_removed_replica_returns_only_unchanged_while_the_cluster_map_is_under_repair() -> None:
+def test_a_removed_replica_does_not_return_while_the_cluster_map_is_under_repair() -> None:
     assert not run(draw_plan(4_004_273)).findings
 
 

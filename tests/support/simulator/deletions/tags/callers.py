@@ -20,7 +20,6 @@ from rewind.events import ANY, NewEvent
 from rewind.queries import Condition, query_rows
 from rewind.tokens import make_token
 from rewind_cluster.columns import ID_BYTES
-from rewind_cluster.feature_levels import V0_4
 from simulator.clients.client_machine import ClientMachine
 from simulator.deletions.callers import LARGE, TIMEOUT_US, Caller, Shared, as_query
 from simulator.deletions.tags.checks import Command, CommandCall, RangeAnswer
@@ -47,7 +46,6 @@ class TagRecords:
     histories: defaultdict[tuple[int, int], TagHistory] = field(default_factory=lambda: defaultdict(TagHistory))
     callers: list["TagCaller"] = field(default_factory=list)
     upgraded_us: int | None = None
-    uninformed_us: int = 0  # This is the last time at which a node could not know of the upgrade.
 
 
 class TagCaller(Caller):
@@ -61,9 +59,8 @@ class TagCaller(Caller):
 
     def check_error(self, what: str, context: int, error: Exception | None, start_us: int | None = None) -> None:
         """Record an error that neither a fault explains, nor the feature level at the start of the call."""
-        upgraded_us = self._records.upgraded_us and max(self._records.upgraded_us, self._records.uninformed_us)
+        upgraded_us = self._records.upgraded_us
         is_early = upgraded_us is None or (start_us or self.world.now_us - TIMEOUT_US) <= upgraded_us
-        is_early |= any(each.level < V0_4 for each in self.machine.core._connections.ready())  # It missed a restart.
         if is_early and isinstance(error, InvalidArgument) and ("upgrade" in str(error) or "level" in str(error)):
             self.world.tally["calls refused before the upgrade"] += 1
         else:

@@ -63,14 +63,7 @@ class TagWorkload(DeletionWorkload):
     def _new_caller(self, machine: ClientMachine) -> TagCaller:
         return TagCaller(machine, self._shared, self._tags)
 
-    def _is_a_node_uninformed(self) -> bool:
-        """Return whether a node has yet to receive the new level."""
-        controls = [host.node.state.control for host in self._world.hosts if host.node is not None]
-        return any(each and each.map.level < V0_4 and each.applied == each.raft.log.last_index for each in controls)
-
     def _observe_level(self, _: Host) -> None:
-        if self._world.shape.old_level and self._is_a_node_uninformed():
-            self._tags.uninformed_us = self._world.now_us
         if self._tags.upgraded_us is None and self._world.level >= V0_4:
             self._tags.upgraded_us = self._world.now_us
             self._world.tally["upgrades from level 5"] += bool(self._world.shape.old_level)

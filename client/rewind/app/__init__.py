@@ -1,7 +1,7 @@
-"""Typed events, commands, projections and timers, so that an application contains only its domain.
+"""Typed events, commands, projections, timers and reactors, so that an application contains only its domain.
 
 `Codec` stores objects as events. `Commands` folds a stream into a state, decides, and appends. `Projection` keeps a
-read model in a database. `Timers` executes commands at a later time. All are built on the public calls of a store.
+read model in a database. `Timers` executes commands at a later time, and `Reactor` in response to events.
 """
 
 from rewind.app.codec import Codec, Erased, Tombstone, UndecodableEvent
@@ -9,6 +9,7 @@ from rewind.app.commands import AsyncCommands, Commands
 from rewind.app.databases import Memory, sqlite
 from rewind.app.folding import Outcome
 from rewind.app.projections import AsyncProjection, Projection
+from rewind.app.reactors import AsyncReactor, Reactor
 from rewind.app.runner import ProjectionFailed
 from rewind.app.timer_events import Timer
 from rewind.app.timers import AsyncTimers, PendingTimer, Timers
@@ -16,6 +17,7 @@ from rewind.app.timers import AsyncTimers, PendingTimer, Timers
 __all__ = [
     "AsyncCommands",
     "AsyncProjection",
+    "AsyncReactor",
     "AsyncTimers",
     "Codec",
     "Commands",
@@ -25,6 +27,7 @@ __all__ = [
     "PendingTimer",
     "Projection",
     "ProjectionFailed",
+    "Reactor",
     "Timer",
     "Timers",
     "Tombstone",

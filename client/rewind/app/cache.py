@@ -8,13 +8,12 @@ import math
 import pickle
 import threading
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
-from rewind.app.deadline import Deadline
 from rewind.app.runtimes import Runtime, now_s
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import shown
@@ -27,7 +26,7 @@ TRUSTED_S = 1.0
 LEASE_S = 5.0
 IDLE_S = 300.0  # An entry that was not used for this long is dropped, because its events may have been erased.
 ENTRY_BYTES = 1000  # the memory of an entry without its state
-ITEM_BYTES = 250  # the memory of one command ID or timer
+ITEM_BYTES = 250  # the memory of one command ID or timer, or of a timer's metadata
 
 
 class Frozen(Generic[S]):
@@ -62,6 +61,13 @@ class Folded(Generic[S]):
     token: str | None = None  # that of the last read
     commands: dict[bytes, range] = field(default_factory=dict)  # the versions that each command ID's key has written
     timers: dict[str, datetime] = field(default_factory=dict)
+    timer_metadata: dict[str, dict[str, Any]] = field(default_factory=dict)  # for the events of each timer, if any
+    same_state: range = range(0)  # the latest versions between which there are only `$timers` events
+    last_tombstone: int = 0  # a position
+    known_tombstone: int = 0  # the position of the last one that was seen before the first event was read
+    has_gap: bool = False  # whether it needs `partial`, which was not given
+    is_complete: bool = True  # False if a deadline has interrupted the fold
+    earlier: "Folded[S] | None" = None  # the interrupted fold of a repeated command's first outcome
     trusted_until_s: float = -math.inf  # Until then, an append needs no read first.
     leased_until_s: float = -math.inf  # Until then, its first event is taken to exist.
     is_contended: bool = False  # whether the last read found another writer's events
@@ -73,12 +79,27 @@ class Folded(Generic[S]):
             raise self.result
         return self.result.copy()
 
+    def set_timers(self, version: int, timers: dict[str, datetime], metadata: dict[str, Any]) -> None:
+        """Add a `$timers` event. Only the timers that it sets get its metadata."""
+        self.timer_metadata = {
+            name: own
+            for name, at in timers.items()
+            if (own := self.timer_metadata.get(name) if self.timers.get(name) == at else metadata)
+        }
+        self.timers = timers
+        self.same_state = range(self.same_state.start if self.same_state.stop == version else version - 1, version + 1)
+
+    def is_unchanged_since(self, version: int) -> bool:
+        """Return whether the stream has this version, or has got only `$timers` events since."""
+        return version == self.version or (version in self.same_state and self.version in self.same_state)
+
     @property
     def size(self) -> float:
         """Its estimated memory in bytes; infinite if it must not be used again."""
         if not isinstance(self.result, Frozen):
             return math.inf
-        return ENTRY_BYTES + self.result.size + ITEM_BYTES * (len(self.commands) + len(self.timers))
+        items = len(self.commands) + len(self.timers) + len(self.timer_metadata)
+        return ENTRY_BYTES + self.result.size + ITEM_BYTES * items + (self.earlier.size if self.earlier else 0)
 
     @property
     def is_trusted(self) -> bool:
@@ -99,21 +120,24 @@ class Cache(Generic[S]):
         if type(capacity) is not int or capacity < 0:
             raise InvalidArgument(f"cache_bytes {shown(capacity)} is not a number of bytes: give 0 or more")
         self._runtime = runtime
-        self._capacity = capacity
+        self.capacity = capacity
         self._size = 0.0
         self._entries: OrderedDict[str, Folded[S]] = OrderedDict()
         self._locks: dict[str, _StreamLock] = {}
         self._mutex = threading.Lock()
 
     @asynccontextmanager
-    async def borrow(self, streams: Sequence[str], deadline: Deadline) -> AsyncIterator[dict[str, Folded[S]]]:
-        """Lock the streams, and take their entries out. What the dictionary holds at the end is put back."""
+    async def borrow(self, streams: Sequence[str], wait_s: Callable[[], float]) -> AsyncIterator[dict[str, Folded[S]]]:
+        """Lock the streams, and take their entries out. What the dictionary holds at the end is put back.
+
+        `wait_s()` returns how long to wait for a lock before it is asked again, or raises to give up.
+        """
         locks = self._use_locks(sorted(streams))  # One order for all callers prevents deadlocks.
         held = []
         entries: dict[str, Folded[S]] = {}
         try:
             for lock in locks:
-                while not await self._runtime.acquire(lock, deadline.left_s()):
+                while not await self._runtime.acquire(lock, wait_s()):
                     pass
                 held.append(lock)
             with self._mutex:
@@ -146,11 +170,11 @@ class Cache(Generic[S]):
     def _put(self, entries: dict[str, Folded[S]]) -> None:
         with self._mutex:
             for stream, entry in entries.items():
-                if (size := entry.size) <= self._capacity:
+                if (size := entry.size) <= self.capacity:
                     self._entries[stream] = entry
                     self._size += size
             while self._entries:
                 stream, oldest = next(iter(self._entries.items()))
-                if self._size <= self._capacity and now_s() < oldest.leased_until_s - LEASE_S + IDLE_S:
+                if self._size <= self.capacity and now_s() < oldest.leased_until_s - LEASE_S + IDLE_S:
                     break
                 self._pop(stream)

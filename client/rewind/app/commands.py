@@ -1,23 +1,28 @@
 """`Commands` and `AsyncCommands`: signatures and reference. `stream_commands` and `query_commands` have the logic."""
 
-from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Generic, TypeVar
 
 from rewind.aio.store import AsyncStore
 from rewind.app.codec import Codec, Metadata
 from rewind.app.command_ids import CommandId
-from rewind.app.folding import Model, Outcome
+from rewind.app.folding import Outcome
+from rewind.app.model import Model
 from rewind.app.query_commands import QueryCommand
 from rewind.app.runtimes import Asyncio, Blocking, run_blocking
-from rewind.app.stream_commands import TIMEOUT_S, Decide, Executor
+from rewind.app.stream_commands import TIMEOUT_S, Decide, Executor, on_state
 from rewind.app.timer_events import Timer
 from rewind.blocking.store import Store
+from rewind.errors import OutcomeUnknown
+from rewind.events import ANY
 from rewind.queries import Query
 
 S = TypeVar("S")
 E = TypeVar("E")
+T = TypeVar("T")
 
 CACHE_BYTES = 32 << 20  # about 25,000 small states
+PROPAGATED = ("correlation_id",)  # Other keys may hold personal data, whose copies would outlive an erasure.
 
 
 class Commands(Generic[S, E]):
@@ -25,6 +30,7 @@ class Commands(Generic[S, E]):
 
     `initial()` returns the state of an empty stream, and `evolve(state, event)` the state after an event. `partial`:
     accept a stream whose beginning is deleted. `cache_bytes`: the memory for states of recently used streams.
+    `propagate`: the keys of metadata that the events of timers and reactors inherit from their causes.
     """
 
     def __init__(
@@ -36,33 +42,36 @@ class Commands(Generic[S, E]):
         *,
         partial: bool = False,
         cache_bytes: int = CACHE_BYTES,
+        propagate: Iterable[str] = PROPAGATED,
     ) -> None:
-        self._executor = Executor(Blocking(store), Model(codec, initial, evolve, partial), cache_bytes)
+        self._executor = Executor(Blocking(store), Model(codec, initial, evolve, partial, propagate), cache_bytes)
 
     def load(self, stream: str, *, timeout: float = TIMEOUT_S) -> Outcome[S, E]:
         """Return a stream's current state, as an outcome without events."""
-        [outcome] = run_blocking(self._executor.execute([stream], lambda _: (), None, None, timeout))
-        return outcome
+        return run_blocking(self._executor.load(stream, timeout))
 
     def execute(
         self,
         stream: str,
         decide: Callable[[S], Sequence[E | Timer]],
         *,
+        expected: int = ANY,
         id: CommandId = None,
         metadata: Metadata = None,
         timeout: float = TIMEOUT_S,
     ) -> Outcome[S, E]:
         """Append the events and timers that `decide(state)` returns. It refuses by raising, and may run repeatedly.
 
-        `id`: a repetition with it returns the first outcome, in any process, while one of its events keeps its ID.
-        `metadata`: that of each event. `timeout`: for how many seconds conflicts are retried.
+        `expected`: the version that the caller has seen, as in a form or an ETag. `id`: a repetition with it returns
+        the first outcome, in any process, while one of its events keeps its ID. `metadata`: that of each event.
+        `timeout`: the seconds for the whole call, in which conflicts are retried.
 
-        Raises `Unavailable` at the deadline, `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read`
-        and `append`. After `OutcomeUnknown`, repeat the call with the same `id`.
+        Raises `WrongExpectedVersion` if more than timers has changed since `expected`, `Unavailable` at the deadline,
+        `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read` and `append`. After `OutcomeUnknown`,
+        repeat the call with the same `id`. Without one, a repetition may write the events twice.
         """
-        [outcome] = run_blocking(self._executor.execute([stream], _on_state(decide), id, metadata, timeout))
-        return outcome
+        command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
+        return run_blocking(_with_advice(command, id))[0]
 
     def execute_many(
         self,
@@ -78,7 +87,9 @@ class Commands(Generic[S, E]):
         `decide(states)` returns a list for each stream. Raises `InvalidArgument` unless all streams get events or none
         does, `DuplicateEventId` if only some of them hold `id`, and `CrossPartition`.
         """
-        return run_blocking(self._executor.execute(streams, _on_states(decide), id, metadata, timeout))
+        return run_blocking(
+            _with_advice(self._executor.execute(streams, _on_states(decide), id, metadata, timeout), id)
+        )
 
     def execute_query(
         self,
@@ -97,7 +108,8 @@ class Commands(Generic[S, E]):
         stored types and tags. Raises `InvalidArgument` if it names a class's type but not its old names, or if the
         decision has a timer. The rest is as in `execute`.
         """
-        return run_blocking(QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout).run(decide))
+        command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
+        return run_blocking(_with_advice(command.run(decide), id))
 
 
 class AsyncCommands(Generic[S, E]):
@@ -112,26 +124,27 @@ class AsyncCommands(Generic[S, E]):
         *,
         partial: bool = False,
         cache_bytes: int = CACHE_BYTES,
+        propagate: Iterable[str] = PROPAGATED,
     ) -> None:
-        self._executor = Executor(Asyncio(store), Model(codec, initial, evolve, partial), cache_bytes)
+        self._executor = Executor(Asyncio(store), Model(codec, initial, evolve, partial, propagate), cache_bytes)
 
     async def load(self, stream: str, *, timeout: float = TIMEOUT_S) -> Outcome[S, E]:
         """Return a stream's current state, as an outcome without events."""
-        [outcome] = await self._executor.execute([stream], lambda _: (), None, None, timeout)
-        return outcome
+        return await self._executor.load(stream, timeout)
 
     async def execute(
         self,
         stream: str,
         decide: Callable[[S], Sequence[E | Timer]],
         *,
+        expected: int = ANY,
         id: CommandId = None,
         metadata: Metadata = None,
         timeout: float = TIMEOUT_S,
     ) -> Outcome[S, E]:
         """See `Commands.execute`. A cancelled call may still take effect."""
-        [outcome] = await self._executor.execute([stream], _on_state(decide), id, metadata, timeout)
-        return outcome
+        command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
+        return (await _with_advice(command, id))[0]
 
     async def execute_many(
         self,
@@ -143,7 +156,7 @@ class AsyncCommands(Generic[S, E]):
         timeout: float = TIMEOUT_S,
     ) -> list[Outcome[S, E]]:
         """See `Commands.execute_many`."""
-        return await self._executor.execute(streams, _on_states(decide), id, metadata, timeout)
+        return await _with_advice(self._executor.execute(streams, _on_states(decide), id, metadata, timeout), id)
 
     async def execute_query(
         self,
@@ -157,11 +170,23 @@ class AsyncCommands(Generic[S, E]):
         timeout: float = TIMEOUT_S,
     ) -> Outcome[S, E]:
         """See `Commands.execute_query`."""
-        return await QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout).run(decide)
+        command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
+        return await _with_advice(command.run(decide), id)
 
 
-def _on_state(decide: Callable[[S], object]) -> Decide[S]:
-    return lambda entries: [decide(entries[0].state())]
+async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -> T:
+    """Run a command. An append's advice after an unknown outcome is about event objects, which this caller lacks."""
+    try:
+        return await command
+    except OutcomeUnknown as error:
+        advice = (
+            "repeat the command with the same id, at any time and from anywhere, and it takes effect once"
+            if command_id
+            else "the command has no id, so a repetition may write its events twice: give commands an `id`"
+        )
+        what, found, _ = str(error).partition("it may have been written: ")
+        error.args = (what + found + advice if found else f"{what}; {advice}",)
+        raise
 
 
 def _on_states(decide: Callable[[list[S]], object]) -> Decide[S]:

@@ -1,27 +1,26 @@
 """Folding: reading a stream's events into a state, from the beginning or on top of a cache entry."""
 
-import inspect
 import math
-from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar
 
 from rewind.app.cache import LEASE_S, TRUSTED_S, Folded, Frozen
-from rewind.app.codec import Codec, Erased, Tombstone
 from rewind.app.command_ids import key_in, versions_of_command
 from rewind.app.deadline import Deadline
+from rewind.app.model import Model
 from rewind.app.runtimes import Runtime, now_s
 from rewind.app.timer_events import TIMERS_TYPE, timers_in
-from rewind.errors import EventsDeleted, InvalidArgument
-from rewind.events import TOMBSTONE_TYPES, Event, NewEvent
+from rewind.engine.clock import now_ns
+from rewind.errors import EventsDeleted
+from rewind.events import TOMBSTONE_TYPES, Event, is_imported_tombstone
 from rewind.tokens import make_token, parse_token
 
 S = TypeVar("S")
 E = TypeVar("E")
 
 SHORT_STREAM_EVENTS = 64  # Folding this many again costs less than a request that checks the stream's beginning.
-_NO_CONTENT = frozenset({Erased, Tombstone, type(None)})
+# A fold looks at its deadline this often. It then reads anew, because a reader keeps the timeout that it began with.
+SLICE_NS = 400_000_000
 
 
 @dataclass(frozen=True)
@@ -38,58 +37,22 @@ class Outcome(Generic[S, E]):
     first_version: int | None = None
 
 
-@dataclass(frozen=True)
-class Model(Generic[S, E]):
-    """How an application's events become its state. The fields are the arguments of `Commands`."""
-
-    codec: Codec[E]
-    initial: Callable[[], S]
-    evolve: Callable[[S, E], S]
-    partial: bool
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.codec, Codec):
-            raise InvalidArgument("codec is not a Codec: give Codec(A | B)")
-        if not all(map(callable, (self.initial, self.evolve))):
-            raise InvalidArgument("initial and evolve must be functions; for an initial state of 0, give `lambda: 0`")
-        if any(map(inspect.iscoroutinefunction, (self.initial, self.evolve))):
-            raise InvalidArgument("initial and evolve must be plain functions, also with asyncio: remove `async`")
-
-    def value_of(self, event: Event) -> E | None:
-        """Return what `evolve` gets for an event, or None if it is not called."""
-        value: Any = self.codec.decode(event)
-        if type(value) is Erased and not self.codec.accepts_erased:
-            raise EventsDeleted(
-                f"event {event.version} of stream {event.stream!r} is erased: add Erased to the codec's union"
-            )
-        return None if type(value) is Tombstone else value
-
-    def step(self, state: S, event: Event) -> S:
-        """Return the state after a stored event."""
-        value: Any = self.codec.decode(event)
-        if type(value) in _NO_CONTENT and self.value_of(event) is None:
-            return state
-        try:
-            return self.evolve(state, value)
-        except Exception as error:
-            error.add_note(f"evolve failed at event {event.version} of stream {event.stream!r}")
-            raise
-
-    def read_back(self, stream: str, version: int, event: NewEvent) -> E:
-        """Return what a reader will get for a new event, so that an unreadable one is never written."""
-        return cast("E", self.codec.decode(Event(stream, version, event.type, event.data, 0, 0, 0, b"", None)))
-
-
 class _Fold(Generic[S, E]):
-    """One read of a stream into an entry. If the entry has events, the read must begin with its last one."""
+    """Reads of a stream into an entry. If the entry has events, each read must begin with its last one."""
 
     def __init__(self, model: Model[S, E], entry: Folded[S]) -> None:
         self._model = model
         self._entry = entry
         self.state = entry.state() if entry.version else model.initial()
         self.error: Exception | None = None
-        self.continues_entry = not entry.version
-        self.last_tombstone = 0  # a position
+        self.continues_entry = self.is_paused = False
+        self._may_pause = False
+        self._pause_ns = 0
+
+    def begin_read(self, *, may_pause: bool) -> None:
+        """Prepare for the events of the next read."""
+        self.continues_entry, self.is_paused = not self._entry.version, False
+        self._may_pause, self._pause_ns = may_pause, 0
 
     def take(self, event: Event) -> bool:
         """Add an event, and return whether to stop."""
@@ -98,54 +61,104 @@ class _Fold(Generic[S, E]):
             self.continues_entry = event.position == entry.position
             return not self.continues_entry
         if not entry.version:
-            entry.first_version = event.version
-            if event.version > 1 and not self._model.partial:
-                text = f"stream {event.stream!r} has lost its events before version {event.version}"
-                self.error = EventsDeleted(f"{text}: give partial=True if the rest is enough", event.version)
+            self._take_first(event)
         entry.version, entry.position = event.version, event.position
         if key := key_in(event):
             entry.commands[key] = versions_of_command(event)
         if event.type in TOMBSTONE_TYPES:
-            self.last_tombstone = event.position
+            entry.last_tombstone = event.position
+            if _marks_imported_gap(event):
+                self._note_gap(event.stream, "its first events before it was imported")
         elif event.type == TIMERS_TYPE:
-            entry.timers = timers_in(event)
+            entry.set_timers(event.version, timers_in(event), self._model.propagated(event.metadata))
         elif self.error is None:
             try:
                 self.state = self._model.step(self.state, event)
             except Exception as error:  # noqa: BLE001 - raised when the state is needed
                 self.error = error
-        return False
+        if self._may_pause and now_ns() >= self._pause_ns:
+            self.is_paused = bool(self._pause_ns)  # The slice begins at the first event, however late that has come.
+            self._pause_ns = now_ns() + SLICE_NS
+        return self.is_paused
+
+    def _take_first(self, event: Event) -> None:
+        self._entry.first_version = event.version
+        if event.version > 1:
+            self._note_gap(event.stream, f"its events before version {event.version}")
+
+    def _note_gap(self, stream: str, what: str) -> None:
+        if not self._model.partial:
+            text = f"stream {stream!r} has lost {what}: give partial=True if the rest is enough"
+            self.error, self._entry.has_gap = EventsDeleted(text, self._entry.first_version), True
+
+
+def _marks_imported_gap(tombstone: Event) -> bool:
+    """Return whether a tombstone has deleted events in the original of this stream, which an import renumbers."""
+    has_deleted = tombstone.type != "$erased" and tombstone.data != b'{"before":1}'
+    return has_deleted and is_imported_tombstone(tombstone)
 
 
 class Loader(Generic[S, E]):
-    """Reads streams for one command."""
+    """Reads streams for one command.
 
-    def __init__(self, runtime: Runtime, model: Model[S, E], deadline: Deadline) -> None:
+    The deadline interrupts a fold whose entry takes at most `room` bytes, because a retry can continue that one.
+    """
+
+    def __init__(self, runtime: Runtime, model: Model[S, E], deadline: Deadline, room: float) -> None:
         self._runtime = runtime
         self._model = model
         self._deadline = deadline
+        self._room = room
 
-    async def load(self, stream: str, cached: Folded[S] | None) -> Folded[S]:
-        """Return a stream as it is now. `cached` is changed, and must not be used again."""
-        entry: Folded[S] = cached if cached and await self._can_continue(stream, cached) else Folded()
-        known_tombstone = 0
-        while True:
-            began_s, known = now_s(), entry.version
-            fold = _Fold(self._model, entry)
-            reader = self._read(stream, after=known - 1 if known else None)
-            with suppress(EventsDeleted):
-                await self._runtime.consume(reader, fold.take)
-                # A tombstone that was not known before the read may cover events that are already folded.
-                if fold.continues_entry and fold.last_tombstone <= known_tombstone:
-                    break
-            entry, known_tombstone = Folded(), max(known_tombstone, fold.last_tombstone)
+    async def load(self, stream: str, cached: Folded[S] | None, before: int | None = None) -> Folded[S]:
+        """Return a stream as it is now, or an incomplete entry. `cached` is changed, and must not be used again."""
+        entry = cached or Folded()
+        if cached and not await self._can_continue(stream, cached):
+            entry = _emptied(cached)
+        has_restarted = False
+        while not await self._fold(stream, entry, before):
+            if has_restarted:  # Each stream with a tombstone is folded twice. Only further deletions count as a delay.
+                self._deadline.left_s()
+            entry, has_restarted = _emptied(entry), True
+        return entry
+
+    def check_complete(self, stream: str, entry: Folded[S]) -> None:
+        """Raise `Unavailable` if the deadline has interrupted an entry's fold."""
+        if not entry.is_complete:
+            text = f"stream {stream!r} takes longer to fold, which a retry continues after version {entry.version}"
+            raise self._deadline.error(text)
+
+    async def _fold(self, stream: str, entry: Folded[S], before: int | None) -> bool:
+        """Add the events after an entry to it. Return False if it is outdated."""
+        began_s, known, fold = now_s(), entry.version, _Fold(self._model, entry)
+        may_pause = self._room > 0
         if not known:
             entry.leased_until_s = began_s + LEASE_S
+        while True:
+            fold.begin_read(may_pause=may_pause)
+            after = entry.version - 1 if entry.version else None
+            timeout_s = self._deadline.read_s(may_overrun=not may_pause)
+            reader = self._runtime.store.read(stream, after=after, before=before, timeout=timeout_s)
+            try:
+                await self._runtime.consume(reader, fold.take)
+            except EventsDeleted:
+                return False
+            if not fold.is_paused:
+                break
+            if self._deadline.has_passed:
+                entry.result = fold.error or Frozen(fold.state)
+                if entry.size <= self._room:
+                    entry.is_complete, entry.trusted_until_s = False, -math.inf
+                    return True
+                may_pause = False
+        # A tombstone that was not known before the first read may cover events that are already folded.
+        if not fold.continues_entry or entry.last_tombstone > entry.known_tombstone:
+            return False
         if not known or entry.version != known:
             entry.result = fold.error or Frozen(fold.state)
         entry.token, entry.trusted_until_s = reader.token, began_s + TRUSTED_S
-        entry.is_contended = 0 < known < entry.version
-        return entry
+        entry.is_complete, entry.is_contended = True, 0 < known < entry.version
+        return True
 
     async def _can_continue(self, stream: str, entry: Folded[S]) -> bool:
         """Return whether it is enough to read the events after an entry. This renews its lease if necessary."""
@@ -153,31 +166,38 @@ class Loader(Generic[S, E]):
             return False
         if (began_s := now_s()) < entry.leased_until_s:
             return True
-        if entry.version - entry.first_version < SHORT_STREAM_EVENTS:
+        if entry.version - entry.first_version < SHORT_STREAM_EVENTS and entry.is_complete and not entry.earlier:
             return False
-        first: list[Event] = []
-        await self._runtime.consume(self._read(stream, after=None, limit=1), first.append)
+        first, _ = await self._read_few(stream, limit=1)
         entry.leased_until_s = began_s + LEASE_S
         return [event.version for event in first] == [entry.first_version]
 
-    async def first_outcome(self, stream: str, key: bytes, versions: range) -> Outcome[S, E] | None:
-        """Return the outcome of the command that wrote these versions, or None if its ID has just been deleted."""
-        model = self._model
-        state = model.initial()
-        own: list[Event] = []
+    async def first_outcome(self, stream: str, key: bytes, entry: Folded[S]) -> Outcome[S, E] | None:
+        """Return the outcome of a command in a confirmed entry, or None if its ID has just been deleted."""
+        versions, then = entry.commands[key], entry
+        if entry.version >= versions.stop and not entry.has_gap:
+            earlier, entry.earlier = entry.earlier, None
+            if not earlier or earlier.version >= versions.stop:
+                earlier = Folded(last_tombstone=entry.last_tombstone)
+            loader = Loader(self._runtime, self._model, self._deadline, self._room - entry.size)
+            then = await loader.load(stream, earlier, versions.stop)
+            entry.earlier = None if then.is_complete else then
+            self.check_complete(stream, then)
+        state = then.state()
+        last, token = await self._read_few(stream, before=versions.stop, reverse=True, limit=len(versions))
+        own = [event for event in reversed(last) if event.version in versions]
+        return stored_outcome(self._model, own, state, versions, token) if key in map(key_in, own) else None
 
-        def take(event: Event) -> None:
-            nonlocal state
-            state = model.step(state, event)
-            if event.version in versions:
-                own.append(event)
+    async def _read_few(self, stream: str, **selection: Any) -> tuple[list[Event], str]:
+        events: list[Event] = []
+        timeout_s = self._deadline.read_s(may_overrun=False)
+        reader = self._runtime.store.read(stream, after=None, timeout=timeout_s, **selection)
+        await self._runtime.consume(reader, events.append)
+        return events, reader.token
 
-        reader = self._read(stream, after=None if model.partial else 0, before=versions.stop)
-        await self._runtime.consume(reader, take)
-        return stored_outcome(model, own, state, versions, reader.token) if key in map(key_in, own) else None
 
-    def _read(self, stream: str, **selection: Any) -> Any:
-        return self._runtime.store.read(stream, timeout=self._deadline.request_s(), **selection)
+def _emptied(entry: Folded[S]) -> Folded[S]:
+    return Folded(known_tombstone=max(entry.known_tombstone, entry.last_tombstone))
 
 
 def stored_outcome(model: Model[S, E], events: list[Event], state: S, versions: range, token: str) -> Outcome[S, E]:

@@ -48,6 +48,10 @@ class _Cancel(Timer):
         return f"Timer.cancel({self.name!r})"
 
 
+class Fired(_Cancel):
+    """The removal of a timer that fires. It begins a decision, whose events then get that timer's metadata."""
+
+
 class _Keep(Timer):
     def __repr__(self) -> str:
         return "Timer.keep()"

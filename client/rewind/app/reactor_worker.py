@@ -1,0 +1,220 @@
+"""The worker of a reactor: it takes events from a consumer group, executes their commands, and then acknowledges.
+
+The group delivers at least once. Each command's key is derived from its cause, and is stored in the target with the
+effect, or with a receipt if there is none. So a redelivery, or a member that has lost its partition, changes nothing.
+"""
+
+import inspect
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from rewind.app.codec import Codec, Erased
+from rewind.app.command_ids import key_of
+from rewind.app.deadline import retry_pause_s
+from rewind.app.runner import describe, log
+from rewind.app.runtimes import now_s, resolve
+from rewind.app.stream_commands import Executor, on_state
+from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_stream
+from rewind.blocking.group import postpone
+from rewind.calls.calls import After
+from rewind.core.feed import NOW, Now
+from rewind.errors import (
+    AccessDenied,
+    Closed,
+    ContextNotFound,
+    InvalidArgument,
+    OutcomeUnknown,
+    ProtocolError,
+    RewindError,
+)
+from rewind.events import Event
+from rewind_cluster.protocol.group_messages import Wanted
+
+BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well within the wait of a rebalancing
+POLL_S = 0.1  # the longest delay in noticing `stop`
+OUTAGE_PAUSE_S = 1.0  # Each try has already waited for its timeout.
+CLAIM_WAIT_S = 5.0  # A healthy cluster answers a new group's claims within milliseconds.
+
+
+class Membership(NamedTuple):
+    """The arguments of `Store.group`."""
+
+    after: After | Now
+    prefix: str
+    max_attempts: int
+    skip_expired: bool
+
+
+def reaction_key(name: str, cause: Event, target: str) -> bytes | None:
+    """Return the key of a reactor's command. This must never change.
+
+    Erasure removes the cause's ID, and an expired stream uses its versions again, so it has version and timestamp.
+    """
+    return key_of(f"{cause.version}:{cause.timestamp}", "reactor", name, cause.stream, target)
+
+
+def _is_outage(error: Exception) -> bool:
+    return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
+
+
+class ReactorWorker:
+    """One member of a reactor's consumer group."""
+
+    def __init__(
+        self,
+        executor: Executor[Any, Any],
+        name: str,
+        codec: Codec[Any],
+        react: Callable[[Any, Event], object],
+        membership: Membership,
+        skip_unknown: bool,
+    ) -> None:
+        if not isinstance(codec, Codec):
+            raise InvalidArgument("codec is not a Codec: give the one of the source streams")
+        if not callable(react) or inspect.iscoroutinefunction(react):
+            raise InvalidArgument("react must be a plain function of (value, event), also with asyncio")
+        check_prefix(membership.prefix)
+        check_max_attempts(membership.max_attempts)
+        self.name = check_group(name)
+        self.error: Exception | None = None
+        self.is_stopping = False
+        self._executor = executor
+        self._runtime = executor.runtime
+        self._codec = codec
+        self._react = react
+        self._membership = membership
+        self._skip_unknown = check_flag("skip_unknown", skip_unknown)
+        self._group: Any = None
+        self._failures: dict[tuple[int, str], Exception] = {}  # of the events that wait for a retry, by their streams
+
+    async def check(self) -> None:
+        """Join the group. With `NOW` that cannot be left to `run`, which would miss what is appended meanwhile."""
+        try:
+            await self._join()
+        except RewindError as error:
+            if self._membership.after is NOW or not _is_outage(error):
+                raise
+
+    async def run(self) -> None:
+        """Work until `is_stopping` or a permanent error."""
+        try:
+            while not self.is_stopping:
+                await (self._work() if self._group else self._try_to_join())
+        except Exception as error:
+            self.error = error
+            level = logging.INFO if isinstance(error, Closed) else logging.ERROR
+            log.log(level, "reactor %r ends: %s", self.name, describe(error))
+            raise
+        finally:
+            await self._leave()
+
+    async def _try_to_join(self) -> None:
+        try:
+            await self._join()
+        except RewindError as error:
+            if not _is_outage(error):
+                raise
+            self.error = error
+            log.error("reactor %r will try again to join its group: %s", self.name, error)
+            await self._runtime.sleep(OUTAGE_PAUSE_S)
+
+    async def _join(self) -> None:
+        if self._group:
+            return
+        await self._check_members()
+        self._group = await resolve(self._runtime.store.group(self.name, **self._membership._asdict()))
+        try:
+            # The first claim stores where a partition starts. Without it, the next process would take a later `NOW`.
+            end_s = now_s() + CLAIM_WAIT_S
+            while not await self._check_members() and now_s() < end_s:  # Another may have joined at the same time.
+                await self._runtime.sleep(POLL_S / 10)
+        except BaseException:
+            await self._leave()
+            raise
+
+    async def _check_members(self) -> bool:
+        """Refuse to share a group with another filter. Return whether the group has begun in all its partitions."""
+        try:
+            status = await resolve(self._runtime.store.group_status(self.name))
+        except InvalidArgument:  # There is no such group yet.
+            return False
+        own = str(Wanted(None, self._membership.prefix))
+        for member in status.members:
+            if member.wanted not in ("", own):
+                raise InvalidArgument(
+                    f"reactor {self.name!r} wants {own}, but {member.label} in its group wants {member.wanted}, so "
+                    "each would skip events of the other: give this reactor another name, or stop that member first"
+                )
+        assigned = {partition for member in status.members for partition in member.assigned}
+        return bool(assigned) and assigned <= status.partitions.keys()
+
+    async def _leave(self) -> None:
+        group, self._group = self._group, None
+        self._failures.clear()
+        if group:
+            await resolve(group.close())
+
+    async def _work(self) -> None:
+        if deliveries := await resolve(self._group.poll(BATCH_EVENTS, POLL_S)):
+            for delivery, error in zip(deliveries, await self._runtime.map(self._settle, deliveries), strict=True):
+                source = delivery.event.partition, delivery.event.stream
+                self._failures.pop(source, None)
+                if error:
+                    self._failures[source] = error
+        if self._failures:
+            own = self._group.partitions
+            self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
+        self.error = next(reversed(self._failures.values()), None)
+
+    async def _settle(self, delivery: Any) -> Exception | None:
+        """React to an event and settle it. Return the error for which it will come again."""
+        if self.is_stopping:  # During an outage, a stop would otherwise wait for the timeouts of a whole batch.
+            return None
+        event = delivery.event
+        try:
+            value = self._decode(event)
+            if type(value) is Erased and not self._codec.accepts_erased:
+                self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
+                return None
+            if value is not None:
+                await self._execute(self._react(value, event), event)
+        except (AccessDenied, Closed, ContextNotFound, ProtocolError):  # The store has failed, and not this event.
+            postpone(delivery, 0)
+            raise
+        except Exception as error:  # noqa: BLE001 - logged and retried
+            return self._fail(delivery, error)
+        delivery.ack()
+        return None
+
+    def _decode(self, event: Event) -> object:
+        # The group has no filter by types, because a new version of the codec could then not join the old one.
+        is_skipped = self._skip_unknown and event.type not in self._codec.types and not event.is_tombstone
+        return None if is_skipped else self._codec.decode(event)
+
+    async def _execute(self, commands: object, cause: Event) -> None:
+        if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
+            raise InvalidArgument("react must return a mapping of streams to `decide` functions, or {} to do nothing")
+        metadata = self._executor.model.propagated(cause.metadata) | {"causation_id": f"{cause.stream}:{cause.version}"}
+        for target, decide in [(check_stream(target), decide) for target, decide in commands.items()]:
+            key = reaction_key(self.name, cause, target)
+            await self._executor.execute_reaction(target, on_state(decide), key, metadata)
+
+    def _fail(self, delivery: Any, error: Exception) -> Exception | None:
+        event = delivery.event
+        if _is_outage(error):
+            postpone(delivery, pause_s := OUTAGE_PAUSE_S)
+        elif delivery.attempt < self._membership.max_attempts:
+            delivery.nack(pause_s := retry_pause_s(delivery.attempt - 1))
+        else:
+            self._park(delivery, f"attempt {delivery.attempt} failed with {describe(error)}")
+            return None
+        text = "reactor %r will try event %d of stream %r again in %d s: %s"
+        log.error(text, self.name, event.version, event.stream, pause_s, describe(error))
+        error.add_note(f"reactor {self.name!r} failed at event {event.version} of stream {event.stream!r}")
+        return error
+
+    def _park(self, delivery: Any, reason: str) -> None:
+        event = delivery.event
+        log.error("reactor %r parks event %d of stream %r: %s", self.name, event.version, event.stream, reason)
+        delivery.park(reason.partition("\n")[0])

@@ -1,0 +1,263 @@
+"""Reactors, blocking and asyncio: effects that happen once, failures, parking and the start of a group."""
+
+import asyncio
+import threading
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+from app_domain import CODEC, WAIT_S, Added, Rang, RefusedError, add, append, commands_on, evolve, refuse, until
+
+import rewind
+from rewind import InvalidArgument
+from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer, reactor_worker, stream_commands
+
+TIMER = Timer("t", datetime(2999, 1, 1, tzinfo=UTC))
+
+
+def copy(value, _):
+    return {"target": add(value.n)} if isinstance(value, Added) else {}
+
+
+@contextmanager
+def in_a_thread(url, react, codec, options):
+    with rewind.connect(url) as store, Reactor(commands_on(store), "r", codec, react, **options) as reactor:
+        yield reactor
+
+
+@contextmanager
+def in_a_task(url, react, codec, options):
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+
+    def call(coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+
+    def enter(manager):
+        entered = call(manager.__aenter__())
+        stack.callback(lambda: call(manager.__aexit__(None, None, None)))
+        return entered
+
+    thread.start()
+    with ExitStack() as stack:
+        stack.callback(loop.close)
+        stack.callback(thread.join)
+        stack.callback(loop.call_soon_threadsafe, loop.stop)
+        commands = AsyncCommands(enter(rewind.connect_async(url)), CODEC, list, evolve)
+        yield enter(AsyncReactor(commands, "r", codec, react, **options))
+
+
+@pytest.fixture(params=[in_a_thread, pytest.param(in_a_task, marks=pytest.mark.slow)])
+def running(request, url, monkeypatch):
+    """Run the reactor `r` for the time of a `with` block, with short pauses."""
+    monkeypatch.setattr(reactor_worker, "retry_pause_s", lambda _: 0.01)
+    monkeypatch.setattr(reactor_worker, "OUTAGE_PAUSE_S", 0.01)
+    return lambda react=copy, codec=CODEC, **options: request.param(
+        url, react, codec, {"after": None, "prefix": "source"} | options
+    )
+
+
+def settle(store):
+    until(lambda: not (status := store.group_status("r")).lag and not status.replaying)
+
+
+def target(store):
+    return [each.n for each in commands_on(store).load("target").state]
+
+
+def test_effects_are_in_the_order_of_their_source_and_name_their_cause(store, running):
+    store.append("source", CODEC.encode(Added(0), metadata={"correlation_id": "c", "address": "private"}))
+    commands_on(store).execute("source", lambda _: [TIMER, Added(1), Added(2)])
+
+    with running():
+        settle(store)
+
+    assert target(store) == [0, 1, 2]
+    assert [event.metadata for event in store.read("target", limit=2)] == [
+        {"correlation_id": "c", "causation_id": "source:1"},
+        {"causation_id": "source:3"},
+    ]
+
+
+@pytest.mark.parametrize("at_first", [[], [Timer.cancel("t")], [Timer.keep()], [Added(1)], [TIMER]])
+def test_no_decision_is_made_again_even_if_it_changed_nothing_and_its_cause_is_erased(store, running, at_first):
+    decide = Mock(return_value=at_first)
+    append(store, "source", 1)
+
+    with running(lambda value, _: {"target": decide} if isinstance(value, Added | Erased) else {}):
+        settle(store)
+        store.erase("source", [1])
+        store.reset_group("r", None)
+        settle(store)
+
+    assert (decide.call_count, store.version("target")) == (1, 1)
+
+
+def test_a_receipt_keeps_the_timers_and_a_form_valid(store, running):
+    commands = commands_on(store)
+    form = commands.execute("target", lambda _: [TIMER, Added(0)])
+    append(store, "source", 1)
+
+    with running(lambda *_: {"target": add()}):
+        settle(store)
+
+    first, _, receipt = store.read("target")
+    assert (receipt.type, receipt.data) == ("$timers", first.data)
+    assert commands.execute("target", add(1), expected=form.version).version == 4
+
+
+def test_the_key_of_a_reaction_never_changes():
+    cause = rewind.Event("order-1", 2, "Placed", b"", 3, 4, 5, b"", None)
+
+    assert reactor_worker.reaction_key("reserve", cause, "stock-pen").hex() == "cf84f69a2284815ab8a85c1a"
+
+
+def test_a_failure_holds_back_only_its_stream_and_repeats_no_other_target(store, running, caplog):
+    broken = Mock(side_effect=RefusedError("private"))
+
+    def react(value, event):
+        return copy(value, event) | ({"other": broken} if value.n == 1 else {})
+
+    append(store, "source-a", 1, 2)
+    with running(react) as reactor:
+        until(lambda: broken.call_count > 2)
+        append(store, "source-b", 3)
+        until(lambda: target(store) == [1, 3])
+        error, broken.side_effect = reactor.error, add(9)
+        settle(store)
+        until(lambda: reactor.error is None)
+
+    assert (type(error), target(store), store.version("other")) == (RefusedError, [1, 3, 2], 1)
+    assert "event 1 of stream 'source-a' again" in caplog.text
+    assert "private" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("react", "reason"),
+    [
+        (lambda *_: {"target": refuse}, "RefusedError"),
+        (lambda *_: None, "must return a mapping"),
+        (lambda *_: {"target": [Added(1)]}, "must return a mapping"),
+        (lambda *_: {"target": add(1), 7: add(1)}, "stream"),
+    ],
+)
+def test_the_last_attempt_parks_with_its_reason(store, running, react, reason):
+    append(store, "source", 1)
+
+    with running(react, max_attempts=2):
+        settle(store)
+
+    [parked] = store.parked("r")
+    assert reason in parked.reason
+    assert store.version("target") == 0
+
+
+def test_an_erased_cause_is_parked_until_the_codec_takes_it(store, running, caplog):
+    append(store, "source", 1, 2)
+    store.erase("source", [1])
+    with running(codec=Codec(Added)):
+        settle(store)
+    assert "add Erased" in caplog.text
+
+    with running(lambda value, _: {"target": add(-1)} if value == Erased("Added") else {}):
+        store.replay_parked("r")
+        settle(store)
+
+    assert (target(store), list(store.parked("r"))) == ([2, -1], [])
+
+
+@pytest.mark.parametrize(("skip_unknown", "parked"), [(False, 1), (True, 0)])
+def test_an_unknown_type_is_skipped_only_on_request(store, running, skip_unknown, parked):
+    append(store, "source", 1)
+
+    with running(codec=Codec(Rang), max_attempts=1, skip_unknown=skip_unknown):
+        settle(store)
+
+    assert store.group_status("r").parked == parked
+
+
+@pytest.mark.parametrize("failure", [rewind.Unavailable, rewind.StorageFull, rewind.OutcomeUnknown])
+def test_an_outage_uses_up_no_attempt(store, running, monkeypatch, failure):
+    send, failures = stream_commands._Command._send, [True, False]
+
+    async def failing(*arguments):
+        if not failures:
+            return await send(*arguments)
+        if failures.pop() and failure is rewind.OutcomeUnknown:
+            await send(*arguments)
+        raise failure("for a while")
+
+    monkeypatch.setattr(stream_commands._Command, "_send", failing)
+    append(store, "source", 1)
+
+    with running(max_attempts=1):
+        settle(store)
+
+    assert (target(store), store.group_status("r").parked) == ([1], 0)
+
+
+def test_a_permanent_error_of_the_store_ends_it_and_parks_nothing(store, running):
+    append(store, "source", 1)
+
+    with (
+        pytest.raises(rewind.AccessDenied),
+        running(Mock(side_effect=rewind.AccessDenied("no")), max_attempts=1) as reactor,
+    ):
+        until(lambda: reactor.error)
+
+    status = store.group_status("r")
+    assert (status.lag, status.parked, status.members) == (1, 0, ())
+
+
+def test_now_is_the_first_start_however_short_that_was(store, running):
+    append(store, "source-0", -1)
+    with running(after=rewind.NOW):
+        append(store, "source-0", 0)
+    for n in range(1, 8):
+        append(store, f"source-{n}", n)
+
+    with running(after=rewind.NOW):
+        settle(store)
+
+    assert sorted(target(store)) == list(range(8))
+
+
+def test_it_does_not_share_its_group_with_another_filter(store, running):
+    with running(), running():
+        with pytest.raises(InvalidArgument, match="another name"), running(prefix="cart"):
+            pass
+
+        assert len(store.group_status("r").members) == 2
+
+
+def test_it_starts_during_an_outage_unless_it_would_miss_events(cluster, url, store):
+    append(store, "source", 1)
+    with rewind.connect(url, timeout=WAIT_S) as own:
+        make = partial(Reactor, commands_on(own), "r", CODEC, copy, prefix="source")
+        own.group_status = partial(own.group_status, timeout=0.2)
+        with cluster.unavailable():
+            with pytest.raises(rewind.DeadlineExceeded):
+                make(after=rewind.NOW).__enter__()
+            reactor = make(after=None).__enter__()
+            until(lambda: reactor.error)
+        until(lambda: target(store) == [1] and not reactor.error)
+        reactor.__exit__(None)
+
+
+async def asynchronous(*_):
+    return {}
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [{"commands": None}, {"name": ""}, {"codec": Added}, {"react": asynchronous}, {"max_attempts": 0}, {"after": "x"}],
+)
+def test_mistakes_are_refused_at_the_start(store, mistake):
+    arguments = {"commands": commands_on(store), "name": "r", "codec": CODEC, "react": copy, "after": None}
+
+    with pytest.raises(InvalidArgument), Reactor(**arguments | mistake):
+        pass
+
+    assert store.groups() == []

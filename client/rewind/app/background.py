@@ -1,16 +1,30 @@
-"""Starting and stopping a runner, in the caller or in the background. Projections and timers share this."""
+"""Starting and stopping a worker, in the caller or in the background. Projections, timers and reactors share this."""
 
 import asyncio
 import threading
-from typing import Self
+from typing import Protocol, Self
 
-from rewind.app.runner import Runner, describe, log
+from rewind.app.runner import describe, log
 from rewind.app.runtimes import run_blocking
 from rewind.errors import InvalidArgument, RewindError
 
 
+class Worker(Protocol):
+    """The loop of a projection, of timers or of a reactor."""
+
+    name: str
+    error: Exception | None
+    is_stopping: bool
+
+    async def check(self) -> None:
+        """Raise what would end `run` at once."""
+
+    async def run(self) -> None:
+        """Work until `is_stopping`, or raise a permanent error."""
+
+
 class _Stoppable:
-    def __init__(self, runner: Runner) -> None:
+    def __init__(self, runner: Worker) -> None:
         self._runner = runner
         self._is_running = False
         self._ended_by: Exception | None = None
@@ -27,6 +41,8 @@ class _Stoppable:
     def _start(self) -> None:
         if self._is_running:
             raise InvalidArgument(f"{self._runner.name!r} is already running: use either `with` or `run`, once")
+        if self._runner.is_stopping:  # The flag stays, because a signal may come just before `run`.
+            log.warning("%r does not start, because `stop` was called before: start it again", self._runner.name)
         self._is_running, self._ended_by, self._runner.error = True, None, None
 
     def _finish(self) -> None:

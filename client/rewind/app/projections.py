@@ -33,6 +33,8 @@ class Projection(InThread, Generic[T, E]):
     A failed event and errors of the database are logged, kept in `error`, and retried. No event is skipped.
     """
 
+    _runner: Runner
+
     def __init__(
         self,
         store: Store,
@@ -70,6 +72,8 @@ class Projection(InThread, Generic[T, E]):
 
 class AsyncProjection(InTask, Generic[T, E]):
     """`Projection` for asyncio. `begin`, `apply` and `clear` may be asynchronous. `async with` runs it in a task."""
+
+    _runner: Runner
 
     def __init__(
         self,

@@ -114,7 +114,7 @@ def test_the_description_lists_the_code_of_every_error():
     codes = {each.__name__ for each in kinds if issubclass(each, tuple(STATUS_BY_ERROR))}
 
     listed = DESCRIPTION["components"]["schemas"]["Problem"]["properties"]["code"]["enum"]
-    assert set(listed) == codes | {"BadRequest", "Unauthenticated", "Internal"}
+    assert set(listed) == codes | {"BadRequest", "Unauthenticated", "Internal", "WrongGateway"}
 
 
 def test_a_message_is_one_line_for_readers_that_know_the_separators_of_unicode(caller, store):

@@ -102,7 +102,9 @@ def test_a_client_generated_from_the_description_appends_and_reads(run, url, tmp
 
 def test_schemathesis_finds_no_server_error_and_no_answer_outside_the_description(run, tmp_path, url):
     # Random contexts do not exist, so nearly all requests would end at that check. A subscription never ends.
-    (tmp_path / "schemathesis.toml").write_text('[parameters]\ncontext = "default"\n', "utf-8")
+    # A poll would wait for events, unless it only answers.
+    polls = '[[operations]]\ninclude-path = "/v1/poll"\nparameters = {limit = 0}\n'
+    (tmp_path / "schemathesis.toml").write_text(f'[parameters]\ncontext = "default"\n{polls}', "utf-8")
     options = (
         f"--checks={CHECKS}",
         "--exclude-path=/v1/subscribe",

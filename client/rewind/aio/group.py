@@ -13,6 +13,7 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -25,7 +26,7 @@ from rewind.core.copies.rereader import REREAD_WAIT_US
 from rewind.core.groups.claim import HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.groups.failures import check_reason
-from rewind.core.groups.requests import PendingMember
+from rewind.core.groups.requests import Broker, PendingMember
 from rewind.core.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
@@ -272,9 +273,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         return []
 
     def _deliver(self, held: HeldEvent) -> AsyncDelivery:
-        # Events that are appended in response to this one must get later timestamps. The store's core sends those
-        # appends, so its hybrid clock must catch up with that of the member's core, which has received the event.
-        self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
+        _observe_member_clock(self._engine)
         return AsyncDelivery(self, self._deliveries, held, self._changed, min(VERDICT_WAIT_US, self._timeout_us))
 
     def _reset_yield_budget(self) -> None:
@@ -313,6 +312,37 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             pass  # the member will time out in the cluster
         finally:
             thread.run_in_core(partial(groups.forget, self._deliveries))
+
+
+class GroupControl:
+    """What the gateway needs, beyond the public calls, of a member that has not begun. It becomes its `Broker`."""
+
+    def __init__(self, group: AsyncGroup, broker: Broker) -> None:
+        joining = group._joining  # noqa: SLF001
+        group._joining = replace(joining, spec=replace(joining.spec, broker=broker))  # noqa: SLF001
+        self.wanted = joining.spec.wire_filter
+        self.deliveries = group._deliveries  # noqa: SLF001
+        self.changed = group._changed  # noqa: SLF001
+        self.begin = group._begin  # noqa: SLF001
+        self._engine = group._engine  # noqa: SLF001
+
+    def take_batch(self, count_max: int, add: Callable[[HeldEvent], bool]) -> list[HeldEvent]:
+        """Return the available events. Each is first passed to `add`, which returns whether it has room for another."""
+        with self.deliveries.lock:
+            batch = self.deliveries.take_batch(count_max, None, add)
+        _observe_member_clock(self._engine)
+        return batch
+
+    def set_suspended(self, claim: PartitionClaim, is_suspended: bool) -> None:
+        """Have the member's thread suspend or resume a claim."""
+        thread = self._engine.for_groups()
+        thread.run_in_core(partial(thread.core.groups.set_suspended, self.deliveries, claim, is_suspended))
+
+
+def _observe_member_clock(engine: LoopEngine) -> None:
+    # Events that are appended in response to a delivery must get later timestamps. The store's core sends those
+    # appends, so its hybrid clock must catch up with that of the member's core, which has received the event.
+    engine.core.clock.observe(engine.for_groups().core.clock.latest)
 
 
 def _this_task() -> int | None:

@@ -47,7 +47,8 @@ class Keychain:
     @property
     def cluster_keys(self) -> tuple[str, ...]:
         """The trusted public keys: those that the nodes list, and those in the credentials file."""
-        return tuple(dict.fromkeys([*(key for keys in self._listed.values() for key in keys), *self._unlisted]))
+        listed = list(self._listed.values())  # a copy, because other threads of a gateway ask too
+        return tuple(dict.fromkeys([*(key for keys in listed for key in keys), *self._unlisted]))
 
     def copy(self) -> "Keychain":
         """Return a keychain for another core of the same store, with what this one has learnt."""

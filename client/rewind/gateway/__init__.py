@@ -3,6 +3,7 @@
     server, connections   the listening socket, the limits of connections, and shutdown
     application           routing, authentication and the size of requests, with `encodings` for their bodies
     routes, subscribing   one function for each route, with `queries` and `bodies` for their input
+    polls/                consumer groups for workers that poll: the route, memberships and leases
     pages, memory         events on their way to slow callers, and the memory of all subscribers
     stores                the callers' connections to the cluster
     event_json, problems  the JSON forms of events and errors

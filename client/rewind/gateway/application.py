@@ -19,6 +19,7 @@ from rewind.gateway import encodings, subscribing
 from rewind.gateway.connections import LINGER_S, connection_of
 from rewind.gateway.limits import KIB, MIB, Limits, Quota
 from rewind.gateway.pages import PIECE_BYTES, Page, PageSender
+from rewind.gateway.polls import polling
 from rewind.gateway.problems import ProblemError, problem_of
 from rewind.gateway.queries import Query
 from rewind.gateway.routes import Route, json_routes
@@ -51,6 +52,7 @@ class Application:
         self._checks_host = checks_host
         self._sender = PageSender(limits)
         self._subscribers = subscribing.Subscribers(limits, self._sender, stopping)
+        self.polls = polling.Polls(limits, stores, self._subscribers, stopping)
         self._requests = Quota(limits.requests, "the gateway works on too many requests; try again")
         self._bodies = Quota(limits.all_bodies_bytes, "the gateway holds too many large requests; try again")
         self._pages = Quota(limits.all_pages_bytes, "the gateway holds too many pages for slow callers; try again")
@@ -59,6 +61,7 @@ class Application:
         self._handlers: dict[str, tuple[str, Handler]] = {
             **{path: (route.method, partial(self._call, route)) for path, route in routes.items()},
             subscribing.PATH: ("GET", self._subscribe),
+            polling.PATH: ("POST", self._poll),
             "/livez": ("GET", lambda _, send: self._send_json(send, OK)),
             "/readyz": ("GET", self._ready),
             "/openapi.json": ("GET", lambda _, send: self._send_json(send, description)),
@@ -126,6 +129,20 @@ class Application:
             query = Query(request.scope["query_string"], ("context", *subscribing.PARAMETERS))
             await self._in_context(caller, query, lambda store: self._subscribers.serve(store, query, request, send))
 
+    async def _poll(self, request: Request, send: Send) -> None:
+        caller = await self._stores.caller(self._key(request))
+        with caller.in_use(), self._requests.share() as count, self._bodies.share() as take:
+            count(1)
+            query = Query(request.scope["query_string"], ("context", *polling.PARAMETERS))
+            poll = polling.Poll(caller, query, self._target.context, await self._body(request, take))
+            is_sent = False
+            try:
+                page = await self._in_context(caller, query, lambda store: self.polls.serve(store, poll, request))
+                is_sent = await self._send_page(request, send, page)
+            finally:
+                if not is_sent:
+                    self.polls.take_back(poll)
+
     async def _in_context(self, caller: Caller, query: Query, call: Callable[[AsyncStore], Awaitable[T]]) -> T:
         """Make a call in the request's context. If that was deleted, retry once: a new one may have its name."""
         context = query.text("context", self._target.context)
@@ -187,7 +204,8 @@ class Application:
             await send({"type": "http.response.body", "body": body, "more_body": True})
             await send({"type": "http.response.body"})  # This waits until the buffer has drained.
 
-    async def _send_page(self, request: Request, send: Send, page: Page) -> None:
+    async def _send_page(self, request: Request, send: Send, page: Page) -> bool:
+        """Return whether the caller has taken the page in time. Raises `ClientDisconnect` and `Overloaded`."""
         connection = connection_of(request.scope)
         with self._pages.share() as take:
             take(_counted_bytes(page.body))
@@ -197,7 +215,9 @@ class Application:
                     await self._sender.send(page, connection, send)
             except TimeoutError:
                 connection.reset()
+                return False
             await send({"type": "http.response.body"})
+            return True
 
 
 def _counted_bytes(body: bytes) -> int:

@@ -14,6 +14,7 @@ from rewind.gateway.event_json import mark_json, on_one_line
 from rewind_cluster.util.terminal import escape_error
 
 MEDIA_TYPE = "application/problem+json"
+WRONG_GATEWAY = "WrongGateway"
 # An error that is not listed has the status of its nearest base class.
 STATUS_BY_ERROR: dict[type, HTTPStatus] = {
     errors.InvalidArgument: HTTPStatus.BAD_REQUEST,
@@ -73,12 +74,13 @@ class ProblemError(Exception):
     @property
     def retriable(self) -> bool:
         """Whether the request wrote nothing, and may succeed if it is sent again unchanged."""
-        return self.status is HTTPStatus.SERVICE_UNAVAILABLE
+        return self.status is HTTPStatus.SERVICE_UNAVAILABLE or self.code == WRONG_GATEWAY
 
     @property
     def headers(self) -> dict[str, str]:
         """The headers of the response. None of them holds text from a caller."""
-        return {"content-type": MEDIA_TYPE, **({"retry-after": "1"} if self.retriable else {}), **self.extra_headers}
+        pause = {"retry-after": "1"} if self.status is HTTPStatus.SERVICE_UNAVAILABLE else {}
+        return {"content-type": MEDIA_TYPE, **pause, **self.extra_headers}
 
     @property
     def document(self) -> bytes:

@@ -9,6 +9,7 @@ import logging
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from email.utils import formatdate
@@ -40,8 +41,11 @@ class Gateway:
         self._certificate = certificate
         self._stores = Stores(target, limits)
         checks_host = target.credentials is None and not insecure
+        application = Application(target, self._stores, limits, self.stopping, checks_host=checks_host)
+        self._polls = application.polls
+        self._deadline_s = 0.0  # The shutdown must be over at this time.
         self._config = uvicorn.Config(
-            Application(target, self._stores, limits, self.stopping, checks_host=checks_host),
+            application,
             interface="asgi3",
             http="h11",
             ws="none",
@@ -61,9 +65,11 @@ class Gateway:
         try:
             with listening:
                 async with asyncio.TaskGroup() as group:
-                    loops = (self._tick(), self._stores.watch_cluster(), self._accept(listening))
+                    loops = (self._tick(), self._stores.watch_cluster(), self._polls.watch(), self._accept(listening))
                     tasks = [group.create_task(loop) for loop in loops]
                     await self.stopping.wait()
+                    self._deadline_s = time.monotonic() + self._timeout_s
+                    await self._polls.wait_for_answers(self._timeout_s / 2)  # They may come on new connections.
                     for task in tasks:
                         task.cancel()
         finally:
@@ -135,7 +141,8 @@ class Gateway:
             handshake.cancel()
         for connection in list(self._connections):
             connection.shutdown()
-        await self._wait_for_responses(self._timeout_s - LAST_ANSWERS_S)
+        left_s = self._deadline_s - time.monotonic() - LAST_ANSWERS_S
+        await asyncio.gather(self._wait_for_responses(left_s), self._polls.leave_groups(left_s))
         await self._stores.close()
         await self._wait_for_responses(LAST_ANSWERS_S)
         for connection in list(self._connections):

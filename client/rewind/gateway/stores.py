@@ -55,6 +55,10 @@ class _CallerKeychain(Keychain):
         """The gateway's trusted keys. Without `credentials_info`, a caller's connection learns of no key rotation."""
         return self._gateway_keychain.cluster_keys
 
+    def copy(self) -> Keychain:
+        """Return the keychain for the caller's consumer groups, which run on a core of their own."""
+        return _CallerKeychain(self._credentials, self._gateway_keychain)
+
     def explain(self, address: str, failure: HandshakeFailure) -> str:
         if failure is not HandshakeFailure.UNKNOWN_KEY:
             return super().explain(address, failure)

@@ -36,7 +36,7 @@ from rewind.core.feed import Batch
 from rewind.core.groups.failures import Blame
 from rewind.core.groups.intervals import Intervals
 from rewind.core.groups.report import ACK_INTERVAL_US, NEVER_US, Report, Reporting, encodable
-from rewind.core.groups.window import EventState, OpenEvent, Window
+from rewind.core.groups.window import OPEN_BYTES_MAX, EventState, OpenEvent, Window, content_bytes
 from rewind.core.requests import Request
 from rewind.core.rows import Filter
 from rewind.errors import EventsDeleted
@@ -82,13 +82,18 @@ class Granted:
 
 @dataclass(frozen=True, slots=True)
 class ClaimTerms:
-    """The settings of a claim. Its lease began between `requested_us` and `granted_us`."""
+    """The settings of a claim. Its lease began between `requested_us` and `granted_us`.
+
+    `retries_go_alone`: each redelivery is a batch of its own, for consumers whose whole batch fails when they crash.
+    """
 
     max_attempts: int
     window: int
     requested_us: int
     granted_us: int
     ack_interval_us: int = ACK_INTERVAL_US
+    window_bytes: int = OPEN_BYTES_MAX
+    retries_go_alone: bool = False
 
 
 class PartitionClaim:
@@ -108,7 +113,7 @@ class PartitionClaim:
         self.confirmed_us = terms.requested_us
         self.reporting = Reporting(terms.requested_us, granted.backlogs, terms.ack_interval_us)
         self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
-        self.window = Window[HeldEvent](terms.window, granted.backlogs)
+        self.window = Window[HeldEvent](terms.window, granted.backlogs, terms.window_bytes)
         self.replays = set(granted.replays)  # parked positions whose replay is requested and not begun
         self.replaying: set[int] = set()  # replays that are begun and not yet confirmed as settled
         self.reading: set[str] = set()  # streams whose evicted events are being read
@@ -123,7 +128,10 @@ class PartitionClaim:
         self.reread: Request | None = None  # the request for outdated events, which delivery waits for
         self.reread_until_us = NEVER_US  # the member's other claims wait for it too, until this time
         self.is_overtaken = False  # an event has expired before its delivery
+        self.is_suspended = False  # it has no feed and reads nothing, to save memory
+        self.reread_bytes = 0  # the content of the events that were last read again
         self._rereader = rereader
+        self._retries_go_alone = terms.retries_go_alone
         self._reread_failed = False  # other claims do not wait for the repetition of a failed read
         self._max_attempts = terms.max_attempts
         self._on_consumed = on_consumed
@@ -161,6 +169,20 @@ class PartitionClaim:
             self._current.through = batch.through
         else:
             self._skip_through(batch.through)
+
+    @property
+    def scanned(self) -> int:
+        """The position after which a new feed must start."""
+        return self._scanned
+
+    def drop_copies(self) -> None:
+        """Free the ranges, and the content of all open events. The feed must have ended."""
+        self._batches.clear()
+        self._current, self._events, self._upcoming = None, iter(()), None
+        self._rereader.clear()
+        self.reread_bytes = 0
+        for held in self.window.open.values():
+            self.window.drop_copy(held)
 
     def put_replay(self, event: Event, lease: CopyLease, now_us: int) -> None:
         """Queue a parked event for replay."""
@@ -274,6 +296,7 @@ class PartitionClaim:
         self.reread, self.reread_until_us, self._reread_failed = None, NEVER_US, request.error is not None
         if request.error is None:
             self._rereader.accept(request, now_us)
+            self.reread_bytes = sum(map(content_bytes, request.result.events.values()))
 
     def _deliver(self, held: HeldEvent, now_us: int) -> HeldEvent:
         held.state = EventState.DELIVERED
@@ -286,8 +309,12 @@ class PartitionClaim:
     def next_goes_alone(self) -> bool:
         """Whether the next event must be a batch of its own, so that a failure can be attributed to it."""
         if self._ready:
-            return self._ready[0].suspect or self._ready[0].replayed
+            return self.goes_alone(self._ready[0])
         return bool(self._suspects)
+
+    def goes_alone(self, held: HeldEvent) -> bool:
+        """Return whether an event must be a batch of its own."""
+        return held.suspect or held.replayed or (self._retries_go_alone and held.attempts > 0)
 
     def is_isolating(self, now_us: int) -> bool:
         """Return whether the member must deliver nothing but this claim's suspect."""

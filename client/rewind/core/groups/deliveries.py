@@ -103,8 +103,13 @@ class Deliveries:
             self._isolating = None
         return self._isolating or next(iter(self._schedule), None)
 
-    def take_batch(self, count_max: int, consumer_id: int | None = None) -> list[HeldEvent]:
-        """Return the events that can be delivered now, `count_max` at most. Call it with the lock held."""
+    def take_batch(
+        self, count_max: int, consumer_id: int | None = None, add: Callable[[HeldEvent], bool] | None = None
+    ) -> list[HeldEvent]:
+        """Return the events that can be delivered now, `count_max` at most. Call it with the lock held.
+
+        `add` is called with each of them, and returns whether there is room for another.
+        """
         batch: list[HeldEvent] = []
         now_us = self.clock()
         for claim in self._schedule:
@@ -115,7 +120,7 @@ class Deliveries:
             return batch  # Otherwise a slow consumer would get only the partition whose read is the fastest.
         while len(batch) < count_max and (held := self.take(consumer_id, in_batch=bool(batch))) is not None:
             batch.append(held)
-            if held.suspect or held.replayed:
+            if (add is not None and not add(held)) or held.claim.goes_alone(held):
                 break
         for held in batch:
             held.batch_size = len(batch)

@@ -14,6 +14,7 @@ A member fails only on an error that every node would return. It logs other fail
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from rewind.core.copies.rereader import CopyLease, Missing, Rereader
@@ -23,7 +24,7 @@ from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionCl
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.requests import MemberSpec, SettleResult
-from rewind.core.groups.window import BacklogGap
+from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.rows import Filter
@@ -257,11 +258,31 @@ class LocalMember:
         )
         spec = self._spec
         terms = ClaimTerms(spec.max_attempts, spec.window, requested_us, self.deliveries.clock(), spec.ack_interval_us)
+        if spec.broker is not None:
+            terms = replace(terms, window_bytes=OPEN_BYTES_MAX // len(spec.starts), retries_go_alone=True)
         # It has no filter, because a replayed event may have been parked by a member with another.
         rereader = Rereader(spec.origin, Filter(), skip_expired=spec.skip_expired)
         claim = PartitionClaim(partition, granted, terms, self._on_consumed, rereader)
         claim.reporting.clock_offset_us = self._subscriptions.leader_clock_offset_us(partition)
         self.deliveries.claims[partition] = claim
+        if spec.broker is not None:
+            claim.is_suspended = True
+            spec.broker.granted(claim)
+
+    def set_suspended(self, claim: PartitionClaim, is_suspended: bool) -> None:
+        """End a claim's feed and free its copies of events, or let it continue. Its deliveries stay valid."""
+        with self.deliveries.lock:
+            claim.is_suspended, claim.scheduled_us, self.due_us = is_suspended, 0, 0
+            if is_suspended:
+                self._unsubscribe(claim)
+                claim.drop_copies()
+
+    def received(self, claim: PartitionClaim, batch: Batch) -> None:
+        """Queue a range in its claim, unless its feed has ended: after a suspension it would leave a gap."""
+        if self._claim_subscriptions.get(claim) is batch.feed.subscription:
+            if self._spec.broker is not None:
+                self._spec.broker.received(claim, batch)
+            self.deliveries.put(claim, batch)
 
     def _on_consumed(self, batch: Batch) -> None:
         self._subscriptions.queue_consumed(batch, self.deliveries.run_in_core)
@@ -271,10 +292,13 @@ class LocalMember:
     def _process_claim(self, claim: PartitionClaim, now_us: int) -> None:
         """Stop a claim whose partition was revoked, or keep it supplied with events; then report if that is due."""
         if claim.stop_by_us is None and claim.partition not in self._assigned:
-            claim.stop(now_us if self.leaving else now_us + REVOKE_TIMEOUT_US, now_us)
+            broker = self._spec.broker
+            claim.stop(now_us + (REVOKE_TIMEOUT_US if broker is None else broker.revoke_timeout_us), now_us)
         if claim.stop_by_us is not None:
+            if self.leaving:
+                claim.stop_by_us = min(claim.stop_by_us, now_us)
             self._unsubscribe(claim)
-        else:
+        elif not claim.is_suspended:
             self._subscribe(claim, now_us)
             self._replay(claim, now_us)
             self._check_full(claim, now_us)
@@ -290,7 +314,7 @@ class LocalMember:
     def _subscribe(self, claim: PartitionClaim, now_us: int) -> None:
         if claim not in self._claim_subscriptions:
             subscription = SubscriptionState(
-                self._spec.origin, {claim.partition: claim.checkpoint}, self._spec.event_filter, len(self._spec.starts)
+                self._spec.origin, {claim.partition: claim.scanned}, self._spec.event_filter, len(self._spec.starts)
             )
             subscription.skip_expired = self._spec.skip_expired
             subscription.consumer = _ClaimConsumer(self, claim)
@@ -363,7 +387,7 @@ class LocalMember:
     def _read_evicted(self, claim: PartitionClaim, now_us: int) -> None:
         """Start reading the evicted events whose turn has come: one event's data, or a stream's backlog."""
         claim.wants_reads = False
-        if claim.stop_by_us is not None or now_us < self._read_after_us:
+        if claim.stop_by_us is not None or claim.is_suspended or now_us < self._read_after_us:
             return
         if claim.reread is not None and claim.reread not in self._pending:
             self._begin(claim.reread, partial(self._reread, claim), now_us)
@@ -441,7 +465,7 @@ class _ClaimConsumer:
 
     def put(self, batch: Batch) -> None:
         """Queue a batch of the partition's events in the claim."""
-        self._member.deliveries.put(self._claim, batch)
+        self._member.received(self._claim, batch)
 
     def end(self, error: RewindError | None) -> None:
         """Fail the member: if no node will serve this partition, none will serve the others."""
@@ -471,6 +495,12 @@ class Groups:
         member = self.members.get(deliveries)
         if member is not None:
             member.leave(now_us)
+
+    def set_suspended(self, deliveries: Deliveries, claim: PartitionClaim, is_suspended: bool, _: int) -> None:
+        """Suspend or resume a claim of a member."""
+        member = self.members.get(deliveries)
+        if member is not None:
+            member.set_suspended(claim, is_suspended)
 
     def abandon(self, deliveries: Deliveries, now_us: int) -> None:
         """Start leaving because the application no longer references the member or any of its events.

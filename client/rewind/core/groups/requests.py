@@ -5,10 +5,10 @@ A *backlog* is a range of one stream's versions that the member must read again;
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 
 from rewind.core.copies.rereader import Missing
-from rewind.core.feed import StartPosition
+from rewind.core.feed import Batch, StartPosition
 from rewind.core.groups.claim import Granted, PartitionClaim
 from rewind.core.groups.report import ACK_INTERVAL_US, Report, encodable
 from rewind.core.groups.window import BacklogGap
@@ -47,6 +47,22 @@ SETTLE_TIMEOUT_US = 5_000_000  # the retry after this timeout includes all newer
 Frames = Sequence[Frame]
 
 
+class Broker(Protocol):
+    """A program that hands a member's deliveries on to workers elsewhere, as the gateway does.
+
+    It is a member of many groups, so it bounds their memory by suspending claims, see `LocalMember.set_suspended`.
+    `revoke_timeout_us`: how long a revoked partition waits for the workers. The methods run on the core's thread.
+    """
+
+    revoke_timeout_us: int
+
+    def granted(self, claim: PartitionClaim) -> None:
+        """Learn of a new claim, which is suspended."""
+
+    def received(self, claim: PartitionClaim, batch: Batch) -> None:
+        """Count a range that has arrived."""
+
+
 @dataclass(frozen=True, slots=True)
 class MemberSpec:
     """A member's identity and settings. `label`: its display name; `starts`: where a new group starts, by partition."""
@@ -62,6 +78,7 @@ class MemberSpec:
     window: int = GROUP_WINDOW
     skip_expired: bool = False
     ack_interval_us: int = ACK_INTERVAL_US
+    broker: Broker | None = None
 
     @property
     def wire_filter(self) -> Wanted:

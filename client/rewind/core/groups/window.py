@@ -23,7 +23,7 @@ from rewind.core.copies.rereader import CopyLease, Missing
 from rewind.events import Event
 from rewind_cluster.protocol.group_messages import BACKLOGS_BYTES_MAX, Backlog, backlog_bytes
 
-OPEN_BYTES_MAX = 4 * 1024 * 1024  # this bounds the data of unsettled events; as much again can be in transit
+OPEN_BYTES_MAX = 4 * 1024 * 1024  # this bounds the content of unsettled events; as much again can be in transit
 
 
 class EventState(Enum):
@@ -74,37 +74,43 @@ class OpenEvent:
 E = TypeVar("E", bound=OpenEvent)
 
 
+def content_bytes(event: Event) -> int:
+    """Return the size of an event's data and metadata."""
+    return len(event.data) + len(event.packed_metadata or b"")
+
+
 class Window(Generic[E]):
     """The open events of a claim: about `size` at most, and twice as many while backlogs are read.
 
     `open`: the events by position. `queues`: the events of each stream, of which only the first can be delivered.
     `unread`: the part of each stream's backlog that is not in its queue. Once a backlog's last events are in the queue,
-    its entry stays as an empty range, with `version` beyond `last_version`.
+    its entry stays as an empty range, with `version` beyond `last_version`. `size_bytes`: the open events' content.
     """
 
-    def __init__(self, size: int, backlogs: list[Backlog]) -> None:
+    def __init__(self, size: int, backlogs: list[Backlog], bytes_max: int = OPEN_BYTES_MAX) -> None:
         self.open: dict[int, E] = {}
         self.queues: dict[str, deque[E]] = {}
         self.unread = {backlog.stream: backlog for backlog in backlogs}
         self._newest: dict[str, tuple[int, int]] = {}  # The position and version of each backlog's last added event.
         self._size = size
-        self._bytes = 0
+        self.size_bytes = 0
+        self._bytes_max = bytes_max
 
     @property
     def has_room(self) -> bool:
         """Whether one more event of the partition may be added."""
-        return len(self.open) + len(self.unread) < self._size and self._bytes < OPEN_BYTES_MAX
+        return len(self.open) + len(self.unread) < self._size and self.size_bytes < self._bytes_max
 
     @property
     def has_room_to_read(self) -> bool:
         """Whether evicted events may be read back. They have extra room, because waiting events may fill the rest."""
-        return len(self.open) < 2 * self._size and self._bytes < 2 * OPEN_BYTES_MAX
+        return len(self.open) < 2 * self._size and self.size_bytes < 2 * self._bytes_max
 
     def add(self, held: E) -> bool:
         """Queue an event, and return whether it is the first of its stream."""
         self.open[held.position] = held
         event = held.event
-        self._bytes += len(event.data)
+        self.size_bytes += content_bytes(event)
         queue = self.queues.get(event.stream)
         if queue is None:
             self.queues[event.stream] = deque((held,))
@@ -128,7 +134,7 @@ class Window(Generic[E]):
 
     def _forget(self, held: E) -> None:
         del self.open[held.position]
-        self._bytes -= len(held.event.data)
+        self.size_bytes -= content_bytes(held.event)
 
     # ── backlogs ────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -217,13 +223,23 @@ class Window(Generic[E]):
 
     # ── data of waiting events ──────────────────────────────────────────────────────────────────────────────────────
 
+    @property
+    def is_at_byte_limit(self) -> bool:
+        """Whether the content of the open events leaves no room."""
+        return self.size_bytes >= self._bytes_max
+
     def unload(self, held: E) -> None:
-        """Drop the data of a waiting event, if the window is at its byte limit."""
-        if self._bytes >= OPEN_BYTES_MAX and held.event.data:
-            self._bytes -= len(held.event.data)
-            held.event, held.loaded = held.event._replace(data=b""), False
+        """Drop the content of a waiting event, if the window is at its byte limit."""
+        if self.is_at_byte_limit and content_bytes(held.event):
+            self.drop_copy(held)
+            held.loaded = False
+
+    def drop_copy(self, held: E) -> None:
+        """Drop the content of an event in any state. It then counts as outdated, so a delivery reads it again."""
+        self.size_bytes -= content_bytes(held.event)
+        held.event, held.lease = held.event._replace(data=b"", packed_metadata=None), CopyLease(0)
 
     def load(self, held: E, event: Event, lease: CopyLease) -> None:
         """Replace an event by a copy that was read again."""
-        self._bytes += len(event.data) - len(held.event.data)
+        self.size_bytes += content_bytes(event) - content_bytes(held.event)
         held.event, held.lease, held.loaded = event, lease, True

@@ -1,0 +1,210 @@
+"""The gateway's membership in a consumer group, which all workers with the same key and settings share.
+
+Each claimed partition has an account in the subscribers' memory, see `rewind.gateway.memory`. Its ranges count as a
+subscription's do. Its open events, and those that were read again, count as its message. It stalls while no poll waits.
+A suspension frees the content of all these events and keeps their leases, so it costs the workers only time.
+
+The member runs on a thread of the client, and everything here on the event loop, except `granted` and `received`.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+from rewind.aio.group import AsyncGroup, GroupControl
+from rewind.core.feed import Batch
+from rewind.core.groups.claim import HeldEvent, PartitionClaim
+from rewind.errors import Overloaded, Unavailable
+from rewind.gateway.limits import KIB, MB
+from rewind.gateway.memory import Account
+from rewind.gateway.polls.leases import Scope, Source
+from rewind.gateway.stores import Caller
+from rewind.gateway.subscribing import Subscribers
+
+LEASE_MAX_S = 300
+JOIN_S = 3.0  # Polls wait this long for a new membership's first event, or else short ones would never get any.
+OPEN_EVENT_BYTES = 1000  # Python's objects take this much for an open event and its lease, beside its content.
+# A suspended partition that holds less is not counted, because ending its membership would free next to nothing.
+COUNTED_BYTES_MIN = 32 * KIB
+
+
+class Membership:
+    """A member that has yet to `join`. `used_s`: when it last had a poll or a lease."""
+
+    revoke_timeout_us = (LEASE_MAX_S + 1) * 1_000_000  # A revoked partition is released with its last lease.
+
+    def __init__(
+        self, group: AsyncGroup, caller: Caller, scope: Scope, max_attempts: int, subscribers: Subscribers
+    ) -> None:
+        self.control = GroupControl(group, self)
+        self.source = Source(scope, self.control.deliveries, max_attempts)
+        self.poll_count = 0
+        self.used_s = self.polled_s = time.monotonic()
+        self._group = group
+        self._caller = caller
+        self._subscribers = subscribers
+        self._loop = asyncio.get_running_loop()
+        self._starting_until_s = math.inf
+        self._turn = asyncio.Lock()  # Waiting polls are served in order, and a new event wakes only the first.
+        self._partitions: dict[PartitionClaim, _Partition] = {}
+        self._exit = ExitStack()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has failed or is leaving."""
+        return self.control.deliveries.ended
+
+    async def join(self) -> None:
+        """Find where a new group would start, and begin the member. Raises as `AsyncStore.group` does."""
+        await self.control.begin()
+        if self._starting_until_s == math.inf and not self.has_ended:
+            self._starting_until_s = time.monotonic() + JOIN_S
+            self._exit.enter_context(self._caller.in_use())  # Its connections must outlast a long lease.
+
+    async def leave(self, timeout_s: float) -> None:
+        """Report the outcomes, release the partitions and free their memory."""
+        with self._exit:
+            try:
+                await self._group.close(timeout_s)
+            finally:
+                self.update_accounts()
+
+    # ── deliveries ──────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def take(self, count_max: int, add: Callable[[HeldEvent], bool]) -> None:
+        """Pass the available events to `add`, unless earlier polls wait for them. Raises what has ended the member."""
+        self.used_s = self.polled_s = time.monotonic()
+        for partition in list(self._partitions.values()):
+            partition.ask_for_admission()
+        if not self._turn.locked():
+            self._take(count_max, add)
+
+    async def wait(
+        self, count_max: int, add: Callable[[HeldEvent], bool], is_done: Callable[[], bool], wait_s: float
+    ) -> None:
+        """Pass events to `add` as they come, until it `is_done` or the time is over."""
+        deliveries, changed = self.control.deliveries, self.control.changed
+        self.poll_count += 1
+        try:
+            # Events that have waited long are read again before their delivery, which even a short poll must await.
+            wait_s = max(wait_s, self._starting_until_s - time.monotonic())
+            for is_last in (False, True):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s), self._turn:
+                        while True:
+                            changed.clear()
+                            self._take(count_max, add)
+                            if is_done():
+                                return
+                            await changed.wait()
+                with deliveries.lock:
+                    wait_s = deliveries.reread_wait_us() / 1e6
+                if is_last or not wait_s:
+                    return
+        finally:
+            self.poll_count -= 1
+            self.used_s = self.polled_s = time.monotonic()
+
+    def _take(self, count_max: int, add: Callable[[HeldEvent], bool]) -> None:
+        def hand_on(held: HeldEvent) -> bool:
+            has_room, window = add(held), held.claim.window
+            # The worker has the content now. Kept here too, a few large events would hold up all other streams.
+            if window.is_at_byte_limit:
+                window.drop_copy(held)
+            return has_room
+
+        if self.has_ended:
+            raise self.control.deliveries.error or Unavailable("the gateway has left the group; poll again")
+        if self.control.take_batch(count_max, hand_on):
+            self._starting_until_s = 0.0
+
+    # ── memory ──────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def granted(self, claim: PartitionClaim) -> None:
+        """Open an account for a claim. The member's thread calls it."""
+        self._loop.call_soon_threadsafe(self._open_account, claim)
+
+    def received(self, claim: PartitionClaim, batch: Batch) -> None:
+        """Count a range. The member's thread calls it."""
+        self._loop.call_soon_threadsafe(self._count, claim, batch)
+
+    def _open_account(self, claim: PartitionClaim) -> None:
+        if not self.has_ended:
+            self._partitions[claim] = partition = _Partition(self, claim, self._subscribers)
+            partition.ask_for_admission()
+
+    def _count(self, claim: PartitionClaim, batch: Batch) -> None:
+        if partition := self._partitions.get(claim):
+            partition.update()
+            self._subscribers.memory.received(partition.account, batch, time.monotonic())
+
+    def update_accounts(self) -> None:
+        """Count what the partitions hold now, and close the accounts of those that are gone."""
+        for claim, partition in list(self._partitions.items()):
+            if claim.lost or self.has_ended:
+                self._subscribers.memory.remove(self._partitions.pop(claim).account)
+                continue
+            partition.update()
+            if self.poll_count:
+                partition.ask_for_admission()
+
+
+class _Partition:
+    """A claim as a `Holder` of memory."""
+
+    def __init__(self, membership: Membership, claim: PartitionClaim, subscribers: Subscribers) -> None:
+        self.account = Account(self, (claim.partition,))
+        self._membership = membership
+        self._claim = claim
+        self._subscribers = subscribers
+        self._memory = subscribers.memory
+        self._counted = (0, claim.scanned)  # The size of its message, and the position that the account knows.
+        self._suspended_s = 0.0
+        self._has_only_leases = False  # It was last counted while suspended, so only its end can free more.
+
+    def ask_for_admission(self) -> None:
+        if self.account.buffered is None and self.account not in self._memory.waiting:
+            self._subscribers.enqueue(self.account)
+
+    def update(self) -> None:
+        account, claim, now_s = self.account, self._claim, time.monotonic()
+        size = len(claim.window.open) * OPEN_EVENT_BYTES
+        if account.buffered is not None:
+            size += claim.window.size_bytes + claim.reread_bytes
+            stalled_s = math.inf if self._membership.poll_count else self._membership.polled_s
+        else:
+            size, stalled_s = size if size >= COUNTED_BYTES_MIN else 0, self._suspended_s
+            if self._suspended_s and (claim.window.size_bytes or claim.reread_bytes):  # A read has arrived since.
+                self._membership.control.set_suspended(claim, True)
+        self._has_only_leases = account.buffered is None
+        if (size, claim.scanned) != self._counted:
+            self._counted = size, claim.scanned
+            self._memory.message_taken(account)
+            turn_ends_s = account.turn_ends_s
+            self._memory.message_made(account, size, {claim.partition: claim.scanned}, now_s)
+            if not claim.delivered:  # Its turn begins with its first delivery.
+                account.turn_ends_s = turn_ends_s
+            if not size:
+                self._memory.message_taken(account)
+        account.written_s = stalled_s
+
+    def admit(self) -> None:
+        self._has_only_leases = False
+        self._membership.control.set_suspended(self._claim, False)
+
+    def suspend(self, *, is_too_large: bool = False) -> None:
+        self._membership.control.set_suspended(self._claim, True)
+        self._memory.message_taken(self.account)
+        self._counted, self._suspended_s = (0, self._claim.scanned), time.monotonic()
+        if is_too_large:
+            self._end("the next append of this group does not fit")
+
+    def drop(self) -> None:
+        if self._has_only_leases:
+            self._end("the events that its groups have in progress do not fit")
+
+    def _end(self, cause: str) -> None:
+        limit = f"the gateway's {self._subscribers.limits.subscribers_bytes // MB} MB"
+        self._membership.control.deliveries.end(Overloaded(f"{cause} into {limit}; raise its --subscriber-memory"))

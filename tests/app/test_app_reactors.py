@@ -154,6 +154,28 @@ def test_the_last_attempt_parks_with_its_reason(store, running, react, reason):
     assert store.version("target") == 0
 
 
+def test_a_failing_event_outlives_a_restart_though_later_ones_are_done(store, running):
+    for n in range(8):
+        append(store, f"source-{n}", n)
+    with running(lambda value, event: copy(value, event) if value.n else refuse()):
+        until(lambda: len(target(store)) == 7)
+
+    with running():
+        settle(store)
+
+    assert sorted(target(store)) == list(range(8))
+
+
+def test_it_may_write_to_its_own_source_and_ignores_its_receipts(store, running):
+    append(store, "source", 2)
+
+    with running(lambda value, event: {event.stream: add(value.n - 1) if value.n else add()}):
+        until(lambda: store.version("source") == 4)
+        settle(store)
+
+    assert [event.type for event in store.read("source")] == ["Added"] * 3 + ["$timers"]
+
+
 def test_an_erased_cause_is_parked_until_the_codec_takes_it(store, running, caplog):
     append(store, "source", 1, 2)
     store.erase("source", [1])

@@ -24,6 +24,7 @@ with suppress(ImportError):
 
 TIMEOUT_S = 60
 IDLE_TIMERS = 5
+IDLE_REACTIONS = 50
 Figures = dict[str, float]
 
 
@@ -47,6 +48,11 @@ def decide(*_: object) -> list[Added]:
     return [Added(1)]
 
 
+def features() -> Figures:
+    """Say whether this installation has `rewind.app`."""
+    return {"app": "rewind.app" in sys.modules}
+
+
 def plain_command(store: rewind.Store, stream: str) -> None:
     """Read, decide and append, until there is no conflict."""
     while True:
@@ -62,7 +68,7 @@ def plain_command(store: rewind.Store, stream: str) -> None:
 
 def command_of(store: rewind.Store, stream: str, way: str) -> Callable[[], object]:
     """Return a function that executes one command."""
-    if way in ("plain", "baseline"):
+    if way == "plain":
         return partial(plain_command, store, stream)
     made = app.Commands(store, app.Codec(Added), int, evolve, cache_bytes=0 if way == "no cache" else 1 << 20)
     return partial(made.execute, stream, decide, timeout=TIMEOUT_S)
@@ -146,6 +152,36 @@ async def longest_stall_s(servers: str, path: str) -> float:
             longest_s = max(longest_s, time.perf_counter() - began_s)
         await firing
     return longest_s
+
+
+def reactor(servers: str, events: int) -> Figures:
+    """Work off a backlog with a target for each event, and one with a single target. Then react to single events."""
+    with (
+        rewind.connect(servers, timeout=TIMEOUT_S) as store,
+        store.subscribe(after=rewind.NOW, prefix="target-") as effects,
+    ):
+        codec, figures = app.Codec(Added), {}
+
+        def react(value: object, _: rewind.Event) -> dict[str, Callable[[int], list[Added]]]:
+            return {f"target-{value.n}": decide} if isinstance(value, Added) else {}
+
+        worker = app.Reactor(app.Commands(store, codec, int, evolve), "r", codec, react, after=None, prefix="source-")
+        for name, targets in (("a target for each", events), ("one target", 1)):
+            for future in [store.submit(f"source-{n}", codec.encode(Added(n % targets))) for n in range(events)]:
+                future.result()
+            began_s = time.perf_counter()
+            with worker:
+                for _ in range(events):
+                    next(effects)
+                figures[f"reactions a second, {name}"] = events / (time.perf_counter() - began_s)
+        delays_s = []
+        with worker:
+            for n in range(1, IDLE_REACTIONS + 1):
+                began_s = time.perf_counter()
+                store.append(f"source-{n}", codec.encode(Added(n)))
+                next(effects)
+                delays_s.append(time.perf_counter() - began_s)
+    return figures | {"from append to visible effect, median ms": 1000 * median(delays_s)}
 
 
 if __name__ == "__main__":

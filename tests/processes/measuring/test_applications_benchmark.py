@@ -16,6 +16,7 @@ PROGRAM = Path(__file__).parents[3] / "deploy/benchmarks/applications.py"
     [
         (["commands", "--rounds=1", "--commands=8", "--case=4 rival caches"], 4),
         (["timers", "--pending=50", "--due=10"], 6),
+        (["reactor", "--events=10"], 3),
     ],
 )
 def test_it_prints_its_figures(words, lines):

@@ -120,7 +120,7 @@ class MemoryCluster:
             while not self._closed:
                 ready = transport.poll(min(POLL_US, node.deadline_us - monotonic_us()))
                 with self._turn_lock:
-                    transport.flush_send_queues(node.client_protocol.disconnected)
+                    node.set_congested(transport.flush_send_queues(node.client_protocol.disconnected))
                     turn(node, transport, ready, node.state.store, monotonic_us(), wall_us(), monotonic_us)
         finally:
             transport.close()
@@ -186,10 +186,10 @@ class _FailingTransport(Transport):
             deliver(route, frames)
         super().receive(ready, on_peer, deliver)
 
-    def flush_send_queues(self, on_gone: Callable[[bytes], None]) -> None:
-        super().flush_send_queues(on_gone)
+    def flush_send_queues(self, on_gone: Callable[[bytes], None]) -> set[bytes]:
         held, self._answers = self._answers, []
         self.send_clients(held, on_gone)
+        return super().flush_send_queues(on_gone)
 
     def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
         for route, frames in messages:

@@ -183,6 +183,7 @@ class PartitionFeed:
         self._lease = NO_LEASE
         self._deletions: int | None = None  # the replica's `EventsAre.deletions` during that lease
         self._keeps_head = False
+        self._is_paused = False  # the replica has newer events, and sends them when the connection has room
         self._window = window
         self._buffered_bytes = 0
         self._unreported_bytes = 0  # consumed, but not yet reported to the node
@@ -210,9 +211,10 @@ class PartitionFeed:
     def is_starved(self) -> bool:
         """Whether everything received was consumed, so that the replica has credit and must send any new events.
 
-        With unconsumed bytes that is not certain, because the node's window may be smaller than this one.
+        With unconsumed bytes that is not certain, because the node's window may be smaller than this one. Nor is it
+        while the events of other feeds fill the connection.
         """
-        return self.connection is not None and not self._buffered_bytes
+        return self.connection is not None and not self._buffered_bytes and not self._is_paused
 
     # ── to the replica ──────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -298,6 +300,7 @@ class PartitionFeed:
         self.was_served = True
         self.refused_us.clear()
         self._renew_lease(message, now_us)
+        self._is_paused = message.congested and message.position > message.through
         self.is_live = message.position - message.through <= LIVE_LAG_EVENTS
         # A node before 0.4.0 does not say when it lacks credit.
         self.needs_credit = message.position > message.through or message.current_us is None

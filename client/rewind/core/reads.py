@@ -3,9 +3,9 @@
 These classes do no I/O. A shell's reader gets requests from them, executes them, and passes the results back. Each
 result is a *chunk*: one page of events or names.
 
-A stream's chunks hold whole appends, so they can extend beyond the requested range. Events are trimmed to `after`,
-`limit` and `reverse` here, and checked for gaps. If any replica can answer, the first answer sets the position that
-later replicas must have reached, so a read returns everything that existed when it began.
+A stream's chunks hold whole appends, unless those are large, so they can extend beyond the requested range. Events are
+trimmed to `after`, `limit` and `reverse` here, and checked for gaps. If any replica can answer, the first answer sets
+the position that later replicas must have reached, so a read returns everything that existed when it began.
 
 A context's partitions are read round-robin, a chunk at a time, with a few chunks prefetched. So a reader's memory
 depends neither on the amount of data nor on the number of partitions. The first chunk of a partition reports its newest
@@ -198,6 +198,7 @@ class StreamRead:
 RANGE_EVENTS_MAX = 4096  # the most that a node sends at once; about 1 MiB of typical events
 RANGE_BYTES_TARGET = 1024 * 1024
 CHUNKS_AHEAD = 4  # this puts 4 MiB in flight, enough to keep all nodes of a typical cluster busy
+PREFETCHED_ROW_BYTES_MAX = 1280 * 1024  # A row with one largest event fits. Larger rows are fetched one at a time.
 SHARE_EVENTS_MIN = 16  # a `limit` is not divided into smaller requests than this, which would save nothing
 
 
@@ -239,6 +240,8 @@ class ContextRead:
         self._reverse = reverse
         self._schedule = deque(sorted(positions))  # the partitions to request chunks from, round-robin
         self._in_flight = 0
+        self._withheld: deque[int] = deque()  # these partitions are not scheduled, because their next row is large
+        self._unlimited: int | None = None  # the partition whose request in flight may get a row of any size
         # Shares shrink towards the end of a `limit`. This floor saves the round trips of the smallest ones.
         self._share_min = max(SHARE_EVENTS_MIN, (limit or 0) // (4 * CHUNKS_AHEAD))
         self._shares: dict[int, int] = {}  # with `limit`, the events that each partition's request in flight asks for
@@ -261,12 +264,15 @@ class ContextRead:
 
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
-        if not self._schedule or (self._remaining == 0 and self._seek is None) or self._in_flight == CHUNKS_AHEAD:
+        queue = self._withheld if self._withheld and self._unlimited is None else self._schedule
+        if not queue or (self._remaining == 0 and self._seek is None) or self._in_flight == CHUNKS_AHEAD:
             return None
         self._in_flight += 1
-        partition = self._schedule.popleft()
+        partition = queue.popleft()
         if self._seek is not None:
             return partition, self._seek(self._origin, partition, self._consistencies[partition], self._timeout_us)
+        if self._unlimited is None:
+            self._unlimited = partition
         return partition, read_range(
             self._origin,
             partition,
@@ -277,6 +283,7 @@ class ContextRead:
             count_max=RANGE_EVENTS_MAX if self._remaining is None else self._take_share(partition, self._remaining),
             bytes_max=RANGE_BYTES_TARGET,
             reverse=self._reverse,
+            row_bytes_max=0 if partition == self._unlimited else PREFETCHED_ROW_BYTES_MAX,
         )
 
     def _take_share(self, partition: int, remaining: int) -> int:
@@ -295,6 +302,10 @@ class ContextRead:
         if requested is not None and chunk.after != requested:
             problem = f"a node answered from position {chunk.after} on, not {requested}"
             raise ProtocolError(f"{self._describe(partition)}: {problem}; try again")
+        if chunk.withheld:
+            self._end_request(partition)
+            self._withheld.append(partition)
+            return
         ended = self._has_ended(partition, chunk)
         if not ended and chunk.through == chunk.after:
             raise ProtocolError(f"{self._describe(partition)}: a node sent nothing where there is more; try again")
@@ -303,8 +314,7 @@ class ContextRead:
             # the read has missed them.
             reached = max(min(chunk.after, chunk.through), self._lowest[partition])
             self._check_overtaken({partition: reached}, {partition: chunk.expired})
-        self._in_flight -= 1
-        self._shares.pop(partition, None)
+        self._end_request(partition)
         if partition not in self._newest:
             self._begin(partition, chunk)
         self._through[partition] = chunk.through
@@ -319,9 +329,14 @@ class ContextRead:
 
     def put_back(self, partition: int) -> None:
         """Record that a chunk will not arrive, so that it is requested again before others."""
+        self._end_request(partition)
+        self._schedule.appendleft(partition)
+
+    def _end_request(self, partition: int) -> None:
         self._in_flight -= 1
         self._shares.pop(partition, None)
-        self._schedule.appendleft(partition)
+        if partition == self._unlimited:
+            self._unlimited = None
 
     def _start(self, partition: int, start: SeekResult) -> None:
         """Record a partition's start position. Once all are known, schedule the partitions that have events."""

@@ -96,6 +96,7 @@ class ContextRange:
 
     `last_timestamp`: that of the event at which the range ends, filtered or not; 0 from a node before 0.3.0.
     `expired`: the partition's low watermark, which is the position of its last expired event.
+    `withheld`: if not 0, the range is empty because the next row is too large, and begins at this timestamp.
     """
 
     after: int
@@ -104,6 +105,7 @@ class ContextRange:
     rows: Rows | EventList
     last_timestamp: int = 0
     expired: int = 0
+    withheld: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,10 +352,12 @@ def read_range(
     count_max: int,
     bytes_max: int,
     reverse: bool,
+    row_bytes_max: int = 0,
 ) -> Request:
     """Return a request for a range of the context's events in one partition.
 
     With `reverse`, the range runs backwards from `after`, or from the newest event if `after` is None.
+    With `row_bytes_max`, the node withholds a larger row.
     """
 
     def make(number: int, deadline_us: int) -> ReadAll:
@@ -371,6 +375,7 @@ def read_range(
             consistency.at_least,
             deadline_us,
             event_filter.query,
+            row_bytes_max,
         )
 
     def accept(message: AllIs, frames: Frames) -> ContextRange:
@@ -378,7 +383,11 @@ def read_range(
             raise ProtocolError(f"a range from {message.after} to {message.through} goes the wrong way")
         after, through = message.after, message.through
         rows = accept_rows(partition, frames, after, through, event_filter, reverse=reverse, deleted=message.deleted)
-        return ContextRange(after, through, message.position, rows, message.last_timestamp, message.expired)
+        if message.withheld and (not row_bytes_max or through != after):
+            raise ProtocolError(f"a node withheld events after position {after} without a reason")
+        return ContextRange(
+            after, through, message.position, rows, message.last_timestamp, message.expired, message.withheld
+        )
 
     return Request(
         f"reading the context's events (partition {partition})",

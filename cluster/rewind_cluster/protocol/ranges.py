@@ -71,6 +71,7 @@ class EventsAre:
     or 0 if it knows none. Nodes before 0.4.0 send neither that nor the following fields. `deletions` is a number that
     changes whenever events of the context in this partition are erased, deleted or expire. `crowded` asks the client to
     choose among all replicas, because this leader spends most of its pushes on this partition.
+    `congested`, from 0.5.0 on: events are held back until the client has read what waits on this connection.
     """
 
     subscription: int
@@ -84,6 +85,7 @@ class EventsAre:
     current_us: int | None = None
     deletions: int = 0
     crowded: bool = False
+    congested: bool = False
 
 
 @message(CLIENT_CODEC, 26)
@@ -120,6 +122,9 @@ class ReadAll:
 
     It reads forward from after position `after` (None: from the start), or in reverse from position `after` (None: from
     the newest). The filters are as in `Subscribe`, and `fresh` and `at_least` as in `ReadStream`.
+
+    The first row may exceed `bytes_max`. If it exceeds `row_bytes_max` too, and that is not 0, the node withholds it.
+    Nodes before 0.5.0 send it all the same.
     """
 
     request: int
@@ -135,6 +140,7 @@ class ReadAll:
     at_least: int
     deadline_us: int
     query: QueryRows | None = None
+    row_bytes_max: int = 0
 
 
 @message(CLIENT_CODEC, 37)
@@ -144,6 +150,7 @@ class AllIs:
     `position` is the context's newest in this partition when it was read. If `more`, ask again after `through`.
     `expired` is the low watermark, and `deleted` the number of positions in the range whose events are missing.
     `last_timestamp` is that of the last event examined, whether or not it matches the filter.
+    `withheld` is 0, unless the range is empty because of `row_bytes_max`. Then it is the next position's timestamp.
     """
 
     request: int
@@ -155,6 +162,7 @@ class AllIs:
     last_timestamp: int = 0
     expired: int = 0
     deleted: int = 0
+    withheld: int = 0
 
 
 @message(CLIENT_CODEC, 38)

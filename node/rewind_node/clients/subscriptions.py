@@ -6,6 +6,8 @@ Invariants:
   sent, so a majority has them.
 * Backpressure: the bytes sent and not yet consumed fit the subscription's *window*, unless they are a single larger
   *row* (a batch of events). A slow subscriber costs only that, and blocks no other.
+* Many such rows can be due at once, so a subscription is also *paused* while its connection is congested; see
+  `rewind_node.transport.send_queues`. Those of one connection resume in the order in which they were paused.
 * A turn does bounded work: first for caught-up subscriptions with new events, then for those that are catching up,
   round robin. Both queues keep their order into the next turn.
 * A subscriber gets a heartbeat every second, or the end of its subscription with the reason.
@@ -60,7 +62,9 @@ CROWDED_EVENTS = 200
 CROWDED_INTERVAL_US = 1_000_000
 LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is isolated and another node may serve better
 
-ReplicaStatus = tuple[int, int, bool]  # the fields `current_us`, `deletions` and `crowded` of `EventsAre`
+ReplicaStatus = tuple[
+    int, int, bool, bool
+]  # the fields `current_us`, `deletions`, `crowded` and `congested` of `EventsAre`
 
 
 class Subscription:
@@ -79,6 +83,7 @@ class Subscription:
         "ended",
         "heartbeat_us",
         "is_behind",
+        "is_paused",
         "is_wide",
         "last_timestamp",
         "number",
@@ -100,7 +105,8 @@ class Subscription:
         self.through = self.reported = message.after
         self.last_timestamp = 0  # the timestamp of the event at `through`, until that is reported
         self.deleted = 0  # the number of missing events between `reported` and `through`
-        self.queued = False  # whether it is in a queue to be served
+        self.queued = False  # whether it is in a queue to be served, or paused
+        self.is_paused = False  # whether it has waited for a congested connection since it was last served
         self.ended = False
         self.is_behind = False  # whether the last message showed that this replica has newer events
         self.sent_us: int | None = None  # when the last message was sent, None before the first
@@ -155,6 +161,7 @@ class Subscriptions:
         self._new: list[Subscription] = []  # these wait for their replica to learn the leader's commit index
         self._live: deque[Subscription] = deque()  # these are caught up and have new events
         self._catching_up: deque[Subscription] = deque()
+        self._paused: dict[bytes, dict[Subscription, None]] = {}  # by routing ID
         self._applied: dict[int, int] = {}  # the applied index of each partition at the last check
         self._leaderless_us: dict[int, int] = {}  # since when a partition has had no leader
         # The last read of this turn that has reached the newest event, and its parameters. The live subscribers of a
@@ -228,6 +235,11 @@ class Subscriptions:
         if subscription is not None:
             self._remove(subscription)
 
+    def resume(self, routes: set[bytes]) -> None:
+        """Queue the paused subscriptions of connections that are no longer congested."""
+        for route in sorted(routes):
+            self._catching_up.extend(self._paused.pop(route, ()))
+
     def client_gone(self, route: bytes) -> None:
         """End the subscriptions of a connection whose state has ended."""
         for subscription in list(self._by_client.get(route, {}).values()):
@@ -256,6 +268,7 @@ class Subscriptions:
         self._count -= 1
         own = self._by_client[subscription.client.route]
         del own[subscription.number]
+        self._paused.get(subscription.client.route, {}).pop(subscription, None)
         if not own:
             del self._by_client[subscription.client.route]
         others = self._by_partition[subscription.partition]
@@ -311,9 +324,20 @@ class Subscriptions:
         cost = 0
         while queue and cost < cost_max:
             subscription = queue.popleft()
-            subscription.queued = False
-            if not subscription.ended:
+            if subscription.ended:
+                continue
+            if subscription.client.route in self._state.outbox.congested:
+                self._pause(subscription)
+            else:
+                subscription.queued = subscription.is_paused = False
                 cost += self._serve(subscription)
+
+    def _pause(self, subscription: Subscription) -> None:
+        """Set a subscription aside until `resume`. Heartbeats keep its client from leaving meanwhile."""
+        self._paused.setdefault(subscription.client.route, {})[subscription] = None
+        subscription.is_paused = True
+        if subscription.sent_us is None:
+            self._send_heartbeat(subscription)
 
     def _serve(self, subscription: Subscription) -> int:
         """Read and send one message of events, and return the cost of reading it."""
@@ -404,10 +428,10 @@ class Subscriptions:
 
     def _status(self, subscription: Subscription, replica: DataPartition | None) -> ReplicaStatus:
         if replica is None:
-            return 0, 0, False
+            return 0, 0, False, False
         is_crowded = self._crowded == subscription.partition and replica.leading
         deletions = replica.index.deletions.revision(subscription.context)
-        return replica.current_us(self._state.now_us), deletions, is_crowded
+        return replica.current_us(self._state.now_us), deletions, is_crowded, subscription.is_paused
 
     def _replica(self, subscription: Subscription) -> DataPartition | None:
         replica = self._state.replicas.get(subscription.partition)

@@ -118,6 +118,7 @@ class Outbox:
         # turn when it reaches a limit.
         self.bytes = 0
         self.check_costs: dict[Client, int] = {}  # Likewise, this counts the work on each client's append conditions.
+        self.congested: set[bytes] = set()  # No events are read for these routes, because too much waits for them.
 
     def send(self, client: Client, message: object, *frames: Frame) -> None:
         """Queue one message."""

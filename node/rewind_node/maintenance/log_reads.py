@@ -22,7 +22,7 @@ class _Read(NamedTuple):
 
 
 class LogReads:
-    """The `ReadLog` requests that wait at one node, for the throttle or for their first entry to be committed."""
+    """The `ReadLog` requests that wait at one node: for the throttle, a commit, or a congested client."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -61,6 +61,8 @@ class LogReads:
             self._fail(read, code, "no intact replica of the partition is here")
         elif replica.raft.commit < message.first:
             self._fail(read, Code.NOT_READY, f"this replica does not know yet that entry {message.first} is committed")
+        elif read.client.route in state.outbox.congested:
+            self._fail(read, Code.NOT_READY, "the client has not read the earlier replies yet")
         elif replica.damage is not None or not replica.guard(self._send, read, replica):
             state.touch(replica)
             self._fail(read, Code.DAMAGED, f"this replica is under repair: {replica.damage}")
@@ -69,10 +71,12 @@ class LogReads:
     def _can_answer(self, read: _Read) -> bool:
         """Return whether the first entry is committed here, or waiting for that is pointless.
 
-        A request's deadline ends only its wait for a lagging replica. A request that the throttle has delayed is still
-        served after its deadline, because under a tight throttle every retry would be late too.
+        A request's deadline ends only its wait for a lagging replica or a congested client. A request that the throttle
+        has delayed is still served after its deadline, because under a tight throttle every retry would be late too.
         """
         state, message = self._state, read.message
+        if read.client.route in state.outbox.congested:
+            return state.now_us > message.deadline_us
         replica = state.replicas.get(message.partition)
         return replica is None or replica.raft.commit >= message.first or state.now_us > message.deadline_us
 

@@ -19,6 +19,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import (
     AppendBatch,
     Code,
@@ -53,6 +54,7 @@ from rewind_node.partition.contexts import DELETED, group_deletions
 from rewind_node.partition.expiry import due_position
 from rewind_node.partition.group_pruning import GroupPruner
 from rewind_node.partition.group_requests import GroupRequestHandler
+from rewind_node.partition.large_parts import trim_chunk
 from rewind_node.partition.parked_reasons import ParkedReasons
 from rewind_node.partition.pending_deletions import Gone, pack_gone
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
@@ -70,6 +72,12 @@ RANGE_COST_FACTOR = 4  # a range verifies and unpacks whole entries, which takes
 # An index checkpoint begins this often, or sooner under heavy load. That bounds the entries to reapply after a restart.
 CHECKPOINT_INTERVAL_US = 10_000_000
 SNAPSHOT_INTERVAL_US = 10_000_000  # The pause after a snapshot is this long, plus this long for each MiB of its size.
+PAGED_READS = (
+    ReadStream,
+    ReadAll,
+    ListStreams,
+    GetMarks,
+)  # Their replies are large, so they wait for a congested client.
 NAMES_MAX = 1000  # stream names per reply
 # An older client stops listing at a reply without names, so up to this many pages are searched for an undeleted stream.
 EMPTY_PAGES_MAX = 16
@@ -414,6 +422,8 @@ class DataPartition(Replica):
                 self._serve(client, message)
 
         def ready() -> bool:
+            if client.route in self._outbox.congested and isinstance(message, PAGED_READS):
+                return False
             return fresh or at_least <= self.index.position(message.context) or not self.is_complete
 
         if not fresh:
@@ -488,6 +498,7 @@ class DataPartition(Replica):
                     client, message.request, Code.INVALID, upgrade_for_deletions(f"stream {message.stream!r}")
                 )
                 return
+        chunk = trim_chunk(chunk, message.after, reverse=message.reverse)
         answer = StreamIs(
             message.request,
             chunk.version,
@@ -510,6 +521,7 @@ class DataPartition(Replica):
             max(1, min(message.count_max, CHUNK_EVENTS_MAX)),
             max(1, min(message.bytes_max, CHUNK_BYTES_MAX)),
             RANGE_COST_MAX,
+            first_bytes_max=message.row_bytes_max or MESSAGE_BYTES_MAX,
             skips_missing=client.knows_deletions,
         )
         selection = Selection.check(message.types, message.prefix, message.query)
@@ -519,6 +531,10 @@ class DataPartition(Replica):
             self._outbox.fail(client, message.request, Code.INVALID, text)
             return
         more = found.through > 0 if message.reverse else found.through < position
+        withheld = 0
+        if found.stuck and found.through == start:
+            following = min(start, position) if message.reverse else start + 1
+            withheld = self._ranges.timestamp_at(self.index, message.context, following)
         answer = AllIs(
             message.request,
             start,
@@ -529,6 +545,7 @@ class DataPartition(Replica):
             found.last_timestamp,
             found.expired,
             found.deleted,
+            withheld,
         )
         self._outbox.send(client, answer, pack_rows(found.rows))
         self._outbox.charge(RANGE_COST_FACTOR * found.cost)

@@ -210,7 +210,7 @@ class RangeReader:
                 break
             growth = min(2 * growth, STEP_GROWTH_MAX)
         if found.through != found.after:  # Ordered readers need this timestamp, also after a skip.
-            found.last_timestamp = self._timestamp_at(index, context, found.through + read.reverse)
+            found.last_timestamp = self.timestamp_at(index, context, found.through + read.reverse)
 
     def _add_proposed(self, read: RangeRead, rows: list[StreamRow]) -> bool:
         """Add the matching events of the tag index's rows, and return whether the range may go on."""
@@ -240,7 +240,8 @@ class RangeReader:
                 return False
         return True
 
-    def _timestamp_at(self, index: EventIndex, context: int, position: int) -> int:
+    def timestamp_at(self, index: EventIndex, context: int, position: int) -> int:
+        """Return the timestamp of a position, from the header of its entry."""
         row = _row_of(index, context, position)
         first_position, timestamp = self._store.entry_position_and_timestamp(index.partition, row.index)
         return timestamp + position - first_position if first_position else timestamp  # A gap has no positions.

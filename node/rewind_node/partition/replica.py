@@ -437,6 +437,11 @@ class Replica(ABC):
         """Whether reads wait here."""
         return bool(self._reads)
 
+    @property
+    def read_deadline_us(self) -> int:
+        """The deadline of the read that has waited longest. There must be one."""
+        return self._reads[0].deadline_us
+
     def _confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
         """Give the reads that waited for these read-index rounds the index to wait for."""
         for number, index in rounds:

@@ -14,7 +14,8 @@ import zmq
 from restartable_router import TIMEOUT_MS, RestartableRouter
 
 from rewind_node.connections.frames import BULK_SUFFIX
-from rewind_node.transport.transport import SEND_QUEUE_BYTES, Transport
+from rewind_node.transport.send_queues import HEADERS_BYTES_MAX
+from rewind_node.transport.transport import Transport
 
 WAIT_MAX_S = 20.0
 
@@ -158,6 +159,12 @@ class SlowClient:
     def send(self, number: int, size: int) -> None:
         self.transport.send_clients([(self.route, [b"%d" % number, bytes(size)])], self.gone.append)
 
+    def hang_up(self) -> None:
+        self._socket.close(0)
+
+    def congested(self) -> set[bytes]:
+        return self.transport.flush_send_queues(self.gone.append)
+
     def read(self, count: int) -> list[int]:
         """Return the numbers of so many messages, which are sent again meanwhile if they have to be."""
         numbers: list[int] = []
@@ -190,12 +197,35 @@ def test_what_a_slow_client_has_no_room_for_waits_and_comes_in_order(slow_client
     assert slow_client.gone == []
 
 
-def test_a_client_that_reads_nothing_is_given_up_when_too_much_waits(slow_client: SlowClient) -> None:
+def test_large_messages_congest_a_client_until_it_has_read_them(slow_client: SlowClient) -> None:
+    for number in range(8):  # ZeroMQ's own limit of 16 messages is not reached.
+        slow_client.send(number, 7_000_000)
+
+    assert slow_client.congested() == {slow_client.route}
+    assert slow_client.read(8) == list(range(8))
+    while slow_client.congested():
+        slow_client.transport.poll(10_000)
+    assert not slow_client.transport.send_queues
+    assert slow_client.gone == []
+
+
+def test_the_queue_of_a_congested_client_ends_with_its_connection(slow_client: SlowClient) -> None:
+    for number in range(8):
+        slow_client.send(number, 7_000_000)
+
+    slow_client.hang_up()
+
+    while slow_client.transport.send_queues:
+        slow_client.transport.poll(10_000)
+        slow_client.congested()
+
+
+def test_a_client_that_reads_nothing_is_given_up_when_headers_pile_up(slow_client: SlowClient) -> None:
     sent = 0
     while not slow_client.gone:
-        slow_client.send(sent, 500_000)
+        slow_client.transport.send_clients([(slow_client.route, [bytes(500_000)])], slow_client.gone.append)
         sent += 1
 
     assert slow_client.gone == [slow_client.route]
     assert not slow_client.transport.send_queues
-    assert sent * 500_000 > SEND_QUEUE_BYTES
+    assert sent * 500_000 > HEADERS_BYTES_MAX

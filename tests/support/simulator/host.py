@@ -25,6 +25,7 @@ from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.errors import StorageError
 from rewind_node.storage.layout import NODE, unseal
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
+from rewind_node.transport.transport import SEND_QUEUE_POLL_US
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
 from simulator.machine import Machine
 from simulator.randomness import source
@@ -326,6 +327,8 @@ class Host(Machine):
                 if world.shape.elastic:
                     node.state.free_bytes = space.usable_bytes
                 self._space_us = now_us + SPACE_INTERVAL_US
+            if transport.congestion.until_us:
+                node.set_congested(transport.congestion.routes())
             turn(
                 node, transport, NOTHING_READY, node.state.store, now_us, self.clock.wall_us(begun_us), self._measure_us
             )
@@ -356,6 +359,8 @@ class Host(Machine):
             return
         done_us = self.clock.monotonic_us(self.busy_us)
         wait_us = max(0, node.deadline_us - done_us)
+        if self._transport.congestion.until_us:
+            wait_us = min(wait_us, SEND_QUEUE_POLL_US)
         grains_us = -(-wait_us // POLL_GRAIN_US) * POLL_GRAIN_US
         self.due(self.clock.true_us(done_us + grains_us) if grains_us else self.busy_us)
 

@@ -24,7 +24,7 @@ class Shape:
     begin with, 0 for the current one. `small`: see `simulator.small_runs`; `short`: `simulator.short_runs`.
     `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
     `split`: how many partitions the restore after the first disaster makes of each.
-    `tags`: see `simulator.deletions.tags`.
+    `tags`: see `simulator.deletions.tags`. `large`: see `simulator.faults.large_appends`.
     """
 
     profile: str
@@ -44,6 +44,7 @@ class Shape:
     ntp: bool = False
     split: int = 1
     tags: bool = False
+    large: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from simulator.clients.tenants import draw_tenant_operations
 from simulator.deletions import plans as deletions
 from simulator.deletions.tags import plans as tags
 from simulator.disasters import plans as disasters
-from simulator.faults import during_joint_consensus, elastic, outages
+from simulator.faults import during_joint_consensus, elastic, large_appends, outages
 from simulator.faults.clock_faults import draw_clock_faults
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
@@ -96,6 +96,12 @@ def profile_of(seed: int) -> Profile:
 
 def draw_plan(seed: int) -> Plan:
     """Return a seed's plan."""
+    plan = _draw_kind_of_run(seed)
+    is_large = source(seed, "large appends").random() < large_appends.CHANCE
+    return replace(plan, shape=replace(plan.shape, large=is_large))
+
+
+def _draw_kind_of_run(seed: int) -> Plan:
     if seed >= tags.FIRST_SEED:
         return tags.draw_plan(seed)
     if _has_deletions(seed):

@@ -23,6 +23,7 @@ from simulator.deletions.workload import DeletionWorkload
 from simulator.disasters import plans as disasters
 from simulator.disasters.generations import run_generations
 from simulator.faults.kinds import apply
+from simulator.faults.large_appends import small_size_limits
 from simulator.findings import Finding, of_exception, of_violation
 from simulator.health import Health
 from simulator.invariants import Invariants
@@ -86,6 +87,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
         with (
             timeouts if plan.shape.elastic else nullcontext(),
             counted_paths(world) if plan.shape.tags else nullcontext(),
+            small_size_limits() if plan.shape.large else nullcontext(),
         ):
             findings = _course(world, plan, workload, leaderships, inherited)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rewind_node.connections.frames import OnMessage
 from rewind_node.transport.poller import DRAIN_MESSAGES_MAX
 from simulator.connection import DIALLER, LISTENER, Dial, Frames
+from simulator.faults.large_appends import Congestion
 
 if TYPE_CHECKING:
     from simulator.host import Host
@@ -23,6 +24,7 @@ class SimulatedTransport:
         self._host = host
         self._network = host.world.network
         self.dials: dict[str, Dial] = {}
+        self.congestion = Congestion(host)
         self.steps_us: list[int] = []  # when each message of the turn left
 
     def dial(self, wanted: set[str]) -> None:
@@ -82,7 +84,9 @@ class SimulatedTransport:
     def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
         """Send to clients; call `on_gone` for each that has disconnected."""
         for route, frames in messages:
-            if not self._send(route, frames):
+            if self._send(route, frames):
+                self.congestion.sent(self._host.routes[route], frames)
+            else:
                 on_gone(route)
 
     def _send(self, route: bytes, frames: Frames) -> bool:

@@ -6,6 +6,9 @@ delivers events up to its *watermark*, the timestamp up to which those of all pa
 Chunks are fetched in rounds. A round asks every partition whose buffer runs low, which always includes the one that the
 merge waits for. When it is complete, the watermark rises to the lowest partition's progress, and the next round is
 fetched while the events below it are consumed. So the read holds the chunks of about two rounds.
+
+A *row*, the events that were stored together, can have 8 MiB. Nodes withhold one that exceeds its partition's share of
+the buffer, and report where it begins. It is fetched only when the merge has reached it.
 """
 
 from collections import deque
@@ -16,7 +19,7 @@ from rewind.core.copies.rereader import Rereader
 from rewind.core.expiry import check_overtaken
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
-from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
+from rewind.core.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
 from rewind.core.request_types import ContextRange, ReadConsistency, read_range
 from rewind.core.requests import Request
 from rewind.core.rows import EventList, Filter
@@ -33,8 +36,8 @@ BUFFER_BYTES_MIN = 4 * 1024 * 1024  # A round reads at least as much as an unord
 BUFFER_BYTES_MAX = 16 * 1024 * 1024  # Up to 64 partitions get their full share of a round.
 # Even with very many partitions chunks are this large, because a smaller one costs more than its events.
 CHUNK_BYTES_MIN = 64 * 1024
-# This many requests in flight keep all nodes busy. The limit also bounds the number of oversized chunks.
-REQUESTS_MAX = 16
+ROW_BYTES_MIN = 128 * 1024  # Only a large append makes a larger row, because writers end a run at 64 KiB.
+REQUESTS_MAX = 16  # This many requests in flight keep all nodes busy.
 
 
 @dataclass(slots=True)
@@ -47,6 +50,7 @@ class _Partition:
     bound: int  # All events up to this timestamp have arrived; in reverse, down to it.
     count_max: int  # Its next request asks for at most this many events.
     event_bytes: int = 0  # This is the mean size in its last chunk with events.
+    is_withheld: bool = False  # Its next row is large, and begins right beyond `bound`.
 
 
 class OrderedRead:
@@ -91,6 +95,7 @@ class OrderedRead:
         # These partitions are still to be asked. `CONTROL` stands for the request for the cut, which follows any seeks.
         self._round = deque(positions if seek else [CONTROL])
         self._chunk_bytes = 0
+        self._row_bytes_max = 0
         self._in_flight = 0
 
     @property
@@ -151,6 +156,7 @@ class OrderedRead:
             count_max=min(remaining, self._missing, partition.count_max),
             bytes_max=self._chunk_bytes,
             reverse=self._reverse,
+            row_bytes_max=0 if partition.is_withheld else self._row_bytes_max,
         )
 
     def accept(self, partition: int, chunk: ContextRange | CutResult | SeekResult) -> None:
@@ -194,6 +200,9 @@ class OrderedRead:
 
     def _add(self, number: int, chunk: ContextRange) -> None:
         partition = self._partitions[number]
+        if chunk.withheld and chunk.after == partition.through:
+            partition.bound, partition.is_withheld = chunk.withheld + (1 if self._reverse else -1), True
+            return
         if chunk.after != partition.through or chunk.through == chunk.after or not chunk.last_timestamp:
             raise ProtocolError(
                 f"reading partition {number}: a node sent positions {chunk.after} to {chunk.through} with the last "
@@ -212,7 +221,7 @@ class OrderedRead:
         if partition.through != chunk.through:  # A chunk holds whole appends, so it can reach beyond the read's end.
             events = [event for event in rows.events() if partition.start < event.position <= partition.end]
             rows = EventList(number, events, len(events))
-        partition.bound = chunk.last_timestamp
+        partition.bound, partition.is_withheld = chunk.last_timestamp, False
         partition.count_max = min(2 * partition.count_max, RANGE_EVENTS_MAX)
         self._received += rows.count
         self._merge.add(rows, partition.through)
@@ -225,7 +234,8 @@ class OrderedRead:
             if each.through != (each.start if self._reverse else each.end)
         }
         bounds = [each.bound for each in unfinished.values()]
-        self._merge.set_watermark(max(bounds, default=0) if self._reverse else min(bounds, default=TIMESTAMP_MAX))
+        watermark = max(bounds, default=0) if self._reverse else min(bounds, default=TIMESTAMP_MAX)
+        self._merge.set_watermark(watermark)
         # Events beyond the watermark stay buffered. They do not count towards `limit` yet, but use up the byte budget.
         waiting = {number: self._merge.beyond_watermark(number) for number in self._partitions}
         if self._limit is not None:
@@ -234,11 +244,14 @@ class OrderedRead:
             held = {number: count * self._partitions[number].event_bytes for number, count in waiting.items()}
             budget = min(BUFFER_BYTES_MAX, max(BUFFER_BYTES_MIN, len(self._partitions) * PARTITION_BYTES))
             low_bytes = _chunk_bytes(budget, len(unfinished)) // 2
-            low = [number for number in unfinished if held[number] <= low_bytes]
+            due = (number for number, each in unfinished.items() if not each.is_withheld or each.bound == watermark)
+            low = [number for number in due if held[number] <= low_bytes]
             if self._limit is not None:  # A partition needs no more while it has its share of the missing events.
                 low = [number for number in low if waiting[number] <= self._missing // len(unfinished)]
             self._round.extend(low)
             self._chunk_bytes = _chunk_bytes(budget - sum(held.values()), len(self._round))
+            share = min(PREFETCHED_ROW_BYTES_MAX, max(ROW_BYTES_MIN, BUFFER_BYTES_MAX // len(unfinished)))
+            self._row_bytes_max = share if len(unfinished) > 1 else 0
 
     def rest(self) -> Iterator[Event]:
         """Yield the events that `pop` would return until the next chunk is needed."""

@@ -308,7 +308,8 @@ class Caller:
         def answered(_: Call) -> None:
             self.check_error(f"a read of partition {partition}", calls.origin.context, request.error)
             if request.result is not None:
-                observe(*_EXPECTATIONS[what](request.result, stream))
+                is_piece = what == "stream" and self.world.shape.large and request.result.more
+                observe(*(_of_piece if is_piece else _EXPECTATIONS[what])(request.result, stream))
 
         if host is None:
             self.start(request, answered)
@@ -348,6 +349,17 @@ def _of_stream(chunk: Any, stream: str) -> Expectation:
     events, first = visible(chunk.events), chunk.events[0].version if chunk.events else 1
     is_whole = (chunk.first_version, chunk.more) == (first, False)
     return f"{stream} has {chunk}", lambda view: is_whole and view.stream(stream) == events
+
+
+def _of_piece(chunk: Any, stream: str) -> Expectation:
+    """Expect the beginning of a longer stream, as a node sends it where an append is large."""
+    events = visible(chunk.events)
+
+    def fits(view: View) -> bool:
+        all_but_last = view.stream(stream)[:-1]
+        return bool(events) and chunk.first_version == chunk.events[0].version and all_but_last[: len(events)] == events
+
+    return f"{stream} begins with {chunk}", fits
 
 
 def _of_range(found: Any, _stream: str) -> Expectation:

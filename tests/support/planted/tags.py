@@ -122,7 +122,7 @@ PLANTS = (
         "a range has the timestamp of the last event that was read, and not of its end",
         ("ordered readers wait, or merge wrongly", 11),
         RangeReader._read_by_index,
-        "- found.last_timestamp = self._timestamp_at(index, context, found.through + read.reverse)\n+ pass",
+        "- found.last_timestamp = self.timestamp_at(index, context, found.through + read.reverse)\n+ pass",
     ),
     _plant(
         "partial entry without the flag",

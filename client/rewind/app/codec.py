@@ -3,18 +3,19 @@
 import re
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import date
-from enum import Enum
 from itertools import product
-from types import UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
 from uuid import UUID
 
 import msgspec
 
-from rewind.app.fields import changed_field, field_names
+from rewind.app.comparison import lost_field
+from rewind.app.decoders import ClassDecoder, FunctionDecoder
+from rewind.app.fields import field_names, union_members
+from rewind.app.serialization import serialize
+from rewind.app.tagging import Tagger
 from rewind.app.timer_events import TIMERS_TYPE
-from rewind.arguments import check_type
+from rewind.arguments import check_flag, check_type
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event, NewEvent, is_imported_tombstone
 from rewind.queries import Match
@@ -37,14 +38,27 @@ class UndecodableEvent(RewindError):  # noqa: N818 - public names have no "Error
 
     def __str__(self) -> str:
         event = f"event {self.version}" if self.version else "a new event"
-        return f"{event} of stream {self.stream!r}, of type {self.type!r}, {self.args[3]}"
+        stream = f" of stream {self.stream!r}" if self.stream else ""
+        return f"{event}{stream}, of type {self.type!r}, {self.args[3]}"
+
+
+class _UnreadableEvent(UndecodableEvent, InvalidArgument):
+    """A new event that could not be read back. Nothing was written."""
 
 
 @dataclass(frozen=True)
 class Erased:
-    """An event whose content was erased. `type` is its stored name."""
+    """An event whose content was erased. `type` is its stored name.
+
+    `current_type` is the name of the class that it would be read as, or `type` if that is unknown. Match on that,
+    because it also holds for the events with an older stored name.
+    """
 
     type: str
+    current_type: str = field(default="", repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "current_type", self.current_type or self.type)
 
 
 @dataclass(frozen=True)
@@ -65,6 +79,7 @@ class Codec(Generic[E]):
     `names`: the stored name of a class, if it is not the class's own. `old`: how to read a name that is no longer
     written: as a class, with a function of the parsed JSON, or not at all (None). `tags`: fields and their labels. Such
     a field gives its event the tag `label:value`, one for each item of a collection, and none for None.
+    `omit_unset`: do not store those fields of a pydantic model that were never set, so that they are unset when read.
 
     Raises `InvalidArgument` for a class that cannot be stored, a name that is used twice, and an unknown field.
     """
@@ -81,8 +96,9 @@ class Codec(Generic[E]):
         names: Mapping[type, str] | None = None,
         old: Mapping[str, Callable[[Any], E] | type | None] | None = None,
         tags: Mapping[str, str] | None = None,
+        omit_unset: bool = False,
     ) -> None:
-        classes, names, old, tags = _members(union), names or {}, old or {}, tags or {}
+        classes, names, old, tags = union_members(union), names or {}, old or {}, tags or {}
         self._fields = {cls: _field_names(cls) for cls in classes if cls not in (Erased, Tombstone)}
         self._names: dict[type, str] = {cls: names.get(cls, cls.__name__) for cls in self._fields}
         self.accepts_erased = Erased in classes
@@ -94,40 +110,66 @@ class Codec(Generic[E]):
             self._name_of(cls)
         if unknown := set(tags).difference(*self._fields.values()):
             raise InvalidArgument(f"`tags` names fields that no class of the union has: {sorted(unknown)}")
-        self._labels = {cls: {name: tags[name] for name in own if name in tags} for cls, own in self._fields.items()}
+        self._tagger = Tagger(
+            {self._names[cls]: {name: tags[name] for name in own if name in tags} for cls, own in self._fields.items()}
+        )
+        self._omit_unset = check_flag("omit_unset", omit_unset)
         self._skipped = {TIMERS_TYPE, *(name for name, how in old.items() if how is None)}
         self._old = {name: how for name, how in old.items() if how is not None}
-        self._decoders = {name: _decoder(cls) for cls, name in self._names.items()}
-        self._decoders |= {name: _decoder(how) for name, how in self._old.items()}
+        self._readers = {name: cls for cls, name in self._names.items()} | self._old
+        self._decoders = {
+            name: ClassDecoder(how) if isinstance(how, type) else FunctionDecoder(how)
+            for name, how in self._readers.items()
+        }
 
     def encode(self, value: E, *, id: UUID | None = None, metadata: Metadata = None) -> NewEvent:
-        """Return the event for an object. Raises `InvalidArgument` for a foreign class, or if JSON changes it."""
+        """Return the event for an object.
+
+        Raises `InvalidArgument` for a foreign class, and unless the event is read back with its values and classes.
+        """
+        return self._encode(value, id, metadata)[0]
+
+    def _encode(
+        self, value: E, event_id: UUID | None, metadata: Metadata, stream: str = "", version: int = 0
+    ) -> tuple[NewEvent, E]:
+        """Return the event for an object, and the copy that a reader gets. `stream` and `version` are for errors."""
         name = self._name_of(type(value))
         try:
-            if dump := getattr(value, "model_dump_json", None):
-                data = dump(by_alias=True, round_trip=True).encode()
-            else:
-                data = _encode(value)
-        except (TypeError, ValueError) as error:
+            data = serialize(value, omit_unset=self._omit_unset)
+        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
             raise InvalidArgument(f"a field of {type(value).__name__} cannot be stored as JSON") from error
-        self._check_unchanged(name, value, data)
-        tags = [tag for each, label in self._labels[type(value)].items() for tag in _tags(label, getattr(value, each))]
-        return NewEvent(name, data, id, metadata, tags=tuple(dict.fromkeys(tags)))
+        try:
+            copy, problem = self._decoders[name].decode(data), None
+        except Exception as error:  # noqa: BLE001 - validators may raise anything
+            copy, problem = None, self._summary(error)
+        if problem is not None or type(copy) is not type(value):
+            advice = "give each field a value of its declared type" + self._omit_unset * ", and set discriminators"
+            raise _UnreadableEvent(
+                stream, version, name, f"cannot be read back ({problem or 'another class'}): {advice}"
+            )
+        if lost := lost_field(value, copy):
+            raise InvalidArgument(
+                f"field {lost} of {type(value).__name__} would be read back with another value or class: JSON keeps no "
+                "infinity, NaN, secret, subclass of the declared class, or field with an alias for one direction only, "
+                "and the classes of a union need a field that tells them apart"
+            )
+        return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value)), copy
 
     def decode(self, event: Event) -> E | Erased | Tombstone | None:
         """Return the object in an event, or None for a skipped type and for `$timers`. Raises `UndecodableEvent`."""
         name = event.type
-        if (decode := self._decoders.get(name)) is None:
+        if (decoder := self._decoders.get(name)) is None:
             if name in self._skipped:
                 return None
             if event.is_tombstone:
                 return _tombstone(event)
             reason = "is unknown: add its class to the codec, or list the type in `old`"
         elif not event.data and event.erased:
-            return Erased(name)
+            classes = self._results_of(self._readers[name])
+            return Erased(name, classes[0].__name__ if len(classes) == 1 else name)
         else:
             try:
-                value: E = decode(event.data)
+                value: E = decoder.decode(event.data)
             except Exception as error:  # noqa: BLE001 - validators and the functions in `old` may raise anything
                 reason = f"does not fit its class ({self._summary(error)}): a changed class needs a new stored name"
             else:
@@ -137,38 +179,30 @@ class Codec(Generic[E]):
         # This is outside the `except` block, so that the error has no context that quotes the data.
         raise UndecodableEvent(event.stream, event.version, name, reason)
 
-    def _check_unchanged(self, name: str, value: E, data: bytes) -> None:
-        try:
-            if (read := self._decoders[name](data)) == value:
-                return
-        except Exception:  # noqa: BLE001 - `decode` reports it, and commands call that before they append
-            return
-        if changed := changed_field(value, read):
-            raise InvalidArgument(
-                f"field {changed} of {type(value).__name__} would be read back with another value: JSON keeps no "
-                "infinity, NaN, secret, subclass of the declared class, or field with an alias for one direction only"
-            )
-
     def _check_queried(self, query: Sequence[Match]) -> None:
-        """Refuse the types of a query that would miss events, because nodes know only the stored names."""
+        """Refuse the types of a query that would miss events, because nodes know only the stored names.
+
+        Its tags only draw warnings, because other writers may set them.
+        """
         types = {name for match in query for name in match.types}
         if unknown := {name for name in types.difference(self.types) if not name.startswith("$")}:
             raise InvalidArgument(f"the query has types that are no stored names of the codec: {sorted(unknown)}")
         for match, (name, how) in product(query, self._old.items()):
             is_read = any((not each.types or name in each.types) and {*each.tags} <= {*match.tags} for each in query)
-            if not is_read and (current := self._results_of(how).intersection(match.types)):
+            if not is_read and (current := {self._names[cls] for cls in self._results_of(how)} & {*match.types}):
                 raise InvalidArgument(
                     f"the query names {min(current)!r} but not {name!r}, which `old` may turn into it: add that type, "
                     "or annotate the return type of its function if that is another class"
                 )
+        self._tagger.check_query(query)
 
-    def _results_of(self, how: Callable[..., object]) -> set[str]:
-        """Return the stored names of the classes that an entry of `old` may produce."""
+    def _results_of(self, how: Callable[..., object]) -> list[type]:
+        """Return the classes that an entry of `old` may produce."""
         try:
-            classes = [how] if isinstance(how, type) else _members(get_type_hints(how)["return"])
-            return {self._names[cls] for cls in classes}
+            classes = [how] if isinstance(how, type) else union_members(get_type_hints(how)["return"])
         except (KeyError, NameError, TypeError):
-            return set(self._names.values())
+            return list(self._names)
+        return classes if all(cls in self._names for cls in classes) else list(self._names)
 
     def _name_of(self, cls: type) -> str:
         if cls not in self._names:
@@ -182,49 +216,10 @@ class Codec(Generic[E]):
         return ", field ".join([type(error).__name__, *sorted(found)])
 
 
-# Tools that freeze the time return subclasses of `date` and `datetime`, which msgspec passes to this hook.
-def _encode_other(value: object) -> str:
-    if not isinstance(value, date):
-        raise TypeError(f"objects of type {type(value).__name__} are not supported")
-    return value.isoformat()
-
-
-_encode = msgspec.json.Encoder(enc_hook=_encode_other).encode
-
-
-def _tags(label: str, value: object) -> list[str]:
-    items = value if isinstance(value, list | tuple | set | frozenset) else [value]
-    if not all(item is None or isinstance(item, str | int | UUID | Enum | date) for item in items):
-        raise InvalidArgument(f"the field for the tag {label!r} must hold texts, integers, UUIDs, enums or dates")
-    return sorted(f"{label}:{item.value if isinstance(item, Enum) else item}" for item in items if item is not None)
-
-
-def _members(union: Any) -> list[Any]:
-    """Return the classes of a union, which may contain `Annotated` and the aliases of `type` statements."""
-    if hasattr(union, "__value__"):
-        return _members(union.__value__)
-    if get_origin(union) is Annotated:
-        return _members(get_args(union)[0])
-    if get_origin(union) in (Union, UnionType):
-        return [cls for member in get_args(union) for cls in _members(member)]
-    return [union]
-
-
 def _field_names(cls: object) -> list[str]:
     if (names := field_names(cls)) is not None:
         return names
     raise InvalidArgument(f"{cls!r} is no dataclass, msgspec struct or pydantic model: give a union of those, A | B")
-
-
-def _decoder(how: Any) -> Callable[[bytes], Any]:
-    if not callable(how):
-        raise InvalidArgument(f"{how!r} in `old` is not a class, a function or None")
-    if not isinstance(how, type):
-        return lambda data: how(msgspec.json.decode(data))
-    try:
-        return getattr(how, "model_validate_json", None) or msgspec.json.Decoder(how).decode
-    except (TypeError, NameError) as error:
-        raise InvalidArgument(f"{how.__name__} cannot be read from JSON: {error}") from None
 
 
 def _tombstone(event: Event) -> Tombstone:

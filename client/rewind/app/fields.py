@@ -1,22 +1,39 @@
-"""The fields of dataclasses, msgspec structs and pydantic models, and which of them a trip through JSON changes.
+"""The fields of *records*: dataclasses, msgspec structs, pydantic models, and the attrs classes within them.
 
-Encoders change values without an error: infinity becomes null, a secret becomes asterisks, a subclass loses its own
-fields, and a field with a one-way alias gets its default. A tuple that comes back as a list has lost nothing.
+pydantic and attrs are optional, so their classes are recognised by their attributes.
 """
 
-from collections.abc import Collection, Mapping
-from dataclasses import fields, is_dataclass
-from datetime import date, time, timedelta
-from enum import Enum
-from numbers import Number
-from typing import Any
-from uuid import UUID
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-_SCALARS = (str, bytes, Number, UUID, Enum, date, time, timedelta)
+import msgspec
+
+CLASSES_MAX = 4096  # More than an application declares. The limit is for programs that generate classes.
+
+
+class Field(NamedTuple):
+    """A field that is stored, under `key`. `factory` makes its default.
+
+    `rivals`: the records that share a union with a plain type in its annotation, as in `Payment | dict`.
+    """
+
+    name: str
+    key: str
+    factory: Callable[..., object] | None
+    rivals: tuple[type, ...]
+
+
+def is_model(cls: type) -> bool:
+    """Return whether a class is a pydantic model."""
+    return hasattr(cls, "model_validate_json")
 
 
 def field_names(cls: object) -> list[str] | None:
-    """Return the names of a class's fields, or None if it is no dataclass, struct or model."""
+    """Return the names of all fields of a class, or None if it is no dataclass, struct or model."""
     if isinstance(cls, type):
         if is_dataclass(cls):
             return [each.name for each in fields(cls)]
@@ -26,31 +43,55 @@ def field_names(cls: object) -> list[str] | None:
     return None
 
 
-def changed_field(written: object, read: object) -> str | None:
-    """Return the first field that was read back with another value, unless its model excludes it on purpose."""
-    declared = getattr(type(written), "model_fields", {})
-    for name in field_names(type(written)) or ():
-        is_excluded = name in declared and declared[name].exclude
-        if not is_excluded and _is_changed(getattr(written, name, None), getattr(read, name, None)):
-            return name
-    return None
+def _stored_fields(cls: Any) -> tuple[Field, ...] | None:
+    """Return a record's fields, except those that its model excludes. Return None for any other class."""
+    hints = {}
+    if is_model(cls):
+        hints = {name: info.annotation for name, info in cls.model_fields.items()}
+    elif is_dataclass(cls):
+        with suppress(Exception):  # A class in `Any` is stored even if its annotations cannot be evaluated.
+            hints = get_type_hints(cls)
+    if infos := getattr(cls, "model_fields" if is_model(cls) else "__pydantic_fields__", None):
+        found = [
+            (name, info.serialization_alias or name, info.default_factory)
+            for name, info in infos.items()
+            if not info.exclude and not getattr(info, "exclude_if", None)
+        ]
+    elif is_dataclass(cls):
+        found = [(f.name, f.name, None if f.default_factory is MISSING else f.default_factory) for f in fields(cls)]
+    elif issubclass(cls, msgspec.Struct):
+        defaults = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
+        keys = zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
+        found = [(name, key, getattr(defaults.get(name), "factory", None)) for name, key in keys]
+    elif hasattr(cls, "__attrs_attrs__"):
+        found = [(f.name, f.name, getattr(f.default, "factory", None)) for f in cls.__attrs_attrs__]
+    else:
+        return () if is_model(cls) else None
+    return tuple(Field(name, key, factory, tuple(_rivals(hints.get(name), ()))) for name, key, factory in found)
 
 
-def _is_changed(written: Any, read: Any) -> bool:
-    written, read = _revealed(written), _revealed(read)
-    if written is None or read is None:
-        return written is not read
-    if isinstance(written, _SCALARS):
-        # The texts are compared too, because NaN and a time in a zone's repeated hour do not equal their copies.
-        return type(written) is type(read) and written != read and str(written) != str(read)
-    if field_names(type(read)) is not None:
-        return changed_field(written, read) is not None
-    if isinstance(written, Mapping) and isinstance(read, Mapping):
-        return len(written) != len(read) or any(_is_changed(written[key], read[key]) for key in written if key in read)
-    if isinstance(written, list | tuple) and isinstance(read, list | tuple):
-        return len(written) != len(read) or any(map(_is_changed, written, read))
-    return isinstance(written, Collection) and type(written) is type(read) and len(written) != len(read)
+stored_fields: Callable[[type], tuple[Field, ...] | None] = lru_cache(CLASSES_MAX)(_stored_fields)
 
 
-def _revealed(value: Any) -> Any:
-    return value.get_secret_value() if hasattr(value, "get_secret_value") else value
+def union_members(union: Any) -> list[Any]:
+    """Return the members of a union, which may contain `Annotated` and the aliases of `type` statements."""
+    if hasattr(union, "__value__"):
+        return union_members(union.__value__)
+    if get_origin(union) is Annotated:
+        return union_members(get_args(union)[0])
+    if get_origin(union) in (Union, UnionType):
+        return [cls for member in get_args(union) for cls in union_members(member)]
+    return [union]
+
+
+def _rivals(annotation: object, outer: tuple[object, ...]) -> Iterator[type]:
+    if annotation in outer:  # An alias may contain itself.
+        return
+    members = [member for member in union_members(annotation) if member is not NoneType]
+    classes = [get_origin(member) or member for member in members]
+    records = [cls for cls in classes if field_names(cls) is not None]
+    if len(records) < len(members):
+        yield from records
+    for member in members:
+        for argument in get_args(member):
+            yield from _rivals(argument, (*outer, annotation))

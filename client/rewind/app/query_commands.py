@@ -2,6 +2,9 @@
 
 They are never cached, because an erasure changes a query's result without failing its condition. A command with an ID
 tags its events, and adds that tag to its query.
+
+The events that a command has decided on may be deleted before its append. So its condition also matches tombstones.
+They have no tags, so those of other streams fail it too, and the append is then repeated with a later condition.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,12 +20,15 @@ from rewind.app.runtimes import resolve
 from rewind.app.stream_commands import Executor, check_list
 from rewind.app.timer_events import Timer
 from rewind.arguments import check_prefix, check_stream
-from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument
-from rewind.events import Event, NewEvent
+from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, TooLarge
+from rewind.events import TOMBSTONE_TYPES, Event, NewEvent
 from rewind.queries import Condition, Match, Query, matches_of, query_rows
 
 S = TypeVar("S")
 E = TypeVar("E")
+
+STREAMS_MAX = 10_000  # Of a longer history's streams only this many are remembered, and any tombstone counts.
+_TOMBSTONES = Match(types=sorted(TOMBSTONE_TYPES))
 
 
 class QueryCommand(Generic[S, E]):
@@ -49,6 +55,7 @@ class QueryCommand(Generic[S, E]):
         self._model.codec._check_queried(self._query)  # noqa: SLF001
         self._command_id = command_id
         self._own_tags = (f"$command:{key.hex()}",) if (key := key_of(command_id)) else ()
+        self._streams: set[str] = set()  # those of the events that the current attempt has read
 
     async def run(self, decide: Callable[[S], object]) -> Outcome[S, E]:
         """Execute the command, and start over after each conflict."""
@@ -59,6 +66,7 @@ class QueryCommand(Generic[S, E]):
     async def _attempt(self, decide: Callable[[S], object]) -> Outcome[S, E] | None:
         state = self._model.initial()
         own: list[Event] = []
+        self._streams.clear()
 
         def take(event: Event) -> bool:
             nonlocal state
@@ -66,6 +74,8 @@ class QueryCommand(Generic[S, E]):
                 own.append(event)
             elif not self._own_tags or self._matches(event):
                 state = self._model.step(state, event)
+                if len(self._streams) < STREAMS_MAX:
+                    self._streams.add(event.stream)
             return bool(own)
 
         query = (*self._query, Match(tags=self._own_tags)) if self._own_tags else self._query
@@ -105,14 +115,51 @@ class QueryCommand(Generic[S, E]):
         for value, event_id in zip(decision, event_ids(self._key(stream), len(decision)), strict=True):
             if isinstance(value, Timer):
                 raise InvalidArgument("a timer needs its stream's version: set it in `execute`, not in `execute_query`")
-            event = model.codec.encode(value, id=event_id, metadata=self._metadata)
+            event, copy = model.codec._encode(value, event_id, self._metadata, stream)  # noqa: SLF001
             events.append(replace(event, tags=event.tags + self._own_tags))
-            values.append(model.read_back(stream, 0, event))
+            values.append(copy)
             if self._matches(event):
                 state = model.evolve(state, model.read_back(stream, 0, event))
+        guard: Condition | None = _with_tombstones(condition) if self._streams else condition
+        while guard:
+            timeout_s = self._deadline.request_s()
+            try:
+                result = await resolve(self._runtime.store.append(stream, events, condition=guard, timeout=timeout_s))
+            except ConditionFailed:
+                guard = await self._advance(guard) if self._streams else None
+            except EventsDeleted:
+                guard = None
+            else:
+                return Outcome(tuple(values), state, result.version, result.token, result.version - len(events) + 1)
+        return None
+
+    async def _advance(self, condition: Condition) -> Condition | None:
+        """Return a failed condition as of now, or None if an event since then may change the decision."""
+        is_outdated = False
+
+        def take(event: Event) -> bool:
+            nonlocal is_outdated
+            was_read = event.stream in self._streams or len(self._streams) == STREAMS_MAX
+            is_own = not set(event.tags).isdisjoint(self._own_tags)
+            is_outdated = (event.is_tombstone and was_read) or is_own or self._matches(event)
+            return is_outdated
+
         timeout_s = self._deadline.request_s()
         try:
-            result = await resolve(self._runtime.store.append(stream, events, condition=condition, timeout=timeout_s))
-        except (ConditionFailed, EventsDeleted):
+            reader = self._runtime.store.read_all(
+                after=condition.after, query=condition.query, prefix=self._prefix, timeout=timeout_s
+            )
+            await self._runtime.consume(reader, take)
+        except EventsDeleted:
             return None
-        return Outcome(tuple(values), state, result.version, result.token, result.version - len(events) + 1)
+        return None if is_outdated else reader.condition
+
+
+def _with_tombstones(condition: Condition) -> Condition:
+    """Return a condition that tombstones fail too. If its query has no room for them, any event fails it."""
+    query = (*condition.query, _TOMBSTONES)
+    try:
+        query_rows(query)
+    except TooLarge:
+        query = (Match(),)
+    return Condition(query, condition.after, condition.prefix)

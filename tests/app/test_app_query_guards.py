@@ -1,0 +1,185 @@
+"""Query commands: tags that may guard nothing, and deletions between the read and the append."""
+
+import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, timezone
+
+import pytest
+
+import rewind
+from rewind import Match
+from rewind.app import AsyncCommands, Codec, Commands, query_commands, tagging
+
+
+@dataclass
+class Joined:
+    course: int
+    student: int = 0
+
+
+@dataclass
+class Opened:
+    course_id: int
+
+
+@dataclass
+class Booked:
+    start: datetime
+
+
+TAGS = {"course": "course", "student": "student", "course_id": "course"}
+CODEC = Codec(Joined | Opened, tags=TAGS)
+COURSE = Match(tags=["course:7"])
+REMOVALS = {
+    "delete": lambda store, stream: store.delete_stream(stream, rewind.ANY),
+    "truncate": lambda store, stream: store.truncate_stream(stream, before=store.version(stream) + 1),
+    "erase": lambda store, stream: store.erase(stream, rewind.ALL, rewind.ANY),
+}
+
+
+def count(total, _):
+    return total + 1
+
+
+def execute(store, codec, query, decide=lambda _: [], **options):
+    return Commands(store, codec, int, count).execute_query(query, "{k}new", decide, prefix="{k}", **options)
+
+
+@pytest.mark.parametrize(
+    ("tags", "query"),
+    [
+        ({}, COURSE),
+        ({"course": "Course"}, COURSE),
+        ({"course_id": "course"}, Match(types=["Joined"], tags=["course:7"])),
+        ({"course": "course"}, Match(types=["Joined", "Opened"], tags=["course:7"])),
+        ({"course_id": "course", "student": "student"}, Match(tags=["student:1", "course:7"])),
+        ({"student": "student"}, [Match(tags=["student:1"]), COURSE]),
+        (TAGS, Match(tags=["course-7"])),
+    ],
+)
+def test_a_tag_that_the_codec_does_not_give_draws_one_warning(store, tags, query, caplog):
+    codec = Codec(Joined | Opened, tags=tags)
+
+    for _ in range(3):
+        execute(store, codec, query, id="request")
+
+    [message] = caplog.messages
+    assert "which the codec does not give" in message
+    assert "7" not in message
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        COURSE,
+        Match(tags=["course:7", "student:1"]),
+        [Match(types=["Joined", "Opened"], tags=[tag]) for tag in ("student:1", "course:7")],
+        [Match(types=["Opened", "$erased"]), Match(tags=["$command:1"])],
+    ],
+)
+def test_tags_that_the_codec_gives_draw_no_warning(store, query, caplog):
+    execute(store, Codec(Joined | Opened, tags=TAGS), query, id="request")
+
+    assert not caplog.messages
+
+
+def test_warnings_of_tags_are_limited(caplog):
+    codec = Codec(Joined)
+
+    for number in range(2 * tagging.WARNINGS_MAX):
+        codec._check_queried([Match(tags=[f"{number}:seat"])])
+
+    assert len(caplog.messages) == tagging.WARNINGS_MAX
+
+
+@pytest.mark.parametrize(
+    ("zone", "text", "warnings"), [(UTC, "+00:00", 0), (timezone(timedelta(hours=1)), "+01:00", 1), (None, "", 1)]
+)
+def test_a_time_in_a_tag_keeps_its_text_and_warns_unless_in_utc(zone, text, warnings, caplog):
+    codec = Codec(Booked, tags={"start": "start"})
+
+    tags = {codec.encode(Booked(datetime(2027, 3, 1, 9, tzinfo=zone))).tags for _ in range(2)}
+
+    assert (tags, len(caplog.messages)) == ({(f"start:2027-03-01 09:00:00{text}",)}, warnings)
+
+
+def test_a_time_with_an_offset_in_a_query_draws_a_warning(store, caplog):
+    execute(store, Codec(Booked, tags={"start": "start"}), Match(tags=["start:2027-03-01 09:00:00+01:00"]))
+
+    assert ["not in UTC" in message for message in caplog.messages] == [True]
+
+
+def joining(store, *interruptions):
+    """Open a course. Return an interrupted rule that joins it if it is there, and the states that it gets."""
+    store.append("{k}course", CODEC.encode(Opened(7)))
+    store.append("{k}other", CODEC.encode(Opened(8)))
+    states, pending = [], list(interruptions)
+
+    def decide(state):
+        states.append(state)
+        while pending:
+            pending.pop(0)()
+        return [Joined(7)] * (state == 1)
+
+    return decide, states
+
+
+@pytest.mark.parametrize("how", REMOVALS)
+@pytest.mark.parametrize(("stream", "expected"), [("{k}course", ([1, 0], 0)), ("{k}other", ([1], 1))])
+def test_a_command_decides_again_only_if_a_stream_that_it_has_read_loses_events(store, how, stream, expected):
+    decide, states = joining(store, lambda: REMOVALS[how](store, stream))
+
+    execute(store, CODEC, COURSE, decide)
+
+    assert (states, store.version("{k}new")) == expected
+
+
+@pytest.mark.parametrize(("stream", "expected"), [("{k}course", [1, 0]), ("{k}other", [1])])
+def test_an_asyncio_command_notices_an_erasure_too(store, url, stream, expected):
+    decide, states = joining(store, lambda: REMOVALS["erase"](store, stream))
+
+    async def main():
+        async with rewind.connect_async(url) as other:
+            await AsyncCommands(other, CODEC, int, count).execute_query(COURSE, "{k}new", decide, prefix="{k}")
+
+    asyncio.run(main())
+
+    assert states == expected
+
+
+def test_a_conflict_behind_the_tombstone_of_another_stream_is_noticed(store):
+    decide, states = joining(
+        store, lambda: REMOVALS["erase"](store, "{k}other"), lambda: store.append("{k}rival", CODEC.encode(Joined(7)))
+    )
+
+    execute(store, CODEC, COURSE, decide)
+
+    assert (states, store.version("{k}new")) == ([1, 2], 0)
+
+
+def test_a_repetition_behind_the_tombstone_of_another_stream_is_noticed(store):
+    def repeat():
+        execute(store, CODEC, COURSE, lambda _: [Joined(9)], id="request")
+
+    decide, _ = joining(store, lambda: REMOVALS["erase"](store, "{k}other"), repeat)
+
+    assert execute(store, CODEC, COURSE, decide, id="request").events == (Joined(9),)
+    assert store.version("{k}new") == 1
+
+
+@pytest.mark.parametrize(("stream", "expected"), [("{k}course", [1, 0]), ("{k}other", [1])])
+def test_a_query_at_the_limit_of_matches_is_guarded_too(store, stream, expected):
+    decide, states = joining(store, lambda: REMOVALS["erase"](store, stream))
+
+    execute(store, CODEC, [COURSE, *(Match(tags=[f"student:{n + 1}"]) for n in range(63))], decide)
+
+    assert states == expected
+
+
+def test_any_tombstone_counts_for_a_history_of_too_many_streams(store, monkeypatch):
+    monkeypatch.setattr(query_commands, "STREAMS_MAX", 1)
+    decide, states = joining(store, lambda: REMOVALS["delete"](store, "{k}other"))
+
+    execute(store, CODEC, Match(types=["Opened"]), lambda state: decide(state) or [Joined(7)])
+
+    assert states == [2, 1]

@@ -4,6 +4,7 @@
 read model in a database. `Timers` executes commands at a later time, and `Reactor` in response to events.
 """
 
+from rewind.app.checkpoints.django_orm import django_atomic
 from rewind.app.codec import Codec, Erased, Tombstone, UndecodableEvent
 from rewind.app.commands import AsyncCommands, Commands
 from rewind.app.databases import Memory, sqlite
@@ -32,5 +33,6 @@ __all__ = [
     "Timers",
     "Tombstone",
     "UndecodableEvent",
+    "django_atomic",
     "sqlite",
 ]

@@ -1,5 +1,6 @@
 """Databases for read models that need no server: an SQLite file, and an object in memory."""
 
+import logging
 import sqlite3
 import threading
 import time
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from rewind.app.runtimes import now_s
+from rewind.arguments import check_flag
 from rewind.errors import InvalidArgument
 
 T = TypeVar("T")
@@ -19,24 +21,37 @@ BUSY_TIMEOUT_S = 30.0  # the wait for another writer, which may be applying a la
 BUSY_PAUSE_S = 0.01
 TRUNCATE_TIMEOUT_S = 0.1  # the wait for readers of the WAL, during which nobody can write
 
+# A commit needs no fsync: if a power cut loses it, its checkpoint is lost too.
+_PRAGMAS = "PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON"
+# These pragmas change what statements do, and last only as long as their connection. Each has its way out.
+_CONNECTION_PRAGMAS = {
+    "foreign_keys": "give sqlite(..., foreign_keys=True)",
+    "recursive_triggers": "give a `begin` of your own that sets it",
+}
 
-def sqlite(path: str | PathLike[str], schema: str = "") -> Callable[[], AbstractContextManager[sqlite3.Connection]]:
+log = logging.getLogger("rewind.app")
+
+
+def sqlite(
+    path: str | PathLike[str], schema: str = "", *, foreign_keys: bool = False
+) -> Callable[[], AbstractContextManager[sqlite3.Connection]]:
     """Return a `begin` for an SQLite file. It creates the file if necessary, and runs the script `schema` in it.
 
     Each `with begin() as tx:` has a connection of its own, so any thread, task or forked process can use it. Deleted
-    rows are overwritten in the file.
+    rows are overwritten in the file. `foreign_keys`: enforce them; a pragma in `schema` cannot do that.
     """
-    return SqliteFile(path, schema)
+    return SqliteFile(path, schema, foreign_keys=check_flag("foreign_keys", foreign_keys))
 
 
 class SqliteFile:
     """An SQLite file in WAL mode. It keeps no connections, because SQLite's locks do not survive a fork."""
 
-    def __init__(self, path: str | PathLike[str], schema: str) -> None:
+    def __init__(self, path: str | PathLike[str], schema: str, *, foreign_keys: bool = False) -> None:
         if str(path) in ("", ":memory:"):
             raise InvalidArgument("each transaction opens the database anew, so give the path of a file")
         self._path = Path(path).absolute()
         self._schema = schema
+        self._pragmas = _PRAGMAS + ("; PRAGMA foreign_keys = ON" if foreign_keys else "")
         try:
             self.create()
         except sqlite3.Error as error:
@@ -54,14 +69,18 @@ class SqliteFile:
                     if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or now_s() > deadline_s:
                         raise
                     time.sleep(BUSY_PAUSE_S)
+            unset = [name for name in _CONNECTION_PRAGMAS if not _is_on(connection, name)]
             connection.executescript(self._schema)
+            for name in unset:
+                if _is_on(connection, name):
+                    text = "`PRAGMA %s` in the schema of %s is lost, because each transaction has a new connection: %s"
+                    log.warning(text, name, self._path, _CONNECTION_PRAGMAS[name])
 
     def connect(self) -> sqlite3.Connection:
         """Return a new connection."""
         connection = sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_S, check_same_thread=False)
         try:
-            # A commit needs no fsync: if a power cut loses it, its checkpoint is lost too.
-            connection.executescript("PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON")
+            connection.executescript(self._pragmas)
         except sqlite3.Error:
             connection.close()
             raise
@@ -81,6 +100,10 @@ class SqliteFile:
         return not is_busy
 
 
+def _is_on(connection: sqlite3.Connection, pragma: str) -> bool:
+    return bool(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
+
+
 @dataclass
 class MemoryContent(Generic[T]):
     """What a `Memory` shares with its projections. `rows` has the checkpoint and the filter of each."""
@@ -89,7 +112,7 @@ class MemoryContent(Generic[T]):
     model: T
     rows: dict[str, tuple[str, str]] = field(default_factory=dict)
     failure: Exception | None = None
-    lock: AbstractContextManager[object] = field(default_factory=threading.RLock)
+    lock: "threading.RLock" = field(default_factory=threading.RLock)
     has_writer: bool = False  # The lock does not separate the tasks of one thread.
 
 

@@ -29,11 +29,11 @@ class PendingTimer:
 
 
 class Timers(InThread):
-    """Fires the timers of the streams with `prefix`: once, and never early. `with` runs it in a thread.
+    """Fires the timers of the streams with `prefix`: once, never early, and those of a stream in order of time.
 
     `handlers` maps a timer's name, up to its first `:`, to `fire(state, timer)`, which decides as in `execute`. A timer
     whose handler raises or is missing is logged and retried. `path`: an SQLite file for this worker's index, which is
-    rebuilt if it is lost. Any number of workers may run.
+    rebuilt if it is lost. Any number of workers may run. `with` runs it in a thread.
     """
 
     _runner: TimerWorker

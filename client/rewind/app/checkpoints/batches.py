@@ -1,0 +1,54 @@
+"""Batches: dividing a projection's events into transactions, so that a reader never sees half of an append.
+
+Events do not say where their append ends. But a log entry holds whole appends, and within it positions and timestamps
+rise together. So batches end between entries.
+"""
+
+from collections.abc import Sequence
+from itertools import accumulate
+
+from rewind.events import Event
+from rewind.tokens import make_token, parse_token
+from rewind_cluster.names import APPEND_EVENTS_MAX
+
+
+def batch_ends(events: Sequence[Event], limit: int, *, is_complete: bool) -> list[int]:
+    """Return the index after each batch that is ready. Unless `is_complete`, the last append may lack events.
+
+    A batch exceeds `limit` only to keep an entry with several streams whole. A larger append to one stream is divided.
+    """
+    if is_complete and len(events) <= limit:
+        return [len(events)]
+    possible = _entry_ends(events)
+    if not is_complete:
+        possible = possible[:-1]
+        if not possible and len(events) > limit + APPEND_EVENTS_MAX:  # A clock that stands still makes entries alike.
+            return [limit]
+    ends, start, previous = [], 0, 0
+    for end in possible:
+        if end - start > limit and previous > start:
+            ends.append(start := previous)
+        if end - start > limit and len({event.stream for event in events[start:end]}) == 1:
+            ends += range(start + limit, end, limit)
+            start = ends[-1]
+        previous = end
+    return [*ends, previous] if previous and (is_complete or not ends) else ends
+
+
+def middle(events: Sequence[Event]) -> int:
+    """Return where to halve two or more events: between appends, if there are several."""
+    half = len(events) // 2
+    return min(_entry_ends(events)[:-1], key=lambda end: abs(end - half), default=half)
+
+
+def checkpoint_before(events: Sequence[Event], end: str) -> str:
+    """Return the checkpoint before the last events that led to the checkpoint `end`."""
+    origin, positions = parse_token("checkpoint", end)
+    return make_token(origin, positions | {event.partition: event.position - 1 for event in reversed(events)})
+
+
+def _entry_ends(events: Sequence[Event]) -> list[int]:
+    """Return the indexes that divide no entry. In an ordered read, the entries of two partitions may interleave."""
+    entries = [(event.partition, event.timestamp - event.position) for event in events]
+    ends = {entry: end for end, entry in enumerate(entries, 1)}
+    return [end for end, reach in enumerate(accumulate(map(ends.__getitem__, entries), max), 1) if reach == end]

@@ -1,0 +1,103 @@
+"""Read models in Django's ORM. Django is imported only when `django_atomic` is called."""
+
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from importlib import import_module
+from typing import Any
+
+from rewind.app.checkpoints.base import LOCK_WAIT_S
+from rewind.app.checkpoints.drivers import in_pyformat
+from rewind.app.checkpoints.sql import SqlCheckpoint
+from rewind.app.runtimes import Asyncio, Runtime
+from rewind.errors import InvalidArgument
+
+
+def django_atomic(using: str = "default") -> Callable[[], AbstractContextManager[Any]]:
+    """Return a `begin` for Django's database `using`, which is PostgreSQL or SQLite. It needs a blocking `Projection`.
+
+    The ORM's writes to that database share one `transaction.atomic` with the checkpoint. `tx` is Django's connection.
+    """
+    return DjangoDatabase(using)
+
+
+class DjangoDatabase:
+    """One of the `DATABASES` in Django's settings. Each thread has its own connection to it."""
+
+    def __init__(self, using: str) -> None:
+        try:
+            self._db = import_module("django.db")
+        except ImportError as error:
+            raise InvalidArgument("django_atomic needs Django: pip install django") from error
+        self._using = using
+        if using not in list(self._db.connections):
+            raise InvalidArgument(f"Django's DATABASES has no {using!r}: give one of {list(self._db.connections)}")
+        if (vendor := self.connection.vendor) not in ("postgresql", "sqlite"):
+            raise InvalidArgument(f"Django's database {using!r} is {vendor}: a projection needs PostgreSQL or SQLite")
+        if not self.connection.settings_dict["AUTOCOMMIT"]:
+            raise InvalidArgument(f"`atomic` commits nothing in Django's database {using!r}: turn its AUTOCOMMIT on")
+
+    @property
+    def connection(self) -> Any:
+        """The connection of this thread."""
+        return self._db.connections[self._using]
+
+    @contextmanager
+    def __call__(self) -> Iterator[Any]:
+        """Yield the connection in a transaction, or in a savepoint if the caller has a transaction."""
+        with self.connected() as connection, import_module("django.db.transaction").atomic(self._using):
+            yield connection
+
+    @contextmanager
+    def connected(self) -> Iterator[Any]:
+        """Yield the connection. Close it if it is new or broken, because Django does that only around requests."""
+        connection = self.connection
+        is_new = connection.connection is None
+        try:
+            connection.ensure_connection()
+            yield connection
+        finally:
+            is_idle = connection.connection is not None and not connection.in_atomic_block
+            if is_idle and (is_new or (connection.errors_occurred and not connection.is_usable())):
+                connection.close()
+
+
+class DjangoCheckpoint(SqlCheckpoint):
+    """A row in a `DjangoDatabase`."""
+
+    _begin: DjangoDatabase
+
+    def __init__(self, runtime: Runtime, begin: DjangoDatabase, name: str, selection: str) -> None:
+        if isinstance(runtime, Asyncio):
+            raise InvalidArgument("Django has no asynchronous transactions: use Projection, which runs in a thread")
+        super().__init__(runtime, begin, name, selection)
+
+    @property
+    def is_bound_to_thread(self) -> bool:
+        """Whether the caller has a transaction, as in a `TestCase`, whose changes no other thread would see."""
+        return bool(self._begin.connection.in_atomic_block)
+
+    @asynccontextmanager
+    async def kept_open(self) -> AsyncIterator[None]:
+        """Use one connection for a series of transactions."""
+        with self._begin.connected():
+            yield
+
+    async def check_handler(self, tx: Any) -> None:
+        """Raise if Django would roll the transaction back at its end, which it does without an error."""
+        if tx.needs_rollback:
+            raise InvalidArgument(
+                "Django has marked the transaction for a rollback, usually after an error that was caught: put the "
+                "statement that may fail into its own `with transaction.atomic():`"
+            )
+
+    @asynccontextmanager
+    async def _transaction(self, wait_s: float = LOCK_WAIT_S, *, is_read: bool = False) -> AsyncIterator[Any]:  # noqa: ARG002
+        # With the `transaction_mode` IMMEDIATE, a transaction would make a read of SQLite wait for the writer.
+        is_plain = is_read and self._begin.connection.vendor == "sqlite"
+        with self._begin.connected() as connection, nullcontext() if is_plain else self._begin():
+            yield connection
+
+    async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
+        with tx.cursor() as cursor:
+            cursor.execute(in_pyformat(statement), values if ":" in statement else None)
+            return list(cursor.fetchall()) if has_rows else []

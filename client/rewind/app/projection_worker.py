@@ -1,0 +1,210 @@
+"""The worker of a projection: it hands decoded events to the handler, and says how far the read model is."""
+
+import inspect
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from rewind.app.checkpoints.base import LOCK_WAIT_S, Clear, LockedError
+from rewind.app.checkpoints.drivers import first_line, is_outage
+from rewind.app.checkpoints.time_limits import TimeLimits
+from rewind.app.codec import Codec, Tombstone
+from rewind.app.deadline import REQUEST_MIN_S
+from rewind.app.runner import Apply, ProjectionFailed, Runner, log, origin_of, positions_of
+from rewind.app.runtimes import Blocking, Runtime, now_s, resolve
+from rewind.arguments import check_flag, check_timeout
+from rewind.core.feed import NOW
+from rewind.core.order.cuts import CutRequest
+from rewind.errors import DeadlineExceeded, EventsDeleted, InvalidArgument, RewindError, Unavailable
+from rewind.events import Event, time_of
+from rewind.tokens import has_reached
+from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import MICROSECOND
+
+# `wait_for` asks the database at growing intervals, because the runner may be in another process.
+WAIT_MIN_S = 0.001
+WAIT_MAX_S = 0.05
+
+
+def _left_s(deadline_s: float) -> float:
+    """Return the time for the next request. A last one still gets enough to be answered."""
+    return max(deadline_s - now_s(), REQUEST_MIN_S)
+
+
+class ProjectionWorker(Runner):
+    """What `Projection` and `AsyncProjection` share."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        name: object,
+        codec: Codec[Any],
+        begin: object,
+        apply: object,
+        batch: int,
+        selection: dict[str, object],
+        skip_expired: bool,
+    ) -> None:
+        if not isinstance(name, str) or not name or not name.isprintable():
+            raise InvalidArgument(f"name {shown(name)} is not the name of a projection: give a printable text")
+        if type(batch) is not int or batch < 1:
+            raise InvalidArgument(f"batch {shown(batch)} is not a number of events: give 1 or more")
+        if not callable(apply) or inspect.isgeneratorfunction(apply) or inspect.isasyncgenfunction(apply):
+            raise InvalidArgument("apply must be a function without `yield`: give apply(tx, value, event)")
+        if isinstance(runtime, Blocking) and inspect.iscoroutinefunction(apply):
+            raise InvalidArgument("apply is asynchronous: use AsyncProjection")
+        super().__init__(runtime, name, begin, batch, **selection)
+        # Not a part of the stored filter, so that it can be turned on without a rebuild.
+        self._selection["skip_expired"] = check_flag("skip_expired", skip_expired)
+        self._limits = TimeLimits(runtime)
+        self._has_checked_start = False
+        self._codec = codec
+        self._handler: Callable[[Any, Any, Event], object] = apply
+
+    async def run(self) -> None:
+        """Follow the context until `is_stopping` or a permanent error."""
+        self._has_checked_start = False
+        await super().run()
+
+    async def rebuild(self, clear: Clear) -> None:
+        """Empty the read model, and send all runners back to the start."""
+        await super().rebuild(clear)
+        self._has_checked_start = False
+
+    async def _follow(self) -> None:
+        with self._explaining_expiry():
+            await super()._follow()
+
+    async def _read_to_end(self, start: str) -> bool:
+        with self._explaining_expiry():
+            return await super()._read_to_end(start)
+
+    @contextmanager
+    def _explaining_expiry(self) -> Iterator[None]:
+        """Replace the advice of a store's reader, which a projection cannot follow."""
+        try:
+            yield
+        except EventsDeleted as error:
+            if error.checkpoint is None:
+                raise
+            raise EventsDeleted(
+                f"projection {self.name!r} is behind events that have expired: give it skip_expired=True to go on "
+                "without them, or rebuild it from the events that are left",
+                checkpoint=error.checkpoint,
+            ) from None
+
+    async def _when_starting(self, start: str) -> None:
+        if not start and not self._has_checked_start and any(positions_of(await self._checkpoint_at(None)).values()):
+            log.warning(
+                "projection %r starts from the oldest event that is left. Earlier ones have expired, so its read model "
+                "may be incomplete",
+                self.name,
+            )
+        self._has_checked_start = not start  # A retry does not warn again.
+
+    async def _prepare_batch(self, events: Sequence[Event], end: str) -> Apply:  # noqa: ARG002
+        erased = [event for event in events if not event.data and event.is_tombstone and event.erased]
+        return partial(self._apply, {event: await self._reconstruct(event) for event in erased})
+
+    async def _apply(self, tombstones: Mapping[Event, Tombstone], tx: Any, events: Sequence[Event]) -> None:
+        for event in events:
+            try:
+                if (value := self._codec.decode(event)) is not None:
+                    if type(value) is Tombstone:
+                        value = tombstones.get(event, value)
+                    await resolve(self._handler(tx, value, event))
+                    await self._checkpoint.check_handler(tx)
+            except Exception as error:
+                if self._checkpoint.can_roll_back and is_outage(error):
+                    raise
+                raise ProjectionFailed(self.name, event) from error
+
+    async def _reconstruct(self, tombstone: Event) -> Tombstone:
+        """Ask the stream what a tombstone covers, because a later erasure has removed the tombstone's own data."""
+        read = partial(self._runtime.store.read, tombstone.stream, after=None, before=tombstone.version)
+        if tombstone.type == "$erased":
+            erased: set[int] = set()
+            await self._runtime.consume(read(), lambda event: erased.add(event.version) if event.erased else None)
+            return Tombstone(tombstone.type, erased)
+        first: list[Event] = []
+        await self._runtime.consume(read(limit=1), first.append)
+        return Tombstone(tombstone.type, range(1, first[0].version if first else tombstone.version))
+
+    async def wait_for(self, token: str | None, timeout_s: float) -> None:
+        """Wait until the stored checkpoint includes a token."""
+        deadline_s, pause_s = now_s() + check_timeout(timeout_s) / 1e6, WAIT_MIN_S
+        if token is None:
+            return
+        cluster_id, is_converted = origin_of(token).cluster_id, False
+        while True:
+            stored, cause = "", self.error
+            try:
+                stored = await self._stored(deadline_s)
+            except Exception as error:  # noqa: BLE001 - the database may come back in time
+                cause = error
+            if cause and self._is_permanent(cause):
+                raise cause
+            if stored and origin_of(stored).cluster_id == cluster_id:
+                if has_reached(stored, token):
+                    break
+            elif stored and not is_converted:
+                convert = partial(self._in_this_cluster, stored, token, _left_s(deadline_s))
+                token = await self._limits.run(convert, _left_s(deadline_s), "the cluster")
+                cluster_id, is_converted = origin_of(token).cluster_id, True
+            if now_s() >= deadline_s:
+                text = f"projection {self.name!r} has not reached the token in {timeout_s:g} s"
+                raise DeadlineExceeded(f"{text}: it is behind, has failed, or is not running") from cause
+            await self._runtime.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, WAIT_MAX_S)
+        self._forget_failure_before(stored)
+        if self._checkpoint.needs_purge:
+            await self._limits.run(self._checkpoint.purge, _left_s(deadline_s), "the database")
+
+    async def _in_this_cluster(self, stored: str, token: str, timeout_s: float) -> str:
+        """Return a token that includes this one. The read refuses what is foreign, or was lost in a restore."""
+        reader = self._runtime.store.read_all(after=stored, at_least=token, limit=0, timeout=timeout_s)
+        await self._runtime.consume(reader, bool)
+        return await self._checkpoint_at(NOW)
+
+    async def lag(self, timeout_s: float) -> timedelta:
+        """Return the age of the oldest event that the stored checkpoint lacks, or zero."""
+        deadline_s = now_s() + check_timeout(timeout_s) / 1e6
+        while True:
+            try:
+                stored = await self._stored(deadline_s)
+                break
+            except RewindError:
+                raise
+            except Exception as error:
+                if not isinstance(error, LockedError) or now_s() >= deadline_s:
+                    text = f"the checkpoint of projection {self.name!r} cannot be read: {first_line(error)}"
+                    raise Unavailable(text) from error
+            await self._runtime.sleep(WAIT_MAX_S)
+        with self._explaining_expiry():
+            left_s = _left_s(deadline_s)
+            return await self._limits.run(partial(self._age_after, stored, left_s), left_s, "the cluster")
+
+    async def _age_after(self, stored: str, timeout_s: float) -> timedelta:
+        store, first = self._runtime.store, list[Event]()
+        selection = self._selection | {"ordered": True, "skip_expired": False}
+        reader = store.read_all(after=stored or None, limit=1, timeout=timeout_s, **selection)
+        await self._runtime.consume(reader, first.append)
+        if not first:
+            return timedelta(0)
+        # The present is that of the clock which has stamped the event, because this machine's may be behind.
+        request = CutRequest(origin_of(reader.checkpoint), [first[0].partition], check_timeout(timeout_s))
+        cut: Any = await resolve(store._engine.execute(request))  # noqa: SLF001 - no public call returns that clock
+        return max(time_of(cut.timestamp) - first[0].time, MICROSECOND)
+
+    async def _stored(self, deadline_s: float) -> str:
+        """Return the stored checkpoint in time, even if the driver would wait for ever."""
+        read = partial(self._checkpoint.read, min(_left_s(deadline_s), LOCK_WAIT_S))
+        if not self._checkpoint.is_bound_to_thread:
+            try:
+                return await self._limits.run(read, _left_s(deadline_s), "the database") or ""
+            except (sqlite3.ProgrammingError, AttributeError):  # `begin` has a connection for the caller's thread only.
+                pass
+        return await read() or ""

@@ -1,4 +1,4 @@
-"""A shop: orders as commands, a table of them in SQLite, a timer for unpaid ones, and a buyer who is forgotten.
+"""A shop: orders as commands, a table of them, a timer for unpaid ones, a reactor for stock, and a forgotten buyer.
 
 Run it against `rewind-node dev`. It writes `shop.db` and `timers.db` into the current directory:
 
@@ -6,13 +6,14 @@ Run it against `rewind-node dev`. It writes `shop.db` and `timers.db` into the c
 """
 
 import argparse
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from sqlite3 import Connection
 from uuid import uuid4
 
 import rewind
-from rewind.app import Codec, Commands, Erased, Projection, Timer, Timers, Tombstone, sqlite
+from rewind.app import Codec, Commands, Erased, Projection, Reactor, Timer, Timers, Tombstone, sqlite
 
 # The domain.
 
@@ -45,7 +46,7 @@ Order = Placed | Paid | Cancelled | Erased
 
 def evolve(_: str, event: Order) -> str:
     """Return an order's status, which is the name of its last event."""
-    return event.type if isinstance(event, Erased) else type(event).__name__
+    return event.current_type if isinstance(event, Erased) else type(event).__name__
 
 
 def place(status: str, buyer: str) -> list[Order | Timer]:
@@ -67,6 +68,53 @@ def expire(status: str, _: Timer) -> list[Order]:
     return [Cancelled("unpaid")] if status == "Placed" else []
 
 
+# The stock of the only article, whose state is the orders that hold a copy.
+
+STOCK = "stock-book"
+COPIES = 100
+
+
+@dataclass
+class Reserved:
+    """A copy is set aside."""
+
+    order: str
+
+
+@dataclass
+class SoldOut:
+    """No copy was left. A reactor refuses with an event, because an exception would be retried."""
+
+    order: str
+
+
+@dataclass
+class Released:
+    """A copy is for sale again."""
+
+    order: str
+
+
+Stock = Reserved | SoldOut | Released
+
+
+def evolve_stock(holders: set[str], event: Stock) -> set[str]:
+    """Return the orders that hold a copy."""
+    return holders | {event.order} if isinstance(event, Reserved) else holders - {event.order}
+
+
+def keep_stock(value: Order | Tombstone, event: rewind.Event) -> dict[str, Callable[[set[str]], list[Stock]]]:
+    """Reserve a copy for a new order, and release that of a cancelled one."""
+    order = event.stream
+    match value:
+        case Placed() | Erased(current_type="Placed"):
+            return {STOCK: lambda holders: [Reserved(order) if len(holders) < COPIES else SoldOut(order)]}
+        case Cancelled():
+            return {STOCK: lambda holders: [Released(order)] if order in holders else []}
+        case _:
+            return {}
+
+
 # The read model.
 
 SCHEMA = "CREATE TABLE IF NOT EXISTS orders (id PRIMARY KEY, buyer, status)"
@@ -77,7 +125,7 @@ def show(tx: Connection, value: Order | Tombstone, event: rewind.Event) -> None:
     match value:
         case Placed(buyer):
             tx.execute("INSERT INTO orders VALUES (?, ?, 'Placed')", (event.stream, buyer))
-        case Erased("Placed"):
+        case Erased(current_type="Placed"):
             tx.execute("INSERT INTO orders VALUES (?, NULL, 'Placed')", (event.stream,))
         case Tombstone():
             tx.execute("UPDATE orders SET buyer = NULL WHERE id = ?", (event.stream,))
@@ -89,7 +137,7 @@ def show(tx: Connection, value: Order | Tombstone, event: rewind.Event) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Place an order, pay for it, forget its buyer, and print its row after each step."""
+    """Place an order, wait for its stock, pay for it, forget its buyer, and print the result of each step."""
     parser = argparse.ArgumentParser(description="Take an order through a small shop.")
     parser.add_argument("--servers", default="127.0.0.1:7070", help="addresses of nodes, separated by commas")
     codec = Codec(Order)
@@ -100,15 +148,19 @@ def main(arguments: list[str] | None = None) -> None:
         orders = Commands(store, codec, str, evolve)
         timers = Timers(orders, {"unpaid": expire}, "timers.db", prefix="shop-")
         view = Projection(store, "orders", codec, database, show, prefix="shop-")
+        stock = Commands(store, Codec(Stock), set[str], evolve_stock)
+        reactor = Reactor(stock, "stock", codec, keep_stock, prefix="shop-", after=rewind.NOW)
 
         def print_row(token: str | None) -> None:
             view.wait_for(token)
             with database() as tx:
                 print(*tx.execute("SELECT buyer, status FROM orders WHERE id = ?", (order,)).fetchone())
 
-        with timers, view:
+        with timers, view, reactor, store.subscribe_stream(STOCK, after=rewind.NOW) as answers:
             placed = orders.execute(order, lambda status: place(status, "Ada"), id="request-1")
             print_row(placed.token)
+            cause = f"{order}:{placed.version}"
+            print(next(event.type for event in answers if event.metadata.get("causation_id") == cause))
             paid = orders.execute(order, lambda status: pay(status, 990), id="request-2")
             print_row(paid.token)
             if erased := store.erase(order, [placed.version]):

@@ -20,7 +20,17 @@ def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 5
+        assert len(list(store.streams())) == 7
+
+
+def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
+    blocks = re.findall(r"```python.*?\n(.*?)```", (ROOT / "docs/develop/reactors.md").read_text("utf-8"), re.DOTALL)
+    monkeypatch.chdir(tmp_path)
+    Path("page.py").write_text("".join(blocks), "utf-8")
+
+    runpy.run_path("page.py", {"store": store})
+
+    assert [event.type for event in store.read("payment-order-1")] == ["Charged"]
 
 
 def test_the_shop_shows_an_order_and_forgets_its_buyer(url, tmp_path, monkeypatch, capsys):
@@ -28,10 +38,10 @@ def test_the_shop_shows_an_order_and_forgets_its_buyer(url, tmp_path, monkeypatc
 
     runpy.run_path(str(ROOT / "client/examples/shop.py"))["main"](["--servers", url])
 
-    assert capsys.readouterr().out == "Ada Placed\nAda Paid\nNone Paid\n"
+    assert capsys.readouterr().out == "Ada Placed\nReserved\nAda Paid\nNone Paid\n"
 
 
-@pytest.mark.parametrize("name", ["Commands", "Projection", "Timers"])
+@pytest.mark.parametrize("name", ["Commands", "Projection", "Reactor", "Timers"])
 def test_the_asyncio_classes_have_the_same_methods_and_arguments(name):
     def methods(cls):
         return {

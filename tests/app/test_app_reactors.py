@@ -13,6 +13,7 @@ from app_domain import CODEC, WAIT_S, Added, Rang, RefusedError, add, append, co
 import rewind
 from rewind import InvalidArgument
 from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer, reactor_worker, stream_commands
+from rewind_node.core import retention
 
 TIMER = Timer("t", datetime(2999, 1, 1, tzinfo=UTC))
 
@@ -174,6 +175,29 @@ def test_it_may_write_to_its_own_source_and_ignores_its_receipts(store, running)
         settle(store)
 
     assert [event.type for event in store.read("source")] == ["Added"] * 3 + ["$timers"]
+
+
+@pytest.mark.slow
+def test_expired_causes_end_it_and_a_stream_that_begins_again_is_no_repetition(store, url, running, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 200_000)
+    context = url.rpartition("/")[2]
+    source = next(f"source-{n}" for n in range(99) if store.partition_of(f"source-{n}") != store.partition_of("target"))
+    append(store, source, 1)
+    with running():
+        settle(store)
+    append(store, source, 2)
+    append(store, f"other{{{source}}}", 0, 0, 0)
+    store.set_retention(context, max_events=3)
+    until(lambda: not store.version(source))
+    store.set_retention(context, max_events=1000)
+
+    with pytest.raises(rewind.EventsDeleted), running() as reactor:
+        until(lambda: reactor.error)
+    append(store, source, 3)
+    with running(skip_expired=True):
+        settle(store)
+
+    assert target(store) == [1, 3]
 
 
 def test_an_erased_cause_is_parked_until_the_codec_takes_it(store, running, caplog):

@@ -1,10 +1,11 @@
 """Mistakes with `rewind.app` that both type checkers must report: each fails on an `ignore` that is not needed."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import assert_type
 
-from rewind import Event, Match, Store
-from rewind.app import Codec, Commands, Memory, Projection, Timer, Timers
+from rewind import NOW, Event, Match, Store
+from rewind.app import Codec, Commands, Memory, Projection, Reactor, Timer, Timers
 
 
 @dataclass
@@ -34,6 +35,10 @@ def fire_foreign(_count: int, _timer: Timer) -> list[Foreign]:
     return [Foreign()]
 
 
+def react_foreign(_value: object, _event: Event) -> dict[str, Callable[[int], list[Foreign]]]:
+    return {}
+
+
 def apply_without_tombstones(_model: int, _value: Placed | Paid, _event: Event) -> None:
     pass
 
@@ -43,10 +48,15 @@ def mistakes(store: Store) -> None:
     orders = Commands(store, codec, int, evolve)
     assert_type(orders.execute("s", lambda _: [Paid(1), Timer.keep()]).events, tuple[Placed | Paid, ...])
     assert_type(orders.load("s").state, int)
+    assert_type(orders.execute("s", lambda _: [Paid(1)], expected=3).version, int)
+    with Reactor(orders, "r", codec, lambda _, event: {event.stream: lambda _: [Paid(1)]}, after=NOW) as reactor:
+        assert_type(reactor.error, Exception | None)
 
     codec.encode(Foreign())  # type: ignore[arg-type]
     orders.execute("s", lambda _: [Foreign()])  # type: ignore[list-item]
     orders.execute_query(Match(), "s", lambda _: [Timer.keep()])  # type: ignore[list-item]
     Commands(store, codec, int, evolve_only_paid)  # type: ignore[arg-type]
+    orders.execute("s", lambda _: [], expected=None)  # type: ignore[arg-type]
+    Reactor(orders, "r", codec, react_foreign, after=NOW)  # type: ignore[arg-type]
     Timers(orders, {"t": fire_foreign}, "timers.db", prefix="")  # type: ignore[dict-item]
     Projection(store, "p", codec, Memory(int), apply_without_tombstones)  # type: ignore[arg-type]

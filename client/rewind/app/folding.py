@@ -21,6 +21,7 @@ E = TypeVar("E")
 SHORT_STREAM_EVENTS = 64  # Folding this many again costs less than a request that checks the stream's beginning.
 # A fold looks at its deadline this often. It then reads anew, because a reader keeps the timeout that it began with.
 SLICE_NS = 400_000_000
+_OWN_TYPES = TOMBSTONE_TYPES | {TIMERS_TYPE}
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,7 @@ class _Fold(Generic[S, E]):
 
     def __init__(self, model: Model[S, E], entry: Folded[S]) -> None:
         self._model = model
+        self._step = model.step
         self._entry = entry
         self.state = entry.state() if entry.version else model.initial()
         self.error: Exception | None = None
@@ -65,15 +67,11 @@ class _Fold(Generic[S, E]):
         entry.version, entry.position = event.version, event.position
         if key := key_in(event):
             entry.commands[key] = versions_of_command(event)
-        if event.type in TOMBSTONE_TYPES:
-            entry.last_tombstone = event.position
-            if _marks_imported_gap(event):
-                self._note_gap(event.stream, "its first events before it was imported")
-        elif event.type == TIMERS_TYPE:
-            entry.set_timers(event.version, timers_in(event), self._model.propagated(event.metadata))
+        if event.type in _OWN_TYPES:
+            self._take_own(event)
         elif self.error is None:
             try:
-                self.state = self._model.step(self.state, event)
+                self.state = self._step(self.state, event)
             except Exception as error:  # noqa: BLE001 - raised when the state is needed
                 self.error = error
         if self._may_pause and now_ns() >= self._pause_ns:
@@ -85,6 +83,15 @@ class _Fold(Generic[S, E]):
         self._entry.first_version = event.version
         if event.version > 1:
             self._note_gap(event.stream, f"its events before version {event.version}")
+
+    def _take_own(self, event: Event) -> None:
+        """Add an event that never reaches `evolve`."""
+        if event.type == TIMERS_TYPE:
+            self._entry.set_timers(event.version, timers_in(event), self._model.propagated(event.metadata))
+            return
+        self._entry.last_tombstone = event.position
+        if _marks_imported_gap(event):
+            self._note_gap(event.stream, "its first events before it was imported")
 
     def _note_gap(self, stream: str, what: str) -> None:
         if not self._model.partial:

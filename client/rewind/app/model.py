@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
 from rewind.app.codec import Codec, Erased, Metadata, Tombstone
+from rewind.arguments import bounded
 from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import Event, NewEvent
 
@@ -38,10 +39,7 @@ class Model(Generic[S, E]):
             raise InvalidArgument("initial and evolve must be functions; for an initial state of 0, give `lambda: 0`")
         if any(map(inspect.iscoroutinefunction, (initial, evolve))):
             raise InvalidArgument("initial and evolve must be plain functions, also with asyncio: remove `async`")
-        is_list = isinstance(propagate, Iterable) and not isinstance(propagate, str)
-        self._propagate = tuple(propagate) if is_list else ()
-        if not is_list or not all(isinstance(key, str) for key in self._propagate):
-            raise InvalidArgument('propagate must list keys of metadata, such as ["correlation_id", "tenant"]')
+        self._propagate = _check_keys(propagate)
         self.codec = codec
         self.initial = initial
         self.partial = partial
@@ -98,6 +96,14 @@ class Model(Generic[S, E]):
                 getattr(self._evolve, "__qualname__", "evolve"),
                 type(value).__name__,
             )
+
+
+def _check_keys(propagate: object) -> tuple[str, ...]:
+    if isinstance(propagate, Iterable) and not isinstance(propagate, str):
+        keys = bounded("propagate", propagate)
+        if all(isinstance(key, str) for key in keys):
+            return keys
+    raise InvalidArgument('propagate must list keys of metadata, such as ["correlation_id", "tenant"]')
 
 
 def _lacks_return(evolve: Callable[..., object], state: object) -> bool:

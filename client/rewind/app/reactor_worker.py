@@ -72,7 +72,7 @@ class ReactorWorker:
     ) -> None:
         if not isinstance(codec, Codec):
             raise InvalidArgument("codec is not a Codec: give the one of the source streams")
-        if not callable(react) or inspect.iscoroutinefunction(react):
+        if inspect.iscoroutinefunction(react) or not callable(react):
             raise InvalidArgument("react must be a plain function of (value, event), also with asyncio")
         check_prefix(membership.prefix)
         check_max_attempts(membership.max_attempts)

@@ -254,11 +254,11 @@ class _Command(Generic[S, E]):
             events.append(NewEvent(TIMERS_TYPE, encode_timers(timers), next(ids), timer_metadata or None))
         state, values = entry.state(), []
         for value in decided:
-            event = model.codec.encode(value, id=next(ids), metadata=metadata)
+            version = entry.version + len(events) + 1
+            event, copy = model.codec._encode(value, next(ids), metadata, stream, version)  # noqa: SLF001 - of this package
             events.append(event)
-            version = entry.version + len(events)
-            # It is decoded twice, because the state may keep parts of its copy, and change them at the next event.
-            values.append(model.read_back(stream, version, event))
+            values.append(copy)
+            # It is decoded again, because the state may keep parts of its copy, and change them at the next event.
             state = model.evolve(state, model.read_back(stream, version, event))
         return _Draft(events, tuple(values), state, timers, timer_metadata)
 

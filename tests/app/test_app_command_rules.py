@@ -8,11 +8,11 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from app_domain import CODEC, WAIT_S, Added, add, append, commands_on, count, evolve, refuse, until
+from app_domain import CODEC, WAIT_S, Added, add, append, commands_on, count, evolve, refuse, ring, until
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, InvalidArgument, Match, NewEvent, Unavailable, WrongExpectedVersion
-from rewind.app import AsyncCommands, Commands, Timer, cache, deadline, folding
+from rewind.app import AsyncCommands, Commands, Timer, Timers, cache, deadline, folding
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
 TIMER = Timer("t", AT)
@@ -248,6 +248,24 @@ def test_an_unknown_outcome_advises_on_the_command(make, cluster, command_id, ad
     assert [(type(each), advice in str(each), "objects" in str(each)) for each in errors] == [
         (rewind.OutcomeUnknown, True, False)
     ] * 3
+
+
+# Metadata.
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_timer_inherits_the_named_metadata_of_the_command_that_set_it(store, tmp_path, is_cached):
+    commands = commands_on(store, propagate=["correlation_id", "tenant"], cache_bytes=is_cached << 20)
+    own = {name: {"correlation_id": name, "tenant": 7} for name in ("t:a", "t:b")}
+    for name, metadata in own.items():
+        commands.execute("s", lambda _, name=name: [Timer(name, AT)], metadata=metadata | {"address": "private"})
+    commands.execute("s", lambda _: [Timer("t:c", AT)])
+
+    Timers(commands, {"t": ring}, tmp_path / "index", prefix="").fire_due(AT)
+
+    events = list(store.read("s"))
+    assert [each.metadata for each in events[:2]] == list(own.values())
+    assert {CODEC.decode(each).name: each.metadata for each in events if each.type == "Rang"} == own | {"t:c": {}}
 
 
 # An `evolve` that returns None.

@@ -181,11 +181,12 @@ def key(file: Path, **flags: bool) -> None:
     "--data-dir", type=_ExpandedPath(file_okay=False, path_type=Path), help="Keep the data. [default: temporary]"
 )
 @click.option("--port-base", type=click.IntRange(1024, 64_000), default=7070, show_default=True, help="First port.")
-def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int) -> int:
+@click.option("--gateway", is_flag=True, help="Also run an HTTP gateway for other languages, at the first port + 3.")
+def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int, gateway: bool) -> int:
     """Run a local cluster of real processes in the foreground. Kill its nodes as you like: they come back."""
     from rewind_node.local.dev import run_dev  # noqa: PLC0415 - see the module's docstring
 
-    return run_dev(nodes=nodes, partitions=partitions, data_dir=data_dir, port_base=port_base)
+    return run_dev(nodes=nodes, partitions=partitions, data_dir=data_dir, port_base=port_base, has_gateway=gateway)
 
 
 @command_line.command()

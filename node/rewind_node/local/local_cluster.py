@@ -50,8 +50,8 @@ class NotReadyError(NodeExit):
 
 
 @dataclass(slots=True)
-class LocalNode:
-    """One node, running or not."""
+class LocalProcess:
+    """A program that listens on this machine, running or not."""
 
     name: str
     port: int
@@ -62,16 +62,6 @@ class LocalNode:
     def address(self) -> str:
         """The client address."""
         return f"{HOST}:{self.port}"
-
-    @property
-    def peer_address(self) -> str:
-        """The peer address."""
-        return f"{HOST}:{self.port + 1}"
-
-    @property
-    def http_address(self) -> str:
-        """The HTTP address."""
-        return f"{HOST}:{self.port + 2}"
 
     @property
     def log_file(self) -> Path:
@@ -94,6 +84,46 @@ class LocalNode:
             lines = log.read().decode(errors="replace").split("\n")
             return next((line.strip() for line in reversed(lines) if line.strip()), "")
         return ""
+
+    def spawn(self, command: Sequence[str], **variables: str) -> None:
+        """Start its process. Of the environment's `REWIND_…` variables it gets none, but only the given ones."""
+        assert threading.current_thread() is threading.main_thread()
+        assert self.process is None or self.exit_code() is not None
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("REWIND_")}
+        with self.log_file.open("ab") as log:
+            self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+                dying_with_this_process(command),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment | variables,
+                start_new_session=True,  # Ctrl-C reaches only this process, which stops the others gracefully
+            )
+
+    def stop(self) -> int:
+        """Stop it with SIGTERM, kill it if it does not exit in time, and return its exit code."""
+        assert self.process is not None
+        self.process.terminate()
+        try:
+            return self.process.wait(STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            return self.process.wait()
+
+
+@dataclass(slots=True)
+class LocalNode(LocalProcess):
+    """One node, running or not."""
+
+    @property
+    def peer_address(self) -> str:
+        """The peer address."""
+        return f"{HOST}:{self.port + 1}"
+
+    @property
+    def http_address(self) -> str:
+        """The HTTP address."""
+        return f"{HOST}:{self.port + 2}"
 
 
 class LocalCluster:
@@ -135,20 +165,9 @@ class LocalCluster:
 
     def start_node(self, node: LocalNode) -> None:
         """Start or restart a node."""
-        assert threading.current_thread() is threading.main_thread()
-        assert node.process is None or node.exit_code() is not None
         node.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("REWIND_")}
-        environment["REWIND_BOOTSTRAP"] = "immediate"  # not a flag, which a `program` of an older version would refuse
-        with node.log_file.open("ab") as log:
-            node.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                dying_with_this_process([*self._program, "run", *self._flags(node)]),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                start_new_session=True,  # Ctrl-C reaches only this process, which stops the nodes gracefully
-            )
+        # A variable and not a flag, which a `program` of an older version would refuse.
+        node.spawn([*self._program, "run", *self._flags(node)], REWIND_BOOTSTRAP="immediate")
 
     def kill(self, node: LocalNode) -> None:
         """Kill a node with `kill -9`."""
@@ -158,13 +177,7 @@ class LocalCluster:
 
     def stop_node(self, node: LocalNode) -> int:
         """Stop a node with SIGTERM, kill it if it does not exit in time, and return its exit code."""
-        assert node.process is not None
-        node.process.terminate()
-        try:
-            return node.process.wait(STOP_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            node.process.kill()
-            return node.process.wait()
+        return node.stop()
 
     def stop(self) -> None:
         """Stop all nodes with SIGTERM, and kill those that do not exit in time."""

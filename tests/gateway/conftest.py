@@ -55,3 +55,9 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Program]]:
     numbers = count()
     with ExitStack() as stack:
         yield lambda *words: stack.enter_context(closing(Program(tmp_path / f"rewind-{next(numbers)}.log", *words)))
+
+
+@pytest.fixture
+def not_waiting_for_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the gateways of this process stop at once, although workers hold events. Use it before `caller`."""
+    monkeypatch.setattr("rewind.gateway.server.WORKERS_SHARE", 0)

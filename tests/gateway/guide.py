@@ -1,4 +1,4 @@
-"""The examples in docs/develop/http.md, and the environment to run them in."""
+"""The examples in the manual's pages on HTTP, and the environment to run them in."""
 
 import os
 import re
@@ -7,9 +7,9 @@ from pathlib import Path
 GUIDE = Path(__file__).parents[2] / "docs/develop/http.md"
 
 
-def examples(language: str) -> list[str]:
+def examples(language: str, page: Path = GUIDE) -> list[str]:
     """Return the blocks of code in a language."""
-    return re.findall(rf"^```{language}\n(.*?)^```", GUIDE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
 
 
 def environment(url: str) -> dict[str, str]:

@@ -10,8 +10,9 @@ from contextlib import closing
 from importlib.util import find_spec
 
 import pytest
-from gateways import Program, fitting
-from guide import environment, examples
+from gateways import Caller, Program, fitting, new
+from guide import GUIDE, environment, examples
+from real_cluster import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -71,6 +72,23 @@ def test_the_example_in_curl(url):
     assert [json.loads(line).get("version") for line in lines[:2]] == [1, 2]
     assert json.loads(lines[2])["code"] == "WrongExpectedVersion"
     assert types_in(lines[3:5], "StreamPage") == followed_in(lines[5:]) == ["OrderPlaced", "OrderPaid"]
+
+
+def test_the_worker_in_curl_handles_and_acknowledges_each_event(start, memory, context, store):
+    [script] = examples("bash", GUIDE.with_name("http-groups.md"))
+    url = start("--servers", memory.url, "--context", context, "gateway", "--listen", "127.0.0.1:0").url()
+    Caller(url).append("order-1", new('it\'s \\ "quoted"'), new())
+
+    with subprocess.Popen(
+        ["/bin/bash", "-c", script], env=environment(url), stdout=subprocess.PIPE, text=True, process_group=0
+    ) as shell:
+        try:
+            lines = [shell.stdout.readline() for _ in range(2)]
+            eventually(lambda: store.group_status("mailer").lag == 0, "both events are acknowledged")
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)
+
+    assert lines == ["mailing order-1 1\n", "mailing order-1 2\n"]
 
 
 def test_the_example_in_javascript(run, tmp_path):

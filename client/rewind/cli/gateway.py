@@ -40,7 +40,7 @@ logger = logging.getLogger("rewind.gateway")
     default=256,
     show_default=True,
     metavar="N",
-    help="The most keys in use at once, and the most subscriptions.",
+    help="The most keys in use at once, the most subscriptions, and the most memberships in groups.",
 )
 @click.option(
     "--subscriber-memory",
@@ -48,7 +48,7 @@ logger = logging.getLogger("rewind.gateway")
     default=512,
     show_default=True,
     metavar="MB",
-    help="The most memory for the events of all subscribers together.",
+    help="The most memory for the events of all subscribers and consumer groups together.",
 )
 @click.pass_obj
 def gateway(
@@ -60,7 +60,7 @@ def gateway(
     stores: int,
     subscriber_memory: int,
 ) -> None:
-    """Serve appends, reads and subscriptions over HTTP.
+    """Serve appends, reads, subscriptions and consumer groups over HTTP.
 
     Prints its URL, and runs until SIGTERM. /openapi.json describes the routes.
 

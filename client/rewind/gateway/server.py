@@ -28,6 +28,7 @@ from rewind_cluster.access.tls import Certificate
 ACCEPT_RETRY_S = 0.05  # The pause while all connections are busy, or the system has no descriptor left.
 TICK_S = 1.0
 LAST_ANSWERS_S = 0.25  # At shutdown, this much of the timeout is kept for answering the requests that it cuts short.
+WORKERS_SHARE = 0.5  # For this much of it the socket stays open, if the workers of consumer groups have yet to answer.
 DESCRIPTORS_WANTED = 65_536  # Each caller's key takes six descriptors per node, and an HTTP connection takes one.
 
 
@@ -69,7 +70,7 @@ class Gateway:
                     tasks = [group.create_task(loop) for loop in loops]
                     await self.stopping.wait()
                     self._deadline_s = time.monotonic() + self._timeout_s
-                    await self._polls.wait_for_answers(self._timeout_s / 2)  # They may come on new connections.
+                    await self._polls.wait_for_answers(self._timeout_s * WORKERS_SHARE)
                     for task in tasks:
                         task.cancel()
         finally:

@@ -21,6 +21,7 @@ def cluster(make_cluster):
 
 def at_its_level(cluster):
     cluster.start().until(lambda: all(host.state.map.level == cluster.level for host in cluster.hosts))
+    cluster.turns(300)  # Until its first reports, a new controller may be about to raise the level.
     return cluster
 
 

@@ -7,9 +7,12 @@ from simulator.deletions.tags.plans import PROFILE
 
 from planted.plant import Change, Plant
 from rewind import packing
+from rewind.calls.old_tokens import OldTokens
 from rewind.core import writer
 from rewind.core.conditions import ConditionalAppend
 from rewind_cluster.entry import Entry
+from rewind_cluster.repetitions import named_tags
+from rewind_node.partition.append_validation import AppendValidator
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.conditions import Conditions
@@ -109,6 +112,37 @@ PLANTS = (
         ("a stored append is reported as refused", 3),
         Conditions._repetition,
         "- if offset is None or offset >= match.position:\n+ if True:",
+    ),
+    _plant(
+        "repetition compared without tags",
+        "a repetition gets the first result although it differs in a tag that its condition names",
+        ("what was acknowledged is not stored", 1),
+        named_tags,
+        """
+        + condition = None
+          return frozenset(tag for match in condition.query for tag in match.tags) if condition else frozenset()
+        """,
+    ),
+    _plant(
+        "condition skipped beside a mark",
+        "an append that advances a mark is not checked against its condition",
+        ACCEPTED,
+        Appender._check_condition,
+        "- if single.condition is None:\n+ if single.condition is None or single.marks:",
+    ),
+    _plant(
+        "condition replaces the expected version",
+        "an append whose condition holds is stored whatever its streams' versions are",
+        ("two appends that expect the same version are both stored", 3),
+        AppendValidator.validate_single,
+        "- check_query(single.condition.query)\n+ return msgspec.structs.replace(validated, mismatch=None)",
+    ),
+    _plant(
+        "old checkpoint of a condition unverified",
+        "a condition's checkpoint from before a restore is taken although it covers lost events",
+        ACCEPTED,
+        OldTokens.verify,
+        "- if valid != token.positions:\n+ if False:",
     ),
     _plant(
         "step passes the smallest reach",

@@ -199,14 +199,16 @@ class DeletionWorkload(Workload):
 
 
 def _without(log: StoredLog, contexts: set[int]) -> StoredLog:
-    """Return a log without the appends and groups of some contexts."""
+    """Return a log without the appends, marks and groups of some contexts."""
     entries = [
         replace(
             entry,
             appends=() if entry.context in contexts else entry.appends,
+            marks=() if entry.context in contexts else entry.marks,
             groups=tuple(each for each in entry.groups if each.context not in contexts),
         )
         for entry in log.entries
     ]
     groups = log.groups and {key: view for key, view in log.groups.items() if key[0] not in contexts}
-    return replace(log, entries=entries, groups=groups)
+    marks = log.marks and {key: value for key, value in log.marks.items() if key[0] not in contexts}
+    return replace(log, entries=entries, groups=groups, marks=marks)

@@ -2,8 +2,9 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import cycle
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
@@ -15,14 +16,15 @@ from rewind.core.append import Append
 from rewind.core.request_types import ReadConsistency, read_range
 from rewind.core.requests import Call
 from rewind.core.rows import Filter
-from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, OutcomeUnknown, WrongExpectedVersion
-from rewind.events import ANY, NewEvent
-from rewind.queries import Condition, query_rows
-from rewind.tokens import make_token
+from rewind.errors import InvalidArgument, OutcomeUnknown, StaleCheckpoint, StaleMark, WrongExpectedVersion
+from rewind.events import NewEvent
+from rewind.queries import Condition, Match, query_rows
+from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.columns import ID_BYTES
+from rewind_cluster.lineage import parent_of
 from simulator.clients.client_machine import ClientMachine
 from simulator.deletions.callers import LARGE, TIMEOUT_US, Caller, Shared, as_query
-from simulator.deletions.tags.checks import Command, CommandCall, RangeAnswer
+from simulator.deletions.tags.checks import REFUSALS, Command, CommandCall, Parts, RangeAnswer
 from simulator.deletions.tags.plans import is_ordered
 from simulator.plan import Operation
 
@@ -32,11 +34,12 @@ TRACING = SimpleNamespace(begin=lambda *_: SimpleNamespace(metadata={"trace": "1
 
 @dataclass(slots=True)
 class TagHistory:
-    """The calls to one context in one partition. `position` is the newest that a command was acknowledged with."""
+    """The calls to one context in one partition. `position` and `marks` are the newest that a command has learnt of."""
 
     commands: list[Command] = field(default_factory=list)
     ranges: list[RangeAnswer] = field(default_factory=list)
     position: int = 0
+    marks: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -80,35 +83,91 @@ class TagCaller(Caller):
         stream, append = arguments["events"][0][0], partial(self._begin_command, operation, calls)
         if arguments["query"] is None:
             append(None)
+        elif "old" in arguments and self.machine.core.routing.ancestors:
+            self._verify_old_checkpoint(calls, calls.partition_of(stream), arguments["old"], append)
+        elif "old" in arguments:
+            append(min(arguments["old"], self._history(calls, stream).position))
         elif arguments["after"] == "read":
             self._read_from(calls, arguments | WHOLE_READ | {"stream": stream}, 0, append)
         else:
             append(self._position(calls, stream, arguments["after"]))
 
-    def _begin_command(self, operation: Operation, calls: Calls, after: int | None) -> None:
+    def _verify_old_checkpoint(self, calls: Calls, partition: int, position: int, append: Callable[..., None]) -> None:
+        """Take a store's steps for a condition from before the disaster, and append if its checkpoint is valid."""
+        ancestor, split = [*self.machine.core.routing.ancestors.items()][-1]
+        positions = dict.fromkeys([parent_of(each, split) for each in calls.partitions], 0)
+        positions[parent_of(partition, split)] = position
+        tokens = calls.old_tokens(None)
+        given = Condition(Match(), make_token(Origin(ancestor, calls.origin.context), positions))
+        converted, steps = tokens.convert_condition(given), tokens.verify()
+        requests, ended = next(steps), []
+
+        def answered(request: Call) -> None:
+            ended.append(request)
+            self.check_error("a search for the limit of old checkpoints", calls.origin.context, request.error)
+            if len(ended) < len(requests) or any(each.error for each in ended):
+                return
+            try:
+                steps.send({number: each.result for number, each in requests.items()})
+            except StaleCheckpoint:
+                self.world.tally["conditions with a stale checkpoint"] += 1
+            except StopIteration:
+                self.world.tally["conditions with an inherited checkpoint"] += 1
+                append(parse_token("checkpoint", converted.after)[1][partition], inherited=position)
+
+        for request in requests.values():
+            self.start(request, answered)
+
+    def _begin_command(
+        self, operation: Operation, calls: Calls, after: int | None, inherited: int | None = None
+    ) -> None:
         arguments = operation.arguments
         query = arguments["query"] and ModelQuery(arguments["query"], arguments["prefix"])
-        command = Command(operation.number, {}, query, after)
+        command = Command(operation.number, {}, query, after, inherited)
         for stream, kind, tags, metadata in arguments["events"]:
             data, event_id = self._random.randbytes(12), UUID(bytes=self._random.randbytes(ID_BYTES))
             command.parts.setdefault(stream, []).append(NewEvent(kind, data, event_id, metadata, tags=tags))
-        self._history(calls, stream).commands.append(command)
+        modes = zip(command.parts, cycle(arguments.get("expected", ["any"])))
+        command.expected = {each: self._expected(calls, each, mode) for each, mode in modes}
+        history = self._history(calls, stream)
+        if arguments.get("mark") is not None:
+            name = stream.partition("cart")[0] + "mark"
+            command.marks = {name: max(1, history.marks.get(name, 0) + arguments["mark"])}
+        history.commands.append(command)
         self.shared.histories[calls.origin.context, calls.partition_of(stream)].other_ids.update(command.ids)
-        self._call(calls, command, arguments["timeout_ms"] * 1000, may_retry=arguments["repeat_ms"] is None)
-        if arguments["repeat_ms"] is not None:
+        timeout_us, repeat_ms = arguments["timeout_ms"] * 1000, arguments["repeat_ms"]
+        self._call(calls, command, command.parts, timeout_us, may_retry=repeat_ms is None)
+        if repeat_ms is not None:
             other = self._records.callers[operation.client - 1]
-            other.later(arguments["repeat_ms"] * 1000, partial(other.repeat, command, calls.origin.context))
+            parts = self._retagged(command.parts, arguments.get("retag"))
+            other.later(repeat_ms * 1000, partial(other.repeat, command, parts, calls.origin.context))
 
-    def repeat(self, command: Command, context: int) -> None:
+    def _retagged(self, parts: Parts, tag: str | None) -> Parts:
+        """Return the same events, one of which has gained or lost a tag."""
+        taggable = [event for events in parts.values() for event in events if "$tags" not in (event.metadata or {})]
+        if tag is None or not taggable:
+            return parts
+        old = self._random.choice(taggable)
+        new = replace(old, tags=sorted({*old.tags} ^ {tag}))
+        return {stream: [new if each is old else each for each in events] for stream, events in parts.items()}
+
+    def repeat(self, command: Command, parts: Parts, context: int) -> None:
         """Make another client's call again, if this one has the same context open."""
         if self.calls is not None and self.calls.origin.context == context:
-            self._call(self.calls, command, TIMEOUT_US)
+            self._call(self.calls, command, parts, TIMEOUT_US)
 
     def _call(
-        self, calls: Calls, command: Command, timeout_us: int, *, may_retry: bool = False, is_retry: bool = False
+        self,
+        calls: Calls,
+        command: Command,
+        parts: Parts,
+        timeout_us: int,
+        *,
+        may_retry: bool = False,
+        is_retry: bool = False,
     ) -> None:
-        append, start_us = _append_of(calls, command, timeout_us / 1e6), self.world.now_us
-        record = CommandCall(self.shared.commits.floor(append.partition), is_retry)
+        append, start_us = _append_of(calls, command, parts, timeout_us / 1e6), self.world.now_us
+        record = CommandCall(self.shared.commits.floor(append.partition), is_retry, parts)
         command.calls.append(record)
 
         def ended(_: Call) -> None:
@@ -121,18 +180,23 @@ class TagCaller(Caller):
                 self._acknowledged(calls, command, record, append.result if append.many else [append.result])
             elif may_retry and isinstance(error, OutcomeUnknown) and "takes effect once" in str(error):
                 calls.failed(append, error)
-                self._call(calls, command, TIMEOUT_US, is_retry=True)
-            elif not isinstance(error, ConditionFailed | EventsDeleted | WrongExpectedVersion):
+                self._call(calls, command, parts, TIMEOUT_US, is_retry=True)
+            elif isinstance(error, WrongExpectedVersion):
+                self.shared.versions[calls.origin.context, error.stream] = error.actual
+            elif isinstance(error, StaleMark):
+                self._history(calls, error.name).marks[error.name] = error.actual
+            elif not isinstance(error, REFUSALS):
                 self.check_error(str(command), calls.origin.context, error, start_us)
 
         self.start(append, ended)
 
     def _acknowledged(self, calls: Calls, command: Command, record: CommandCall, results: list[Any]) -> None:
         record.places = [(each.version, each.position) for each in results]
-        for (stream, events), result in zip(command.parts.items(), results, strict=True):
+        for (stream, events), result in zip(record.parts.items(), results, strict=True):
             self.shared.versions[calls.origin.context, stream] = result.version
             history = self._history(calls, stream)
             history.position = max(history.position, result.position)
+            history.marks |= command.marks
             if self._records.upgraded_us is None and (command.query or any(event.tags for event in events)):
                 self.shared.surprises.append(f"{command} was accepted before the upgrade")
 
@@ -173,13 +237,13 @@ class TagCaller(Caller):
             self._ask(self.world.hosts[arguments["node"]], request, answered)
 
 
-def _append_of(calls: Calls, command: Command, timeout: float) -> Append:
+def _append_of(calls: Calls, command: Command, events: Parts, timeout: float) -> Append:
     condition = None
     if command.query is not None:
         positions = dict.fromkeys(calls.partitions, command.after)
         after = None if command.after is None else make_token(calls.origin, positions)
         condition = Condition(as_query(command.query.matches), after, command.query.prefix)
-    parts = [(stream, events, ANY) for stream, events in command.parts.items()]
-    if len(parts) == 1:
+    parts = [(stream, events[stream], expected) for stream, expected in command.expected.items()]
+    if len(parts) == 1 and not command.marks:
         return calls.append(*parts[0], timeout, condition=condition)
-    return calls.append_many(parts, timeout, condition=condition)
+    return calls.append_many(parts, timeout, command.marks or None, condition=condition)

@@ -8,6 +8,13 @@
 A command has a condition unless its `query` is None. Its `after` is None, `read` for the end of a read by that query,
 or a distance back from the newest acknowledged position, as is `back`. With `repeat_ms`, the other client repeats the
 command that much later. `follow` and `scan` have `query` and `prefix` too.
+
+With an even seed, commands may have further arguments:
+
+* `expected`: for each stream in turn, `any`, `none`, or `known` for its last acknowledged version.
+* `mark`: how far the command advances a mark beyond its last acknowledged value. 0 is stale.
+* `old`: an early position that replaces `after`. After a disaster, it is in a checkpoint of the old cluster.
+* `retag`: a tag that the repetition adds to one event, or removes from it.
 """
 
 from dataclasses import replace
@@ -19,7 +26,7 @@ from simulator.clients.operations import Drawn
 from simulator.deletions import plans as deletions
 from simulator.deletions.plans import DURATION_US, FIRST_US
 from simulator.disasters import plans as disasters
-from simulator.plan import Fault, Plan, Shape
+from simulator.plan import Fault, Operation, Plan, Shape
 from simulator.randomness import source
 
 FIRST_SEED = 4_000_001
@@ -33,6 +40,7 @@ TAG_WEIGHTS = (8, 4, 2, 1, 1)
 BURSTS = (22, 34)
 BURST_US = (0, 0, 2_000, 10_000, 40_000)  # The calls of a burst begin within this time, so that they race.
 CALLS = {"command": 12, "search": 3, "remove": 3, "write": 2}
+EXPECTED = (["any"],) * 4 + (["known"],) * 4 + (["none"], ["known", "any"])
 FAULTS_FOR_CONDITIONS = ("late-requests", "late-attempts", "late-answers", "forsake-with-client", "transfer")
 UPGRADE_CHANCE, DISASTER_CHANCE, SPLIT_CHANCE = 0.15, 0.25, 0.3
 UPGRADES_US = (700_000, 1_500_000)
@@ -62,7 +70,24 @@ def draw_plan(seed: int) -> Plan:
     if random.random() < UPGRADE_CHANCE:
         shape = replace(shape, old_level=feature_levels.V0_3)
         faults += [Fault(random.randint(*UPGRADES_US), "upgrade", (host,), 0, 0) for host in hosts]
+    if seed % 2 == 0:
+        random = source(seed, "combinations")
+        operations = [_combined(random, each) if each.kind == "command" else each for each in operations]
     return deletions.plan_of(seed, shape, faults, operations)
+
+
+def _combined(random: Random, operation: Operation) -> Operation:
+    """Return a command with the further arguments of even seeds."""
+    arguments = dict(operation.arguments)
+    arguments["expected"] = random.choice(EXPECTED)
+    arguments["mark"] = random.choice((None,) * 6 + (0, 1, 1, 3))
+    if arguments["query"] and random.random() < 0.2:
+        arguments["old"] = random.choice((1, 3, 10, 25, 60))
+    if random.random() < 0.35:
+        arguments["repeat_ms"] = random.choice((0, 5, 60, 200, 700))
+    named = [tag for _, tags in arguments["query"] or () for tag in tags]
+    arguments["retag"] = random.choice((None, "request:2", random.choice(named or TAGS), random.choice(named or TAGS)))
+    return replace(operation, arguments=arguments)
 
 
 class Operations:

@@ -33,7 +33,7 @@ from simulator.clients.client_machine import ClientMachine
 from simulator.clients.workload import AUDITS_FROM
 from simulator.deletions.callers import LARGE, as_query
 from simulator.deletions.tags.callers import TagCaller, TagHistory, TagRecords
-from simulator.deletions.tags.checks import CommandChecks, RangeAnswer, check_range
+from simulator.deletions.tags.checks import RangeAnswer, check_commands, check_range, marks_of
 from simulator.deletions.tags.plans import KEYS, KINDS, TAGS, TYPES
 from simulator.deletions.workload import DeletionWorkload
 from simulator.disasters.logs import committed_logs
@@ -97,7 +97,7 @@ class TagWorkload(DeletionWorkload):
                     with suppress(*[DamagedError] if host.engine.flips else []):
                         findings += self._examine(host, replica, log[: replica.applied])
         for (context, partition), history in self._tags.histories.items():
-            findings += self._check_history(history, committed[partition], context)
+            findings += self._check_history(history, committed[partition], context, partition)
         return [*self._findings, *findings], logs
 
     def _examine(self, host: Host, replica: DataPartition, log: Sequence[Entry]) -> Iterator[Finding]:
@@ -110,7 +110,9 @@ class TagWorkload(DeletionWorkload):
                 for number, query in enumerate(AUDITED, host.number):
                     history.ranges += _read_all(host, replica, context, query, reverse=number % 2 == 0)
 
-    def _check_history(self, history: TagHistory, log: Sequence[Entry], context: int) -> Iterator[Finding]:
+    def _check_history(
+        self, history: TagHistory, log: Sequence[Entry], context: int, partition: int
+    ) -> Iterator[Finding]:
         lifetimes, tally = lifetimes_of(log, context), self._world.tally
         tagged = [each for each in lifetimes.values() if tags_of(each.event.metadata)]
         tally["tagged events"] += len(tagged)
@@ -118,8 +120,9 @@ class TagWorkload(DeletionWorkload):
         tally["ranges by query"] += len(history.ranges)
         for answer in history.ranges:
             yield from check_range(answer, lifetimes)
+        fork_index = self._world.bootstrap_record.fork_index(partition)
+        yield from check_commands(history.commands, lifetimes, marks_of(log, context), fork_index)
         for command in history.commands:
-            yield from CommandChecks(command, lifetimes).check()
             error = command.calls[0].error
             if command.number == AUDITS_FROM and not isinstance(error, ConditionFailed | ContextNotFound | None):
                 yield Finding(NEVER_DECIDED, f"{command} got {error!r} after the last fault")

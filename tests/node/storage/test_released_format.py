@@ -60,7 +60,7 @@ def test_released_data_opens_whole_before_and_after_pieces_begin(tmp_path: Path,
     lines: list[str] = []
     dump(path, lines.append)
 
-    assert formats == {"0.1.0.tar.xz": [3, 4], "0.3.0.tar.xz": [5, 5]}[archive.name]
+    assert formats == {"0.1.0.tar.xz": [3, 4], "0.3.0.tar.xz": [5, 5], "0.4.0.tar.xz": [6, 6]}[archive.name]
     assert again == logs
     kinds = Counter(json.loads(line)["kind"] for line in lines)
     assert kinds == {"state": len(logs), "entry": sum(map(len, logs.values()))}

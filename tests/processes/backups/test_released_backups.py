@@ -1,7 +1,8 @@
 """Backups that released versions wrote are restored whole.
 
 Each archive in `released/` has a repository, and that version's export of the same events. The full backup has twelve
-events with the plain metadata key `$tags`. The increment has an erasure, a truncation and a mark.
+events with the plain metadata key `$tags`, or from 0.4.0 on some with tags instead. The increment has an erasure, a
+truncation and a mark.
 """
 
 import subprocess
@@ -32,4 +33,5 @@ def test_a_released_backup_is_restored_and_takes_tags(make_cluster, tmp_path, ar
     with rewind.connect(cluster.url, timeout=60) as store:
         store.append("new", rewind.NewEvent("Noted", b"{}", tags=["old"]))
         assert [event.stream for event in store.read_all(tags=["old"])] == ["new"]
+        assert len(list(store.read_all(tags=["kept"]))) == (5 if archive.name >= "0.4" else 0)
         assert len(list(store.read_all(types=["Noted"]))) == 11

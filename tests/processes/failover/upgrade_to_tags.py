@@ -1,4 +1,4 @@
-"""A rolling upgrade from real nodes of 0.3.0, under load. `tox -e upgrade` runs it.
+"""A rolling upgrade from real nodes of 0.3.0, under load. `tox -e upgrade-to-tags` runs it.
 
 The variable `OLD_PYTHON` names the interpreter of an installation of 0.3.0 with the extra `node`.
 """

@@ -1,0 +1,158 @@
+"""A rolling upgrade from real nodes of the last release, while its client writes.
+
+`tox -e upgrade` installs that release from the Git history, and names its interpreter in the variable `OLD_PYTHON`.
+"""
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+from keyed_cluster import command
+from real_cluster import WAIT_MAX_S, eventually
+
+import rewind
+from rewind_cluster import feature_levels
+
+pytestmark = pytest.mark.processes
+
+NEW_NODE = """
+from rewind_node import cli
+from rewind_node.placement import controller
+controller.LEVEL_INCREASE_DELAY_US = 1_000_000
+cli.main()
+"""
+# It writes until its input is closed, and prints each acknowledged event. All writers race for the same seats.
+WRITER = """
+import itertools, select, sys
+import rewind
+from rewind import Condition, Match, NewEvent
+
+servers, name = sys.argv[1:]
+with rewind.connect(servers, timeout=60) as store, rewind.connect(servers, context="seats", timeout=60) as seats:
+    for number in itertools.count():
+        if select.select([sys.stdin], [], [], 0.1)[0]:
+            break
+        stream = f"{name}-{number % 4}"
+        result = store.append(stream, NewEvent("Noted", b"%d" % number), expected=number // 4)
+        print("default", stream, result.version, result.position, number, flush=True)
+        tags = [f"seat:{seats.version('bookings')}"]
+        try:
+            booked = NewEvent("Booked", name.encode(), tags=tags)
+            result = seats.append("bookings", booked, condition=Condition(Match(tags=tags)))
+        except rewind.ConditionFailed:
+            continue
+        print("seats", "bookings", result.version, result.position, name, flush=True)
+"""
+READER = """
+import sys
+import rewind
+
+for context in ("default", "seats"):
+    with rewind.connect(sys.argv[1], context=context, timeout=60) as store:
+        for event in store.read_all():
+            print(context, event.stream, event.version, event.position, event.data.decode())
+"""
+
+
+class Writers(ExitStack):
+    """A writing process for each interpreter. Leaving the block stops them."""
+
+    def __init__(self, servers, directory, **pythons):
+        super().__init__()
+        self._processes = {}
+        for name, python in pythons.items():
+            with (directory / name).open("w") as output:
+                process = subprocess.Popen(
+                    [python, "-P", "-c", WRITER, servers, name], stdin=subprocess.PIPE, stdout=output
+                )
+            self._processes[directory / name] = self.enter_context(process)
+
+    def acknowledged(self):
+        """Return a line for each acknowledged event. No writer may have failed."""
+        assert not any(process.poll() for process in self._processes.values())
+        return [line for path in self._processes for line in path.read_text().split("\n")[:-1]]
+
+    def wait_for_more(self):
+        """Wait until each writer has written to all its streams again."""
+        wanted = {path: path.read_text().count("default") + 4 for path in self._processes}
+        eventually(
+            lambda: self.acknowledged() and all(path.read_text().count("default") >= wanted[path] for path in wanted),
+            "all writers have written more",
+        )
+
+
+def stored(cluster, python=sys.executable):
+    """Return a line for each event, as an interpreter's client reads it."""
+    return sorted(subprocess.check_output([python, "-P", "-c", READER, cluster.servers], text=True).splitlines())
+
+
+def check_seats(cluster):
+    """Check that each seat is booked once, and that the index finds the events."""
+    with rewind.connect(cluster.servers, context="seats", timeout=60) as store:
+        booked = list(store.read("bookings"))
+        assert 0 < len(booked) == len({event.tags for event in booked})
+        for event in booked[:: 1 + len(booked) // 20]:
+            assert list(store.read_all(tags=event.tags)) == [event]
+
+
+def restored(cluster, repository):
+    """Restore a repository into a new cluster of one node, and start it."""
+    assert command("backup", "verify", repository).code == 0
+    program = [sys.executable, "-P", "-m", "rewind_node", "restore", repository]
+    subprocess.run([*program, "--data-dir", cluster.nodes[0].directory], check=True)
+    return cluster.serve()
+
+
+def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(make_cluster, tmp_path):
+    old_python, repository = os.environ["OLD_PYTHON"], tmp_path / "repository"
+    old, new = [old_python, "-P", "-m", "rewind_node"], [sys.executable, "-P", "-c", NEW_NODE]
+    program = list(old)
+    cluster = make_cluster(program=program).serve()
+    old_level, (first, second, third) = cluster.status()["level"], cluster.nodes
+    repository.mkdir()
+
+    def old_command(*words):
+        rewind_command = [old_python, "-P", "-c", "from rewind.cli import main; main()"]
+        subprocess.run([*rewind_command, "--servers", cluster.servers, "--timeout", "60", *words], check=True)
+
+    def restart(node, version):
+        cluster.stop_node(node)
+        program[:] = version
+        cluster.start_node(node)
+        cluster.wait_serving()
+        writers.wait_for_more()
+
+    old_command("context", "create", "seats", "--ordered")
+    old_command("settings", "hold-level", "yes")
+    with Writers(cluster.servers, tmp_path, old=old_python, new=sys.executable) as writers:
+        writers.wait_for_more()
+        before_backup = writers.acknowledged()
+        old_command("backup", "run", repository)
+        restart(first, new)
+        third.process.kill()  # The new version must also replay the journal that a crash leaves.
+        third.process.wait()
+        for node, version in ((third, new), (second, new), (first, old), (first, new)):
+            restart(node, version)
+        assert cluster.status()["level"] == old_level
+        old_command("settings", "hold-level", "no")
+        eventually(lambda: cluster.status()["level"] == feature_levels.PROGRAM, "the level has risen")
+        writers.wait_for_more()
+        restart(cluster.leader(1), new)
+
+    assert stored(cluster) == stored(cluster, old_python) == sorted(writers.acknowledged())
+    check_seats(cluster)
+    from_old_backup = restored(make_cluster(nodes=1, name="from old backup"), repository)
+    assert set(before_backup) <= set(stored(from_old_backup)) < set(writers.acknowledged())
+    check_seats(from_old_backup)
+    assert command("--servers", cluster.servers, "--timeout", 60, "backup", "run", repository).code == 0
+    assert stored(restored(make_cluster(nodes=1, name="from continued backup"), repository)) == stored(cluster)
+
+    cluster.stop_node(first)
+    program[:] = old
+    cluster.start_node(first)
+    if old_level < feature_levels.PROGRAM:  # The old version must stop instead of misreading the log.
+        assert first.process.wait(WAIT_MAX_S) > 0
+    else:
+        cluster.wait_serving()

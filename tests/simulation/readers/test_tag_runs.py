@@ -24,6 +24,9 @@ SEEDS_MAX = 20
 EXERCISED = (
     "conditions: accepted",
     "conditions: ConditionFailed",
+    "conditions: DuplicateEventId",
+    "conditions: StaleMark",
+    "conditions: WrongExpectedVersion",
     "conditions undecided",
     "matches in the overlay",
     "repetitions recognized",
@@ -46,6 +49,8 @@ QUICK = (
     "failed condition not logged",
     "undecided condition not logged",
     "after moved onto the match",
+    "repetition compared without tags",
+    "condition skipped beside a mark",
     "skip leaves the timestamp behind",
     "every context indexed",
     "tracing repacks the tags",

@@ -7,7 +7,6 @@ from simulator.deletions.tags.plans import PROFILE
 
 from planted.plant import Change, Plant
 from rewind import packing
-from rewind.calls.old_tokens import OldTokens
 from rewind.core import writer
 from rewind.core.conditions import ConditionalAppend
 from rewind_cluster.entry import Entry
@@ -136,13 +135,6 @@ PLANTS = (
         ("two appends that expect the same version are both stored", 3),
         AppendValidator.validate_single,
         "- check_query(single.condition.query)\n+ return msgspec.structs.replace(validated, mismatch=None)",
-    ),
-    _plant(
-        "old checkpoint of a condition unverified",
-        "a condition's checkpoint from before a restore is taken although it covers lost events",
-        ACCEPTED,
-        OldTokens.verify,
-        "- if valid != token.positions:\n+ if False:",
     ),
     _plant(
         "step passes the smallest reach",

@@ -128,6 +128,17 @@ def test_a_repeated_request_gets_the_first_result_from_another_gateway(caller, m
     assert found(caller) == [1]
 
 
+def test_a_repetition_for_another_seat_is_a_duplicate(caller):
+    event = new(tags=["seat:1"]) | {"id": str(uuid4())}
+    first = {"stream": "s", "expected": 0, "events": [event], "condition": never("seat:1")}
+    second = first | {"events": [event | {"tags": ["seat:2"]}], "condition": never("seat:2")}
+    assert caller.post("/v1/append", first).status == 200
+
+    answer = caller.post("/v1/append", second)
+
+    assert (*answer.problem, answer.json["id"]) == (400, "DuplicateEventId", event["id"])
+
+
 def test_a_deleted_event_matches_no_condition(caller, store):
     caller.append("s", new(tags=["name:x"]), condition=never("name:x"))
 

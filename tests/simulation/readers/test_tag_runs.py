@@ -1,6 +1,7 @@
 """Tag runs: a few seeds are clean and exercise what they are for, and their checks find planted bugs."""
 
 from collections import Counter
+from itertools import chain
 
 import msgpack
 import pytest
@@ -60,8 +61,11 @@ QUICK = (
 
 def test_the_seeds_are_clean_and_exercise_tags_and_conditions() -> None:
     plans = [draw_plan(seed) for seed in range(FIRST_SEED, FIRST_SEED + 3)]
+    plans += [FAMILIES[name](0) for name in ("upgrades with tags", "versions, marks and repetitions")]
     counts: Counter[str] = Counter()
-    for plan in (*plans, FAMILIES["splits with tags"](0), FAMILIES["upgrades with tags"](0)):
+    # A cluster is split only if a backup has reached a recovery point in time, which depends on the seed.
+    splits = (FAMILIES["splits with tags"](number) for number in range(SEEDS_MAX) if not counts["split clusters"])
+    for plan in chain(plans, splits):
         outcome = run(plan)
         counts.update(outcome.counts["cluster"])
 

@@ -62,6 +62,9 @@ FAMILY_OF = {
     "condition refused without a round": "a deposed leader's match",
     "failed condition not logged": "late attempts",
     "undecided condition not logged": "late attempts",
+    "repetition compared without tags": "versions, marks and repetitions",
+    "condition skipped beside a mark": "versions, marks and repetitions",
+    "condition replaces the expected version": "versions, marks and repetitions",
     "split entry without the flag": "splits with tags",
     "condition sent to an old leader": "upgrades with tags",
 }

@@ -14,10 +14,10 @@ BY_TAG, BY_TYPE = [[[], [TAGS[0]]]], [[[TYPES[2]], []]]
 
 
 def _append(
-    at_ms: int, client: int, *, query: object = None, kind: str = TYPES[0], tags: tuple[str, ...] = ()
+    at_ms: int, client: int, *, query: object = None, kind: str = TYPES[0], tags: tuple[str, ...] = (), **more: object
 ) -> Operation:
     arguments = {"events": [[STREAMS[0], kind, list(tags), None]], "query": query, "prefix": KEYS[0], "after": None}
-    return Operation(0, at_ms * 1000, client, "command", arguments | {"timeout_ms": 2_000, "repeat_ms": None})
+    return Operation(0, at_ms * 1000, client, "command", arguments | {"timeout_ms": 2_000, "repeat_ms": None} | more)
 
 
 _tagged = partial(_append, client=1, tags=TAGS[:1])
@@ -64,6 +64,10 @@ SITUATIONS: dict[str, list[Operation | Fault]] = {
     ],
     "a deposed leader's match": [
         *(_tagged(1_300), _fault(1_400, "forsake-with-client", 900), _delete(1_450), _if_untagged(1_950)),
+    ],
+    "versions, marks and repetitions": [
+        _if_untagged(1_200, tags=TAGS[:1], expected=["known"], mark=1, repeat_ms=100, retag=TAGS[0]),
+        *(_if_untagged(1_400, mark=0), _if_untagged(1_450, mark=1), _if_untagged(1_500, expected=["none"])),
     ],
     "late attempts": [
         *(_tagged(1_300), _fault(1_400, "late-attempts", 800), _if_untagged(1_401), _delete(2_000)),

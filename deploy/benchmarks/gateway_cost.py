@@ -5,6 +5,8 @@
 Three nodes with four partitions and a gateway are started in a temporary directory (`TMPDIR`). Events have 256 bytes of
 JSON. Reads and subscriptions are in one order on both sides. The figures are medians of the rounds, and include the
 processes' I/O threads. The last column is what one core of a gateway carries at that cost.
+Groups get events of different streams, so that their pages are full. A second table has the delay from the start of
+an append to the arrival of its event at a waiting consumer.
 """
 
 import asyncio
@@ -15,10 +17,10 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 from urllib.parse import urlencode, urlsplit
 from uuid import uuid4
 
@@ -37,6 +39,10 @@ DATA_BYTES = json.dumps(DATA, separators=(",", ":")).encode()
 BATCH = 100
 IN_FLIGHT = 32
 EVENTS_PER_SINGLE = 50  # A single append costs about as much as this many events in batches, so fewer are made.
+POLLED_SHARE = 5  # Groups get one in this many events, each in a stream of its own.
+POLL_LIMITS = (100, 10)
+DELAYS = 100
+PAUSE_S = 0.02  # A consumer is waiting again after this time.
 TIMEOUT_S = 120
 BATCHES, SUBSCRIPTION, READ, SINGLES = (
     "an event in appends of 100",
@@ -44,6 +50,9 @@ BATCHES, SUBSCRIPTION, READ, SINGLES = (
     "an event of a read of the context",
     "an append of one event",
 )
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Direct:
@@ -74,9 +83,23 @@ class Direct:
         async for _ in self._store.read_all(ordered=True):
             pass
 
+    async def consume(self, prefix: str, count: int, limit: int, on_page: Callable[[], None] = lambda: None) -> None:
+        """Take and acknowledge `count` events as a new group."""
+        async with self._store.group(f"{prefix}{limit}", prefix=prefix) as group:
+            while count > 0:
+                for delivery in await group.poll(limit, TIMEOUT_S):
+                    delivery.ack()
+                    count -= 1
+                on_page()
+
+
+def in_thread(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Turn a blocking function into a coroutine function."""
+    return lambda *arguments, **options: asyncio.to_thread(function, *arguments, **options)
+
 
 class OverHttp:
-    """The same workloads through a gateway. They block, because nothing else runs meanwhile."""
+    """The same workloads through a gateway."""
 
     def __init__(self, url: str, context: str) -> None:
         self._address = urlsplit(url).netloc
@@ -96,7 +119,8 @@ class OverHttp:
             raise BenchError(f"the gateway answered {response.read().decode()}")
         return response
 
-    async def append(self, count: int, size: int) -> None:
+    @in_thread
+    def append(self, count: int, size: int) -> None:
         """Make `count` appends of `size` events, each to a new stream."""
 
         def write(share: range) -> None:
@@ -109,7 +133,8 @@ class OverHttp:
         with ThreadPoolExecutor(IN_FLIGHT) as pool:
             list(pool.map(write, (range(first, count, IN_FLIGHT) for first in range(IN_FLIGHT))))
 
-    async def follow(self, count: int) -> None:
+    @in_thread
+    def follow(self, count: int) -> None:
         """Take `count` events from a subscription."""
         with self._connect() as connection, self._call(connection, "subscribe") as response:
             while count > 0:
@@ -117,7 +142,8 @@ class OverHttp:
                     raise BenchError("the gateway has ended the subscription")
                 count -= line.count(b'"type":"Measured"')
 
-    async def read(self) -> int:
+    @in_thread
+    def read(self) -> int:
         """Read the whole context, and return the number of events."""
         page: dict[str, Any] = {"more": True, "checkpoint": "start"}
         count = 0
@@ -127,22 +153,67 @@ class OverHttp:
                 count += len(page["events"])
         return count
 
+    @in_thread
+    def consume(self, prefix: str, count: int, limit: int, on_page: Callable[[], None] = lambda: None) -> None:
+        """Take and acknowledge `count` events as a new group."""
+        query = {"group": f"{prefix}{limit}", "prefix": prefix}
+        receipts: list[str] = []
+        with self._connect() as connection:
+            while count > 0:
+                page = json.load(self._call(connection, "poll", {"ack": receipts}, limit=str(limit), **query))
+                if receipts := [each["receipt"] for each in page["events"]]:
+                    count -= len(receipts)
+                    on_page()
+            self._call(connection, "poll", {"ack": receipts}, limit="0", **query).read()
 
-async def costs_us(side: Direct | OverHttp, events: int, cpu_s: Callable[[], float]) -> dict[str, float]:
-    """Run the workloads, and return the CPU time for each unit of them."""
+
+async def fill_for_groups(store: AsyncStore, count: int) -> None:
+    """Append at least `count` events, each to a stream of its own."""
+    event = NewEvent("Measured", DATA_BYTES)
+    for first in range(0, count, BATCH):
+        await store.append_many([(f"polled{{{first}}}{number}", event, rewind.NO_STREAM) for number in range(BATCH)])
+
+
+async def delays_ms(side: Direct | OverHttp, store: AsyncStore) -> list[float]:
+    """Return the delays from the start of an append to the arrival of its event at a waiting consumer."""
+    loop, arrivals = asyncio.get_running_loop(), asyncio.Queue[float]()
+
+    def on_page() -> None:
+        loop.call_soon_threadsafe(arrivals.put_nowait, time.perf_counter())
+
+    delays, warm_up = [], DELAYS // 5  # The first ones include the claims on the partitions.
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(side.consume("late", warm_up + DELAYS, 10, on_page))
+        for number in range(warm_up + DELAYS):
+            await asyncio.sleep(PAUSE_S)
+            began_s = time.perf_counter()
+            await store.append(f"late-{number}", NewEvent("Measured", DATA_BYTES), rewind.NO_STREAM)
+            delays.append((await arrivals.get() - began_s) * 1e3)
+    return delays[warm_up:]
+
+
+async def costs_us(
+    side: Direct | OverHttp, store: AsyncStore, events: int, cpu_s: Callable[[], float]
+) -> dict[str, float]:
+    """Run the workloads in the context of `store`, and return the CPU time for each unit of them."""
 
     async def cost_us(workload: Awaitable[object], units: int) -> float:
         before_s = cpu_s()
         await workload
         return (cpu_s() - before_s) * 1e6 / units
 
-    singles = events // EVENTS_PER_SINGLE
-    return {
+    singles, polled = events // EVENTS_PER_SINGLE, events // POLLED_SHARE
+    costs = {
         BATCHES: await cost_us(side.append(events // BATCH, BATCH), events),
         SUBSCRIPTION: await cost_us(side.follow(events), events),
         READ: await cost_us(side.read(), events),
         SINGLES: await cost_us(side.append(singles, 1), singles),
     }
+    await fill_for_groups(store, polled)
+    for limit in POLL_LIMITS:
+        name = f"an event of a group, polled {limit} at a time and acknowledged"
+        costs[name] = await cost_us(side.consume("polled", polled, limit), polled)
+    return costs
 
 
 @contextmanager
@@ -161,16 +232,19 @@ def gateway_of(servers: str, python: str = sys.executable) -> Iterator[tuple[str
 
 
 async def measure(servers: str, url: str, gateway: psutil.Process, events: int, rounds: int) -> list[str]:
-    """Return the lines of the table."""
+    """Return the lines of the tables."""
     samples: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    delays: dict[str, list[float]] = defaultdict(list)
     async with rewind.connect_async(servers, timeout=TIMEOUT_S, credentials="") as store:
         for number in range(rounds):
             direct, over_http = [(await store.create_context(f"{side}-{number}")).name for side in ("direct", "http")]
             async with store.with_context(direct) as own:
-                alone = await costs_us(Direct(own), events, time.process_time)
-            through = await asyncio.to_thread(
-                asyncio.run, costs_us(OverHttp(url, over_http), events, lambda: sum(gateway.cpu_times()[:2]))
-            )
+                alone = await costs_us(Direct(own), own, events, time.process_time)
+                delays["a member in Python"] += await delays_ms(Direct(own), own)
+            async with store.with_context(over_http) as own:
+                side = OverHttp(url, over_http)
+                through = await costs_us(side, own, events, lambda: sum(gateway.cpu_times()[:2]))
+                delays["a worker that polls the gateway"] += await delays_ms(side, own)
             for name in alone:
                 samples[name].append((alone[name], through[name]))
     lines = ["| µs of CPU time for | client | gateway | ratio | a second |", "|---|--:|--:|--:|--:|"]
@@ -178,6 +252,9 @@ async def measure(servers: str, url: str, gateway: psutil.Process, events: int, 
         client_us, gateway_us = (statistics.median(column) for column in zip(*pairs, strict=True))
         rate = f"{1e6 / gateway_us:,.0f}" if gateway_us else "too short to measure"
         lines.append(f"| {name} | {client_us:.1f} | {gateway_us:.1f} | {gateway_us / client_us:.1f} | {rate} |")
+    lines += ["", "| ms from an append to | median | 99th percentile |", "|---|--:|--:|"]
+    for name, values in delays.items():
+        lines.append(f"| {name} | {statistics.median(values):.1f} | {statistics.quantiles(values, n=100)[-1]:.1f} |")
     return lines
 
 

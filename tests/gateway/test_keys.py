@@ -10,6 +10,7 @@ import pytest
 from gateways import Caller, in_thread, new
 from keyed_cluster import KeyedCluster, command, key_command
 from real_cluster import eventually
+from workers import Worker, receipts
 
 import rewind
 from rewind import NewEvent
@@ -144,6 +145,21 @@ def test_removing_a_user_ends_its_subscription_and_no_key_is_logged(keyed, start
     assert subscription.problem["code"] == "AccessDenied"
     assert caller.get("/v1/read", stream="s").status == 403
     assert (gateway.terminate(), key in gateway.log) == (0, False)
+
+
+def test_only_the_key_that_got_an_event_answers_it_and_only_while_it_may_consume(keyed, url):
+    grant = ("--consume", "default/polled")
+    grants = {"worker": grant, "colleague": grant, "onlooker": ("--read", "default")}
+    worker, colleague, onlooker = (
+        Worker(Caller(url, key=key_in(keyed.user(name, *words))), "polled") for name, words in grants.items()
+    )
+    keyed.wait_map_known()
+    held = receipts(worker.page())
+
+    assert (colleague.answer(ack=held), worker.answer(release=held)) == (held, [])
+    assert onlooker.poll(wait=50).problem == (403, "AccessDenied")
+    keyed.admin("user", "revoke", "worker", *grant)
+    eventually(lambda: worker.poll(wait=1, lease=1).status == 403, "the worker is refused")
 
 
 def test_a_key_too_many_gets_503_and_an_unknown_key_takes_no_place(keyed):

@@ -21,7 +21,8 @@ class Worker:
         joining = lab.calls.group(name, max_attempts, options.get("after"), options.get("types"), "", None)
         for partition, request in joining.start_position.requests():
             joining.start_position.accept(partition, lab.ask(request).result)
-        self.who = replace(joining.resolved_spec(), window=options.get("window", GROUP_WINDOW))
+        window, broker = options.get("window", GROUP_WINDOW), options.get("broker")
+        self.who = replace(joining.resolved_spec(), window=window, broker=broker)
         self.deliveries = Deliveries(
             nullcontext(), lambda: lab.now_us, lambda: None, lambda news: news(lab.now_us), lambda: None
         )
@@ -59,6 +60,11 @@ class Worker:
             self._lab.advance(step_us)
             done += self.work()
         return done
+
+    def set_suspended(self, is_suspended: bool) -> None:
+        """Suspend or resume all claims, as a gateway does when its memory runs short."""
+        for claim in self.deliveries.claims.values():
+            self._lab.core.groups.set_suspended(self.deliveries, claim, is_suspended, self._lab.now_us)
 
     def leave(self) -> None:
         self.deliveries.end(None)

@@ -10,6 +10,8 @@ So the bytes are counted as they arrive, and three rules keep their sum below th
   for admission again once it has taken its message, and continues at its checkpoint.
 - If the messages alone leave no room, the subscribers that have stalled longest are dropped.
 
+Each partition of a consumer group counts as a subscriber too, see `rewind.gateway.polls.membership`.
+
 Nothing here does I/O or reads a clock.
 """
 
@@ -113,6 +115,10 @@ class Account:
         """The bytes that suspending it would free."""
         return 0 if self.buffered is None else self.buffered.peak_bytes
 
+    def begin_turn(self, now_s: float) -> None:
+        """Record that it has got an event. Only the first after its admission matters."""
+        self.turn_ends_s = min(self.turn_ends_s, now_s + TURN_S)
+
 
 class Memory:
     """The accounts of all subscribers. `balance` must be called regularly while some are `waiting`."""
@@ -148,12 +154,20 @@ class Memory:
 
     def message_made(self, account: Account, size: int, positions: Mapping[int, int], now_s: float) -> None:
         """Count a message that has a subscriber's events up to these positions."""
+        account.written_s = now_s
+        account.begin_turn(now_s)
+        self.resize_message(account, size, positions, now_s)
+
+    def resize_message(self, account: Account, size: int, positions: Mapping[int, int], now_s: float) -> None:
+        """Count `size` bytes in place of a subscriber's message so far. It has consumed up to these positions."""
         if account.buffered is not None:
             account.buffered.release(positions)
-        account.message_bytes, account.written_s = size, now_s
-        account.turn_ends_s = min(account.turn_ends_s, now_s + TURN_S)
-        self._writing[account] = None
-        self.used_bytes += size
+        self.used_bytes += size - account.message_bytes
+        account.message_bytes = size
+        if size:
+            self._writing[account] = None
+        else:
+            self._writing.pop(account, None)
         if self.used_bytes > self._counted_max:
             self.balance(now_s)
 

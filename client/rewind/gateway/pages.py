@@ -56,9 +56,11 @@ class Page:
         """The version of the last event. There must be one."""
         return self.fingerprints[-1][1]
 
-    def add(self, event: Event) -> None:
-        """Add an event."""
+    def add(self, event: Event, fields: bytes = b"") -> None:
+        """Add an event. `fields`: further members of its JSON object."""
         text = event_json(event, base64=self._base64)
+        if fields:
+            text = b"%b,%b}" % (text[:-1], fields)
         if self._is_line and not text.isascii():
             text = on_one_line(text)
         self._texts.append(text)

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -240,6 +241,69 @@ def test_large_events_that_wait_give_up_their_data_and_come_back_whole(
     assert kept <= OPEN_BYTES_MAX + len(data)
     assert [(each.event.position, each.event.data == data) for each in again] == [(n, True) for n in range(1, 8)]
     assert leader.lag == 0
+
+
+def test_metadata_counts_towards_the_size_of_a_window(one: Any, make_worker: Any) -> None:
+    event = NewEvent("T", b"", metadata={"text": "x" * 60_000})
+    for number in range(80):
+        one.core.append(append := one.calls.append(f"s{number}", event, ANY, None), one.now_us)
+        one.run(append)
+    worker = make_worker(one)
+
+    for _ in range(10):
+        one.settle()
+        worker.take()
+
+    assert len(worker.taken) == OPEN_BYTES_MAX // 60_000 + 1
+
+
+BROKER = SimpleNamespace(revoke_timeout_us=60 * SECOND_US, granted=lambda _: None, received=lambda *_: None)
+
+
+@pytest.mark.usefixtures("leader")
+@pytest.mark.parametrize("seed", range(5))
+def test_suspensions_at_any_moment_free_all_content_and_lose_nothing(one: Any, make_worker: Any, seed: int) -> None:
+    random, worker = Random(seed), make_worker(one, max_attempts=1000, window=WINDOW, broker=BROKER)
+    appended, in_hand, done = [], [], []
+
+    for step in range(600):
+        if step < 150 and random.random() < 0.4:
+            appended.append((random.choice("aaabcd"), b"%d" % step))
+            add(one, appended[-1][0], data=appended[-1][1])
+        if step < 300 and random.random() < 0.2:
+            worker.set_suspended(True)
+            assert not any(claim.window.size_bytes for claim in worker.deliveries.claims.values())
+        elif random.random() < 0.5:
+            worker.set_suspended(False)
+        in_hand += worker.take(random.randrange(3))
+        if in_hand and random.random() < 0.6:
+            delivery = in_hand.pop(random.randrange(len(in_hand)))
+            if random.random() < 0.2:
+                assert delivery.nack(random.random() / 2)
+            else:
+                assert delivery.ack()
+                done.append((delivery.event.stream, delivery.event.data))
+        one.advance(random.choice((0, 50_000)))
+
+    assert sorted(done, key=lambda each: each[0]) == sorted(appended, key=lambda each: each[0])
+
+
+def test_a_range_that_arrives_for_a_suspended_claim_leaves_no_gap(one: Any, make_worker: Any) -> None:
+    batches: list[Any] = []
+    broker = SimpleNamespace(**vars(BROKER) | {"received": lambda _, batch: batches.append(batch)})
+    worker = make_worker(one, broker=broker)
+    one.settle()
+    worker.set_suspended(False)
+    for stream in "ab":
+        one.settle()
+        add(one, stream)
+    one.settle()
+
+    worker.set_suspended(True)
+    batches[-1].consumer.put(batches[-1])  # The core had received it, but not yet passed it on.
+    worker.set_suspended(False)
+
+    assert work(worker, 1) == [(1, 1), (2, 1)]
 
 
 def test_below_the_level_a_full_window_waits_and_the_log_names_the_stream(

@@ -73,41 +73,15 @@ class Membership:
 
     # ── deliveries ──────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self, count_max: int, add: Callable[[HeldEvent], bool]) -> None:
-        """Pass the available events to `add`, unless earlier polls wait for them. Raises what has ended the member."""
+    def record_poll(self) -> None:
+        """Note that a worker wants events, for which the suspended partitions must be admitted again."""
         self.used_s = self.polled_s = time.monotonic()
         for partition in list(self._partitions.values()):
             partition.ask_for_admission()
-        if not self._turn.locked():
-            self._take(count_max, add)
 
-    async def wait(
-        self, count_max: int, add: Callable[[HeldEvent], bool], is_done: Callable[[], bool], wait_s: float
-    ) -> None:
-        """Pass events to `add` as they come, until it `is_done` or the time is over."""
-        deliveries, changed = self.control.deliveries, self.control.changed
-        self.poll_count += 1
-        try:
-            # Events that have waited long are read again before their delivery, which even a short poll must await.
-            wait_s = max(wait_s, self._starting_until_s - time.monotonic())
-            for is_last in (False, True):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s), self._turn:
-                        while True:
-                            changed.clear()
-                            self._take(count_max, add)
-                            if is_done():
-                                return
-                            await changed.wait()
-                with deliveries.lock:
-                    wait_s = deliveries.reread_wait_us() / 1e6
-                if is_last or not wait_s:
-                    return
-        finally:
-            self.poll_count -= 1
-            self.used_s = self.polled_s = time.monotonic()
+    def take(self, count_max: int, add: Callable[[HeldEvent], bool]) -> None:
+        """Pass the available events to `add`, until it returns False. Raises the error that has ended the member."""
 
-    def _take(self, count_max: int, add: Callable[[HeldEvent], bool]) -> None:
         def hand_on(held: HeldEvent) -> bool:
             has_room, window = add(held), held.claim.window
             # The worker has the content now. Kept here too, a few large events would hold up all other streams.
@@ -117,8 +91,34 @@ class Membership:
 
         if self.has_ended:
             raise self.control.deliveries.error or Unavailable("the gateway has left the group; poll again")
-        if self.control.take_batch(count_max, hand_on):
+        for claim in {held.claim for held in self.control.take_batch(count_max, hand_on)}:
             self._starting_until_s = 0.0
+            if partition := self._partitions.get(claim):
+                partition.account.begin_turn(time.monotonic())
+
+    async def wait(self, fill: Callable[[], bool], wait_s: float) -> None:
+        """Wait for a poll's turn. Then call `fill` whenever there may be events, until it returns True."""
+        self.poll_count += 1
+        try:
+            if not await self._wait(fill, max(wait_s, self._starting_until_s - time.monotonic())):
+                # Outdated copies are read again before their delivery. Short polls must wait for that, or starve.
+                with self.control.deliveries.lock:
+                    reread_us = self.control.deliveries.reread_wait_us()
+                if reread_us:
+                    await self._wait(fill, reread_us / 1e6)
+        finally:
+            self.poll_count -= 1
+            self.used_s = self.polled_s = time.monotonic()
+
+    async def _wait(self, fill: Callable[[], bool], wait_s: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s), self._turn:
+                while True:
+                    self.control.changed.clear()
+                    if fill():
+                        return True
+                    await self.control.changed.wait()
+        return False
 
     # ── memory ──────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -160,7 +160,6 @@ class _Partition:
         self._claim = claim
         self._subscribers = subscribers
         self._memory = subscribers.memory
-        self._counted = (0, claim.scanned)  # The size of its message, and the position that the account knows.
         self._suspended_s = 0.0
         self._has_only_leases = False  # It was last counted while suspended, so only its end can free more.
 
@@ -169,7 +168,8 @@ class _Partition:
             self._subscribers.enqueue(self.account)
 
     def update(self) -> None:
-        account, claim, now_s = self.account, self._claim, time.monotonic()
+        """Count what the claim holds now."""
+        account, claim = self.account, self._claim
         size = len(claim.window.open) * OPEN_EVENT_BYTES
         if account.buffered is not None:
             size += claim.window.size_bytes + claim.reread_bytes
@@ -178,17 +178,8 @@ class _Partition:
             size, stalled_s = size if size >= COUNTED_BYTES_MIN else 0, self._suspended_s
             if self._suspended_s and (claim.window.size_bytes or claim.reread_bytes):  # A read has arrived since.
                 self._membership.control.set_suspended(claim, True)
-        self._has_only_leases = account.buffered is None
-        if (size, claim.scanned) != self._counted:
-            self._counted = size, claim.scanned
-            self._memory.message_taken(account)
-            turn_ends_s = account.turn_ends_s
-            self._memory.message_made(account, size, {claim.partition: claim.scanned}, now_s)
-            if not claim.delivered:  # Its turn begins with its first delivery.
-                account.turn_ends_s = turn_ends_s
-            if not size:
-                self._memory.message_taken(account)
-        account.written_s = stalled_s
+        self._has_only_leases, account.written_s = account.buffered is None, stalled_s
+        self._memory.resize_message(account, size, {claim.partition: claim.scanned}, time.monotonic())
 
     def admit(self) -> None:
         self._has_only_leases = False
@@ -197,7 +188,7 @@ class _Partition:
     def suspend(self, *, is_too_large: bool = False) -> None:
         self._membership.control.set_suspended(self._claim, True)
         self._memory.message_taken(self.account)
-        self._counted, self._suspended_s = (0, self._claim.scanned), time.monotonic()
+        self._suspended_s = time.monotonic()
         if is_too_large:
             self._end("the next append of this group does not fit")
 

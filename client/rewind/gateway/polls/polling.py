@@ -15,7 +15,6 @@ from rewind.aio.store import AsyncStore
 from rewind.arguments import check_group
 from rewind.core.groups.claim import HeldEvent
 from rewind.errors import InvalidArgument, Overloaded, Unavailable
-from rewind.events import Event
 from rewind.gateway.bodies import parse_body
 from rewind.gateway.event_json import encode
 from rewind.gateway.limits import Limits, Quota
@@ -37,14 +36,6 @@ LEAVE_S = 2.0  # It has this long to report its last outcomes.
 TICK_S = 0.1
 
 
-class _DeliveryPage(Page):
-    def add_delivery(self, event: Event, receipt: str, attempt: int) -> None:
-        self.add(event)
-        fields = b',"receipt":"%b","attempt":%d}' % (receipt.encode(), attempt)
-        self._texts[-1] = self._texts[-1][:-1] + fields
-        self.size = self._ends[-1] = self.size + len(fields) - 1
-
-
 class Poll:
     """One request. Raises `InvalidArgument`. `receipts`: those of the events that it has taken."""
 
@@ -64,7 +55,7 @@ class Poll:
         self.has_answers = bool(self.answers.receipts())
         self.stale = Raw(b"[]")  # As JSON it is no larger than the body, which the quota has counted.
         self.receipts: list[str] = []
-        self.page: _DeliveryPage | None = None
+        self.page: Page | None = None
 
     @property
     def membership_key(self) -> object:
@@ -121,18 +112,21 @@ class Polls:
             if receipt is None:
                 return True
             poll.receipts.append(receipt)
-            poll.page = poll.page or _DeliveryPage(store, base64=poll.base64)  # Its age counts from its first event.
-            poll.page.add_delivery(held.event, receipt, held.attempts + 1)
+            poll.page = poll.page or Page(store, base64=poll.base64)  # Its age counts from its first event.
+            poll.page.add(held.event, b'"receipt":"%b","attempt":%d' % (receipt.encode(), held.attempts + 1))
             return poll.page.size < self._limits.page_bytes
 
-        membership.take(poll.limit, add)
-        if poll.receipts:
+        def fill() -> bool:
+            membership.take(poll.limit, add)
+            return bool(poll.receipts)
+
+        membership.record_poll()
+        if not membership.poll_count and fill():  # Earlier polls come first.
             return
         with self._waiting.share() as take:
             take(1)
-            waiting = membership.wait(poll.limit, add, lambda: bool(poll.receipts), max(poll.wait_s, WAIT_MIN_S))
             await _until_first_ends(
-                filling := asyncio.create_task(waiting),
+                filling := asyncio.create_task(membership.wait(fill, max(poll.wait_s, WAIT_MIN_S))),
                 hanging_up := asyncio.create_task(_disconnected(request.receive)),
                 asyncio.create_task(self._stopping.wait()),
             )

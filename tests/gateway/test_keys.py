@@ -185,11 +185,15 @@ def test_the_cluster_key_is_rotated_and_a_node_is_lost_without_a_restart_of_the_
     with KeyedCluster(tmp_path) as cluster:
         cluster.serve().wait_secure()
         early, late = (key_in(cluster.user(name, "--append", "default")) for name in ("early", "late"))
+        consumer = key_in(cluster.user("consumer", "--consume", "default/g"))
 
         # The early caller must keep its connections throughout, however slow the rotation is.
         with in_thread(cluster.servers, credentials=cluster.user("gateway"), store_idle_s=3000) as url:
             eventually(lambda: Caller(url).get("/readyz").status == 200, "the gateway is ready")
             eventually(lambda: Caller(url, key=early).append("s").status == 200, "a caller is connected")
+            worker = Worker(Caller(url, key=consumer))
+            eventually(lambda: worker.poll(limit=0).status == 200, "the nodes know the worker's key")
+            worker.answer(ack=receipts(worker.page()))
             key_command(cluster.key, "--add")
             eventually(lambda: "lack the new cluster key" in cluster.security(), "the nodes have both keys")
             key_command(cluster.key, "--swap")
@@ -199,3 +203,4 @@ def test_the_cluster_key_is_rotated_and_a_node_is_lost_without_a_restart_of_the_
             cluster.kill(cluster.nodes[0])
 
             assert [Caller(url, key=key).append("s").status for key in (early, late, STRANGER)] == [200, 200, 403]
+            assert worker.answer(ack=receipts(worker.page())) == []

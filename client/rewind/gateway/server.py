@@ -6,6 +6,7 @@ handshake uses the certificate that is in the files at that moment.
 
 import asyncio
 import logging
+import math
 import signal
 import socket
 import sys
@@ -44,7 +45,7 @@ class Gateway:
         checks_host = target.credentials is None and not insecure
         application = Application(target, self._stores, limits, self.stopping, checks_host=checks_host)
         self._polls = application.polls
-        self._deadline_s = 0.0  # The shutdown must be over at this time.
+        self._deadline_s = math.inf  # The shutdown must be over at this time.
         self._config = uvicorn.Config(
             application,
             interface="asgi3",
@@ -142,7 +143,7 @@ class Gateway:
             handshake.cancel()
         for connection in list(self._connections):
             connection.shutdown()
-        left_s = self._deadline_s - time.monotonic() - LAST_ANSWERS_S
+        left_s = min(self._timeout_s, self._deadline_s - time.monotonic()) - LAST_ANSWERS_S
         await asyncio.gather(self._wait_for_responses(left_s), self._polls.leave_groups(left_s))
         await self._stores.close()
         await self._wait_for_responses(LAST_ANSWERS_S)

@@ -167,12 +167,12 @@ class _ReverseContextPage(_ContextPage):
     def next_page(self) -> dict[str, str]:
         return {"before": "-".join(map(str, (self._timestamp, *self._partitions)))}
 
-    def add(self, event: Event) -> None:
+    def add(self, event: Event, fields: bytes = b"") -> None:
         if event.timestamp != self._timestamp:
             self._timestamp, self._partitions = event.timestamp, []
         if event.partition not in self._partitions:
             self._partitions.append(event.partition)
-            super().add(event)
+            super().add(event, fields)
 
 
 class _Reads:

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 from keyed_cluster import command
-from real_cluster import WAIT_MAX_S, eventually
+from real_cluster import eventually
 
 import rewind
 from rewind_cluster import feature_levels
@@ -152,7 +152,10 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     cluster.stop_node(first)
     program[:] = old
     cluster.start_node(first)
-    if old_level < feature_levels.PROGRAM:  # The old version must stop instead of misreading the log.
-        assert first.process.wait(WAIT_MAX_S) > 0
+    if old_level < feature_levels.PROGRAM:  # It exits if the data format has risen too.
+        advice = "which this program lacks; upgrade this node"
+        eventually(
+            lambda: first.process.poll() or advice in first.log_file.read_text(), "the old version refuses the level"
+        )
     else:
         cluster.wait_serving()

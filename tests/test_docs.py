@@ -52,7 +52,7 @@ def is_broken(page: Path, link: str) -> bool:
 
 def test_every_relative_link_and_anchor_resolves() -> None:
     pages = [*ROOT.glob("*.md"), *(page for top in TOP_FOLDERS for page in (ROOT / top).rglob("*.md"))]
-    found = [(page, link) for page in pages for link in links(page)]
+    found = [(page, link) for page in pages if "node_modules" not in page.parts for link in links(page)]
 
     broken = [f"{page.relative_to(ROOT)}: {link}" for page, link in found if is_broken(page, link)]
 

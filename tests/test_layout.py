@@ -157,7 +157,8 @@ def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]
 
 def entries(folder: Path) -> list[Path]:
     """Return what is in a folder, without what tools leave there."""
-    return [path for path in folder.glob("[!.]*") if path.name != "__pycache__" and path.suffix != ".so"]
+    generated = ("__pycache__", "node_modules", "dist")
+    return [path for path in folder.glob("[!.]*") if path.name not in generated and path.suffix != ".so"]
 
 
 def folders(top: Path) -> Iterator[Path]:

@@ -64,6 +64,7 @@ nav:
       - develop/sql.md
       - develop/testing.md
       - develop/recipes.md
+      - develop/typescript.md
       - develop/http.md
       - develop/push.md
       - develop/eventsourcing.md

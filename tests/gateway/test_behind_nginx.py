@@ -9,13 +9,12 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count, islice
 from pathlib import Path
 
 import pytest
 from gateways import JSON, Caller, new
-from guide import environment, examples
 from real_cluster import RealCluster, eventually
 
 import rewind
@@ -44,9 +43,6 @@ http {{
         }}
     }}
 }}
-"""
-SUBSCRIBER = """
-for await (const page of follow({ after: "now" })) console.log(JSON.stringify(page.events.map((event) => event.id)));
 """
 
 
@@ -98,14 +94,29 @@ def write(caller: Caller, name: str, written: list[str], stopping: threading.Eve
         written.append(event["id"])
 
 
+def follow(caller: Caller, pages: list[list[str]], stopping: threading.Event) -> None:
+    """Collect the event IDs of each page, and subscribe again after the last checkpoint whenever a response ends."""
+    after = "now"
+    while not stopping.wait(PAUSE_S):
+        with (
+            suppress(OSError, http.client.HTTPException),
+            closing(caller.send("GET", "/v1/subscribe", after=after)) as sent,
+            sent.getresponse() as response,
+        ):
+            for line in response:
+                if line.startswith(b'data: {"events"') and line.endswith(b"\n"):
+                    page = json.loads(line.removeprefix(b"data: "))
+                    pages.append([event["id"] for event in page["events"]])
+                    after = page["checkpoint"]
+
+
 @pytest.mark.timeout(300 + 30 * KILLS)
 def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order(tmp_path, start):
     written, stopping = {name: [] for name in ("version-1", "version-2", "mark-1", "mark-2")}, threading.Event()
-    subscriber, pages = tmp_path / "subscriber.mjs", tmp_path / "pages"
-    subscriber.write_text(examples("javascript")[0] + SUBSCRIBER, "utf-8")
+    pages, has_ended = [], threading.Event()
 
     def followed() -> list[str]:
-        return [each for line in pages.read_text("utf-8").split("\n")[:-1] for each in json.loads(line)]
+        return [each for page in pages for each in page]
 
     def wait_for_progress() -> None:
         before, seen = {name: len(ids) for name, ids in written.items()}, len(followed())
@@ -118,13 +129,10 @@ def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order
         url, words = f"http://127.0.0.1:{ports[0]}", ("--servers", cluster.servers, "gateway", "--listen")
         gateways = [start(*words, f"127.0.0.1:{port}") for port in ports[1:]]
         assert all(each.url() for each in gateways)
-        with (
-            nginx(tmp_path, ports),
-            pages.open("w") as output,
-            running("node", subscriber, env=environment(url), stdout=output),
-            ThreadPoolExecutor(len(written)) as pool,
-        ):
-            eventually(lambda: bool(pages.read_text("utf-8")), "the subscriber has its first checkpoint")
+        with ThreadPoolExecutor(len(written) + 1) as pool, nginx(tmp_path, ports), ExitStack() as stack:
+            stack.callback(has_ended.set)
+            pool.submit(follow, Caller(url), pages, has_ended)
+            eventually(lambda: bool(pages), "the subscriber has its first checkpoint")
             writers = [pool.submit(write, Caller(url), name, ids, stopping) for name, ids in written.items()]
             try:
                 for kill in range(KILLS):

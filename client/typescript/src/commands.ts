@@ -1,0 +1,145 @@
+import { eventId, eventsAfter, keyOf } from "./command-ids.js";
+import { DeadlineExceeded, EventsDeleted, InvalidArgument, WrongExpectedVersion } from "./errors.js";
+import { type AnyEvent, type ErasedEvent, type NewEvent, type RecordedEvent, toJson } from "./events.js";
+import { type CallOptions, type Gateways, refuseUnknown } from "./gateways.js";
+import { streamPages } from "./reading.js";
+import { checkDuration, pause, TRY_SHARE_MIN } from "./time.js";
+import { type AppendResult, appendCall } from "./writing.js";
+
+/** What `evolve` gets. It has no time or metadata, because the state must not change when an event is imported. */
+export type FoldedEvent<E extends AnyEvent = AnyEvent, Erased extends boolean = boolean> =
+  (E & { erased?: undefined }) | (true extends Erased ? ErasedEvent<E> : never);
+
+export interface Command<State, E extends AnyEvent = AnyEvent, Erased extends boolean = boolean> extends CallOptions {
+  /** Returns the state of a stream without events. */
+  initial: () => State;
+  /** Returns the state after an event. */
+  evolve: (state: State, event: FoldedEvent<E, Erased>) => State;
+  /** Returns the events to append, or refuses by throwing. After a conflict it is called again. */
+  decide: (state: State) => readonly NewEvent<E>[] | Promise<readonly NewEvent<E>[]>;
+  /** Makes a repetition, from any process and from Python too, return the first outcome. */
+  id?: string | undefined;
+  /** Accepts a stream whose beginning is deleted or has expired. */
+  partial?: boolean | undefined;
+  /** Lets `evolve` get erased events, which have no data. */
+  erased?: Erased | undefined;
+}
+
+/** A command's events, and the stream's state and version after them. */
+export interface Outcome<State, E extends AnyEvent = AnyEvent> {
+  events: E[];
+  state: State;
+  version: number;
+}
+
+/** One call of `handle`: read, fold, decide, append, and start over after a conflict. */
+export class Execution<State> {
+  readonly #deadline: number;
+  #key: string | undefined;
+  #knownTombstone = 0; // a position
+
+  constructor(
+    private readonly gateways: Gateways,
+    private readonly stream: string,
+    private readonly command: Command<State>,
+  ) {
+    const { initial, evolve, decide, id, partial, erased, signal, timeout = gateways.timeout, ...unknown } = command;
+    refuseUnknown(unknown);
+    this.#deadline = performance.now() + checkDuration("timeout", timeout);
+  }
+
+  async run(): Promise<Outcome<State>> {
+    const { id, signal } = this.command;
+    this.#key = id === undefined ? undefined : await keyOf(this.stream, id);
+    for (let conflicts = 0; ; conflicts++) {
+      const loaded = await this.#load();
+      const outcome = loaded?.isRepetition ? loaded.outcome : loaded && (await this.#decide(loaded.outcome));
+      if (outcome) return outcome;
+      await pause(conflicts, signal, this.#timeLeft());
+    }
+  }
+
+  /** Folds the stream, or up to the command's own events if it has run before. Returns nothing to start over. */
+  async #load(): Promise<{ outcome: Outcome<State>; isRepetition: boolean } | undefined> {
+    const outcome: Outcome<State> = { events: [], state: this.command.initial(), version: 0 };
+    let ownLastVersion = 0;
+    const pages = streamPages(this.gateways, this.stream, { after: "start", signal: this.command.signal }, () =>
+      this.#timeLeft(),
+    );
+    for (;;) {
+      const page = await pages.next().catch((error) => {
+        if (!(error instanceof EventsDeleted && outcome.version)) throw error;
+      });
+      if (!page) return undefined;
+      if (page.done) return { outcome, isRepetition: ownLastVersion > 0 };
+      // A new tombstone may cover events of earlier pages, which are folded already.
+      const tombstone = page.value.events.filter((event) => event.is_tombstone).at(-1)?.position ?? 0;
+      const isOutdated = outcome.version > 0 && tombstone > this.#knownTombstone;
+      this.#knownTombstone = Math.max(this.#knownTombstone, tombstone);
+      if (isOutdated) return undefined;
+      for (const event of page.value.events) {
+        const isOwn = this.#key !== undefined && event.id.startsWith(this.#key);
+        if (isOwn) ownLastVersion = event.version + eventsAfter(event.id);
+        this.#fold(outcome, event, isOwn);
+        if (event.version === ownLastVersion) return { outcome, isRepetition: true };
+      }
+    }
+  }
+
+  #fold(outcome: Outcome<State>, event: RecordedEvent, isOwn: boolean): void {
+    const { partial, erased, evolve } = this.command;
+    if (!partial && ((!outcome.version && event.version > 1) || isImportedCut(event))) {
+      throw new EventsDeleted(`stream ${this.stream} has lost its beginning; give partial: true if the rest is enough`);
+    }
+    outcome.version = event.version;
+    if (event.is_tombstone || event.type === "$timers") return;
+    if (event.erased && !erased) {
+      const text = `event ${event.version} of stream ${this.stream} is erased`;
+      throw new EventsDeleted(`${text}; give erased: true, and handle such events in evolve`);
+    }
+    const { type, data } = event;
+    if (isOwn) outcome.events.push({ type, data: structuredClone(data) });
+    outcome.state = evolve(outcome.state, event.erased ? { type, erased: true } : { type, data });
+  }
+
+  /** Appends the decision, and returns the outcome, or nothing after a conflict. */
+  async #decide({ state, version }: Outcome<State>): Promise<Outcome<State> | undefined> {
+    const decided = await this.command.decide(state);
+    if (!Array.isArray(decided)) throw new InvalidArgument("decide must return an array of events, which may be empty");
+    if (!decided.length) return { events: [], state, version };
+    if (decided.some((event) => event.data instanceof Uint8Array || (this.#key && event.id))) {
+      throw new InvalidArgument("the events of a command have JSON as data, and get their IDs from the command's id");
+    }
+    const key = this.#key;
+    const events = decided.map((event, index) => (key ? { ...event, id: eventId(key, index, decided.length) } : event));
+    const call = appendCall(this.stream, events, { expected: version });
+    // They are folded as a reader will get them, and before they are written, so that none breaks all later commands.
+    const json = toJson(events.map(({ type, data }) => ({ type, data })));
+    const next = (JSON.parse(json) as AnyEvent[]).reduce((each, event) => this.command.evolve(each, event), state);
+    try {
+      const result = await this.gateways.call<AppendResult>({
+        ...call,
+        timeout: this.#timeLeft(),
+        signal: this.command.signal,
+      });
+      return { events: JSON.parse(json), state: next, version: result.version };
+    } catch (error) {
+      // The latter is a conflict with an event that is deleted by now.
+      if (error instanceof WrongExpectedVersion || error instanceof EventsDeleted) return undefined;
+      throw error;
+    }
+  }
+
+  /** Returns the time that is left, and throws if that is too little for a request. */
+  #timeLeft(): number {
+    const left = this.#deadline - performance.now();
+    if (left > (this.command.timeout ?? this.gateways.timeout) * TRY_SHARE_MIN) return left;
+    const causes = "other writers, a long history or a slow decide";
+    throw new DeadlineExceeded(`the command on ${this.stream} wrote nothing in time, for ${causes}; raise its timeout`);
+  }
+}
+
+/** An import numbers a stream from 1, so only the copied tombstone shows that its beginning is lost. */
+function isImportedCut({ type, metadata }: RecordedEvent): boolean {
+  return (type === "$truncated" || type === "$deleted") && "time" in metadata;
+}

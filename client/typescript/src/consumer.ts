@@ -1,0 +1,238 @@
+import { DeadlineExceeded, InvalidArgument, type RewindError } from "./errors.js";
+import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
+import type { Gateways } from "./gateways.js";
+import { isTransient, NoAnswer } from "./problems.js";
+import { type Filter, filterQuery } from "./reading.js";
+import { checkDuration, pause } from "./time.js";
+
+/** Throw it from a handler to park the event at once. An operator can list it with this reason, and replay it. */
+export class Park extends Error {
+  override readonly name = "Park";
+}
+
+export interface Delivery {
+  /** 1 for an event's first attempt. */
+  attempt: number;
+  /** Aborts when the event may go to another worker. It is then not acknowledged, whatever the handler does. */
+  signal: AbortSignal;
+}
+
+/** Returning acknowledges the event. After an exception it comes again, and at last is parked. */
+export type Handler<E extends AnyEvent = AnyEvent> = (event: RecordedEvent<E>, delivery: Delivery) => unknown;
+
+/** All workers of a group need the same filter: what one leaves out is skipped for the whole group. */
+export interface ConsumeOptions extends Pick<Filter, "types" | "prefix" | "skipExpired"> {
+  /** Where a new group begins: after a checkpoint or a time, or `"now"`. The default is the start. */
+  after?: string | Date | undefined;
+  /** How many handlers run at once, each on another stream. The default is 1. */
+  concurrency?: number | undefined;
+  /** After so many failures an event is parked. The default is 5. */
+  maxAttempts?: number | undefined;
+  /** The milliseconds before a second attempt, by default 1,000. They double with each further one, up to a minute. */
+  retryAfter?: number | undefined;
+  /** After so many milliseconds a dead worker's events go to another. The default is 30,000. */
+  lease?: number | undefined;
+  /** After so many milliseconds a handler's `signal` aborts. The default is ten minutes. */
+  handlerTimeout?: number | undefined;
+  /** Gives each event's exact data as a `Uint8Array`. */
+  bytes?: boolean | undefined;
+  /** Stops taking events. `consume` returns when the running handlers have ended, and their answers are sent. */
+  signal?: AbortSignal | undefined;
+}
+
+type Delivered = RecordedEvent & { receipt: string; attempt: number };
+type Answers = Partial<Record<"ack" | "nack" | "park" | "extend", unknown[]>>;
+
+interface Polled {
+  events: Delivered[];
+  stale: string[];
+}
+
+const WAIT_S = 20;
+const PAGE_EVENTS_MAX = 1000;
+const BACKOFF_MAX = 60_000;
+const REASON_CHARACTERS_MAX = 200;
+
+/** One call of `consume`. It asks only for as many events as it can start at once. */
+export class Consumer {
+  readonly #query: object;
+  readonly #settings;
+  readonly #running = new Set<Promise<void>>();
+
+  constructor(
+    private readonly gateways: Gateways,
+    group: string,
+    private readonly handler: Handler,
+    options: ConsumeOptions,
+  ) {
+    const { concurrency = 1, retryAfter = 1000, lease = 30_000, handlerTimeout = 600_000, signal, ...others } = options;
+    if (!Number.isInteger(concurrency) || concurrency < 1) throw new InvalidArgument("concurrency must be 1 or more");
+    if (typeof handler !== "function") throw new InvalidArgument("the handler is not a function");
+    if (!(lease >= 1000)) throw new InvalidArgument(`lease is ${lease}; give milliseconds, at least 1000`);
+    const { maxAttempts = 5 } = others;
+    this.#settings = { concurrency, maxAttempts, lease, signal, retryAfter, handlerTimeout };
+    checkDuration("retryAfter", retryAfter);
+    checkDuration("handlerTimeout", handlerTimeout);
+    this.#query = { ...filterQuery(others), group, maxAttempts, lease: Math.ceil(lease / 1000) };
+  }
+
+  async run(): Promise<void> {
+    const { concurrency, maxAttempts, signal } = this.#settings;
+    try {
+      while (!signal?.aborted) {
+        const { url, events } = await this.#poll(Math.min(concurrency - this.#running.size, PAGE_EVENTS_MAX));
+        const leases = new Leases((answers) => this.#send(url, answers), this.#settings.lease, this.gateways.onError);
+        const started = events.map((event) => this.#start(event, leases));
+        // If a new event crashed the process, the one on its last attempt would be parked for it.
+        if (events.some((event) => event.attempt >= maxAttempts)) await Promise.all(started);
+        while (this.#running.size >= concurrency) await Promise.race(this.#running);
+      }
+    } finally {
+      await Promise.all(this.#running);
+    }
+  }
+
+  /** Returns the next page, which is empty after an abort. It outlasts any outage. */
+  async #poll(limit: number): Promise<{ url: string; events: Delivered[] }> {
+    const { gateways } = this;
+    const { signal } = this.#settings;
+    for (let failures = 0; !signal?.aborted; failures++) {
+      const query = { ...this.#query, limit, wait: WAIT_S };
+      const exchange = gateways.exchange({ path: "poll", query, body: "{}" }, signal);
+      try {
+        const { events } = await exchange.json<Polled>(WAIT_S * 1000 + gateways.timeout);
+        const isBase64 = "base64" in query && query.base64;
+        return { url: exchange.url, events: isBase64 ? (withBytes(events) as Delivered[]) : events };
+      } catch (error) {
+        if (signal?.aborted) break;
+        if (!isTransient(error as RewindError)) throw error;
+        if (!failures) gateways.onError(error);
+        gateways.failed(exchange.url);
+        await pause(failures, signal);
+      }
+    }
+    return { url: "", events: [] };
+  }
+
+  /** Sends answers to the gateway that delivered their events, and returns the receipts that had no effect. */
+  async #send(url: string, answers: Answers): Promise<string[]> {
+    const request = { path: "poll", query: { ...this.#query, limit: 0 }, body: JSON.stringify(answers) };
+    const deadline = performance.now() + this.#settings.lease;
+    for (let failures = 0; ; failures++) {
+      try {
+        const exchange = this.gateways.exchange(request, undefined, url);
+        return (await exchange.json<Polled>(Math.min(this.gateways.timeout, this.#settings.lease / 3))).stale;
+      } catch (error) {
+        const isGone = error instanceof NoAnswer && !error.wasSent; // Its receipts have ended with it.
+        if (isGone || !isTransient(error as RewindError) || performance.now() > deadline) throw error;
+        // Behind a balancer, the next try may well reach the right gateway.
+        await pause((error as RewindError).status === 421 ? 0 : failures);
+      }
+    }
+  }
+
+  #start(event: Delivered, leases: Leases): Promise<void> {
+    const task = this.#process(event, leases).finally(() => this.#running.delete(task));
+    this.#running.add(task);
+    return task;
+  }
+
+  async #process({ receipt, attempt, ...event }: Delivered, leases: Leases): Promise<void> {
+    const { handlerTimeout, retryAfter } = this.#settings;
+    const controller = new AbortController();
+    const { signal } = controller;
+    const name = `the handler of ${event.stream} at version ${event.version}`;
+    const overdue = () => controller.abort(new DeadlineExceeded(`it ran for over ${handlerTimeout} ms`));
+    const timer = setTimeout(overdue, handlerTimeout);
+    leases.hold(receipt, controller);
+    let answer: Answers = { ack: [receipt] };
+    try {
+      // A handler that ignores its signal must not keep its slot for ever.
+      const aborted = new Promise((resolve) => signal.addEventListener("abort", resolve));
+      await Promise.race([this.handler(event, { attempt, signal }), aborted]);
+    } catch (cause) {
+      if (cause instanceof Park) {
+        answer = { park: [{ receipt, reason: reasonText(cause.message) }] };
+      } else if (!signal.aborted) {
+        const delay = Math.min(retryAfter * 2 ** (attempt - 1), Math.max(retryAfter, BACKOFF_MAX));
+        answer = { nack: [{ receipt, retry_after: delay / 1000 }] };
+        this.gateways.onError(new Error(`${name} failed in attempt ${attempt}`, { cause }));
+      }
+    } finally {
+      clearTimeout(timer);
+      leases.drop(receipt);
+    }
+    if (signal.aborted) this.gateways.onError(new Error(`${name} was aborted`, { cause: signal.reason }));
+    else await leases.answer(answer);
+  }
+}
+
+/** The leases of one page. Its receipts go in requests of their own, because only one gateway knows them. */
+class Leases {
+  readonly #held = new Map<string, AbortController>();
+  #extension: ReturnType<typeof setTimeout> | undefined;
+  #expiry: ReturnType<typeof setTimeout> | undefined;
+  #unsent: Answers | undefined;
+  #sent: Promise<void> = Promise.resolve();
+
+  constructor(
+    private readonly send: (answers: Answers) => Promise<string[]>,
+    private readonly duration: number,
+    private readonly onError: (error: unknown) => void,
+  ) {}
+
+  /** Keeps extending a lease, and aborts the controller if it is lost. */
+  hold(receipt: string, controller: AbortController): void {
+    if (!this.#held.size) this.#renewed(performance.now());
+    this.#held.set(receipt, controller);
+  }
+
+  drop(receipt: string): void {
+    this.#held.delete(receipt);
+    if (!this.#held.size) this.#clearTimers();
+  }
+
+  /** Sends an answer, together with the others that come while a request is in flight. */
+  answer(answer: Answers): Promise<void> {
+    const answers = this.#unsent ?? {};
+    for (const kind of ["ack", "nack", "park"] as const)
+      answers[kind] = [...(answers[kind] ?? []), ...(answer[kind] ?? [])];
+    if (!this.#unsent) {
+      this.#unsent = answers;
+      this.#sent = this.#sent.then(async () => {
+        this.#unsent = undefined;
+        await this.send(answers).catch(this.onError); // Their events come again.
+      });
+    }
+    return this.#sent;
+  }
+
+  #renewed(since: number): void {
+    const left = since + this.duration - performance.now();
+    this.#clearTimers();
+    this.#extension = setTimeout(() => this.#extend(), left - (this.duration * 2) / 3);
+    this.#expiry = setTimeout(() => this.#lose([...this.#held.keys()]), left);
+  }
+
+  async #extend(): Promise<void> {
+    const began = performance.now();
+    const receipts = [...this.#held.keys()];
+    this.#lose(await this.send({ extend: receipts }).catch(() => receipts));
+    if (this.#held.size) this.#renewed(began);
+  }
+
+  #lose(receipts: string[]): void {
+    for (const receipt of receipts) this.#held.get(receipt)?.abort(new DeadlineExceeded("its lease was not extended"));
+  }
+
+  #clearTimers(): void {
+    clearTimeout(this.#extension);
+    clearTimeout(this.#expiry);
+  }
+}
+
+/** Returns a text that the gateway accepts, because it refuses all answers of a request for one bad reason. */
+function reasonText(message: string): string {
+  const text = [...message].slice(0, REASON_CHARACTERS_MAX).join("");
+  return text.replace(/[\p{Surrogate}\p{Control}]/gu, " ").trim() || "parked by its handler";
+}

@@ -1,0 +1,203 @@
+import { InvalidArgument, OutcomeUnknown, RewindError, WrongExpectedVersion } from "./errors.js";
+import { connectionError, isTransient, leavesOutcomeOpen, NoAnswer, responseError } from "./problems.js";
+import { checkDuration, pause, TRY_SHARE_MIN } from "./time.js";
+
+export interface ConnectOptions {
+  /** The gateways, such as `http://127.0.0.1:7073`. Calls stay with one until it fails. */
+  urls: string | readonly string[];
+  /** The `secret-key` of a file from `rewind user add`, if the cluster has keys. */
+  key?: string | undefined;
+  /** The context to work in. The default is the gateway's. */
+  context?: string | undefined;
+  /** For how many milliseconds a call tries. The default is 10,000. */
+  timeout?: number | undefined;
+  /** Gets the errors that `subscribe` and `consume` outlast, those of handlers too. The default is `console.warn`. */
+  onError?: ((error: unknown) => void) | undefined;
+}
+
+export interface CallOptions {
+  /** For how many milliseconds this call tries; for a read, each page. */
+  timeout?: number | undefined;
+  /** Ends the call with the signal's reason. A write that is on its way throws `OutcomeUnknown` instead. */
+  signal?: AbortSignal | undefined;
+}
+
+export interface Request {
+  path: string;
+  /** The parameters, in camel case. The gateway refuses those that it does not know, so a typo changes no result. */
+  query?: object;
+  body?: string;
+}
+
+export interface Call extends Request, CallOptions {
+  /** For a write: whether it takes effect once, however often it is sent. */
+  isRepeatable?: boolean;
+}
+
+const TIMEOUT = 10_000;
+export const LONE_SURROGATE = /\p{Surrogate}/u;
+
+/** One try of a request. It has its own controller, because `fetch` leaks listeners on a long-lived signal. */
+export class Exchange {
+  readonly #controller = new AbortController();
+  readonly #abort = () => this.#controller.abort();
+  readonly #target: string;
+
+  constructor(
+    readonly url: string,
+    readonly request: Request,
+    private readonly headers: Record<string, string>,
+    private readonly signal?: AbortSignal,
+  ) {
+    signal?.throwIfAborted();
+    this.#target = `${url}/v1/${request.path}?${queryText(request.query)}`;
+    signal?.addEventListener("abort", this.#abort);
+  }
+
+  /** Sends the request, and returns its response if that has status 200 and this media type. */
+  async send(mediaType: string): Promise<Response> {
+    const { body = null } = this.request;
+    const response = await fetch(this.#target, {
+      method: body === null ? "GET" : "POST",
+      headers: body === null ? this.headers : { ...this.headers, "content-type": "application/json" },
+      body,
+      redirect: "manual", // A redirection could turn a POST into a GET.
+      signal: this.#controller.signal,
+    });
+    if (response.status === 200 && response.headers.get("content-type")?.startsWith(mediaType)) return response;
+    throw await responseError(this.url, response);
+  }
+
+  /** Waits for a step of the exchange, for a time at most. It throws only a `RewindError`. */
+  async within<T>(milliseconds: number, step: Promise<T>): Promise<T> {
+    const silence = () => new NoAnswer(`${this.url} did not answer within ${Math.round(milliseconds)} ms`);
+    const timer = setTimeout(() => this.#controller.abort(silence()), milliseconds);
+    try {
+      return await step;
+    } catch (error) {
+      const cause = this.#controller.signal.reason ?? error;
+      throw cause instanceof RewindError ? cause : connectionError(this.url, error);
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  /** Sends the request, returns the JSON of its response, and closes the exchange. */
+  async json<T>(milliseconds: number): Promise<T> {
+    try {
+      const parsed = this.send("application/json").then((response) => response.json());
+      return await this.within(milliseconds, parsed);
+    } finally {
+      this.close();
+    }
+  }
+
+  close(): void {
+    this.signal?.removeEventListener("abort", this.#abort);
+    this.#abort();
+  }
+}
+
+/** The gateways of a store. Requests go to one of them until it fails. */
+export class Gateways {
+  readonly timeout: number;
+  readonly onError: (error: unknown) => void;
+  readonly #urls: string[];
+  readonly #headers: Record<string, string> = {};
+  readonly #context: string | undefined;
+
+  constructor({ urls, key, context, timeout = TIMEOUT, onError, ...unknown }: ConnectOptions) {
+    refuseUnknown(unknown);
+    this.#urls = [...new Set([urls].flat().map(checkUrl))];
+    if (!this.#urls.length) throw new InvalidArgument("urls is empty; give the URL of a gateway");
+    if (key) {
+      if (!/^[0-9a-f]{64}$/i.test(key.trim())) {
+        throw new InvalidArgument("key is not 64 hexadecimal digits; give the secret-key of a user's file");
+      }
+      this.#headers.authorization = `Bearer ${key.trim()}`;
+    }
+    this.#context = context;
+    this.timeout = checkDuration("timeout", timeout);
+    this.onError = onError ?? ((error) => console.warn("rewind:", error));
+  }
+
+  exchange(request: Request, signal?: AbortSignal, url = this.#urls[0] as string): Exchange {
+    const query = { context: this.#context, ...request.query };
+    return new Exchange(url, { ...request, query }, this.#headers, signal);
+  }
+
+  /** Goes on to the next gateway, unless a concurrent request has done so already. */
+  failed(url: string): void {
+    if (this.#urls[0] === url) this.#urls.push(this.#urls.shift() as string);
+  }
+
+  /** Sends a request until it has an answer, its time is over, or a repetition could write twice. */
+  async call<T>({ timeout = this.timeout, signal, isRepeatable = true, ...request }: Call): Promise<T> {
+    const deadline = performance.now() + checkDuration("timeout", timeout);
+    // A silent gateway must leave time for the next one.
+    const tryTime = isRepeatable && this.#urls.length > 1 ? timeout / 2 : timeout;
+    const isWrite = request.body !== undefined;
+    let mayBeWritten = false;
+    for (let failures = 0; ; failures++) {
+      const exchange = this.exchange(request, signal);
+      try {
+        return await exchange.json<T>(Math.min(tryTime, Math.max(1, deadline - performance.now())));
+      } catch (thrown) {
+        const error = thrown as RewindError;
+        mayBeWritten ||= isWrite && leavesOutcomeOpen(error);
+        if (isTransient(error) && !signal?.aborted) {
+          this.failed(exchange.url);
+          if (isRepeatable || !mayBeWritten) {
+            await pause(failures, signal, deadline - performance.now());
+            if (!signal?.aborted && deadline - performance.now() > timeout * TRY_SHARE_MIN) continue;
+          }
+        }
+        if (mayBeWritten && !isFinalConflict(error)) throw outcomeUnknown(error, isRepeatable);
+        signal?.throwIfAborted();
+        throw error;
+      }
+    }
+  }
+}
+
+/** Whether the error is a conflict that an earlier try, which may still be on its way, must meet too. */
+function isFinalConflict(error: RewindError): boolean {
+  if (error instanceof WrongExpectedVersion) return error.actual > error.expected;
+  return error.status === 409 && !(error instanceof NoAnswer);
+}
+
+function outcomeUnknown(cause: RewindError, isRepeatable: boolean): OutcomeUnknown {
+  const advice = isRepeatable
+    ? "repeat the call unchanged if its events, or its command, have IDs of your own; otherwise read first"
+    : "a repetition could write twice, so read first";
+  return new OutcomeUnknown(`the write may have taken effect, or may yet: ${advice} (${cause.message})`, { cause });
+}
+
+function checkUrl(text: string): string {
+  const url = URL.canParse(text) ? new URL(text) : undefined;
+  if (!url || !/^https?:$/.test(url.protocol) || url.username || url.password || url.search || url.hash) {
+    throw new InvalidArgument("urls needs gateways like http://127.0.0.1:7073, without a user or a query");
+  }
+  return url.href.replace(/\/+$/, "");
+}
+
+export function refuseUnknown(options: object): void {
+  const names = Object.keys(options);
+  if (names.length) throw new InvalidArgument(`unknown option: ${names.join(", ")}`);
+}
+
+function queryText(query: object = {}): string {
+  const parameters = new URLSearchParams();
+  for (const [name, given] of Object.entries(query)) {
+    for (const value of given === undefined ? [] : [given].flat()) {
+      const text = value instanceof Date ? String(value.toJSON()) : String(value);
+      // `URLSearchParams` would replace it, and so ask for another name.
+      if (LONE_SURROGATE.test(text)) throw new InvalidArgument(`${name} has half of a character, a lone surrogate`);
+      parameters.append(
+        name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`),
+        text,
+      );
+    }
+  }
+  return parameters.toString();
+}

@@ -1,0 +1,54 @@
+import * as errors from "./errors.js";
+
+const CLASSES = new Map(Object.values(errors).map((each) => [each.code, each]));
+
+/** A problem document (RFC 9457), which is the form of the gateway's errors. */
+export interface Problem {
+  code: string;
+  detail: string;
+  status: number;
+  [field: string]: unknown;
+}
+
+export function errorOf({ detail, title: _, name, ...fields }: Problem): errors.RewindError {
+  const error = Object.assign(new (CLASSES.get(fields.code) ?? errors.RewindError)(detail), fields);
+  if (!(error instanceof errors.StaleMark)) return error;
+  return Object.assign(error, { mark: name, value: BigInt(error.value), actual: BigInt(error.actual) });
+}
+
+/** A try without an answer from a gateway: the connection failed or stayed silent, or a proxy answered. */
+export class NoAnswer extends errors.Unavailable {
+  /** False only if the request has surely not left this machine. */
+  wasSent = true;
+}
+
+// The errors of Node, Bun and Deno from before a request is sent. Browsers do not tell, so there it counts as sent.
+const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$|CERT|_VERIFY_/;
+const NOT_CONNECTED_IN_DENO = "client error (Connect)";
+
+export function connectionError(url: string, thrown: unknown): NoAnswer {
+  const { code = "", message } = ((thrown as Error).cause ?? thrown) as { code?: string; message: string };
+  const error = new NoAnswer(`${url} did not answer: ${message || code}`, { cause: thrown });
+  error.wasSent = !(NOT_CONNECTED.test(code) || String(message).includes(NOT_CONNECTED_IN_DENO));
+  return error;
+}
+
+/** Returns the error for a response that is not the expected one. */
+export async function responseError(url: string, response: Response): Promise<errors.RewindError> {
+  if (response.headers.get("content-type")?.startsWith("application/problem+json")) {
+    const problem = await response.json();
+    if (typeof problem?.code === "string" && problem.status === response.status) return errorOf(problem);
+  }
+  const text = `${url} answered with status ${response.status}, but not as a Rewind gateway does`;
+  return Object.assign(new NoAnswer(`${text}; check the URL and the proxy`), { status: response.status });
+}
+
+/** Whether the same request may succeed later, or at another gateway. */
+export function isTransient({ status }: errors.RewindError): boolean {
+  return status === undefined || status >= 500 || [408, 421, 429].includes(status);
+}
+
+/** Whether a write may have taken effect in spite of this error. */
+export function leavesOutcomeOpen(error: errors.RewindError): boolean {
+  return error instanceof NoAnswer ? error.wasSent : isTransient(error) && !error.retriable;
+}

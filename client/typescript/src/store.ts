@@ -1,0 +1,143 @@
+import { type Command, Execution, type Outcome } from "./commands.js";
+import { type ConsumeOptions, Consumer, type Handler } from "./consumer.js";
+import type { AnyEvent, BinaryEvent, NewEvent, RecordedEvent } from "./events.js";
+import { type CallOptions, type ConnectOptions, Gateways } from "./gateways.js";
+import { ContextReader, type ReadAllOptions, type ReadOptions, streamPages } from "./reading.js";
+import { type Page, type SubscribeOptions, subscribe } from "./subscription.js";
+import {
+  type Append,
+  type AppendManyOptions,
+  type AppendOptions,
+  type AppendResult,
+  appendCall,
+  appendManyCall,
+  type DeleteOptions,
+  type DeleteResult,
+  deletionCall,
+  type WriteOptions,
+} from "./writing.js";
+
+/** The events that a read gives, depending on its option `bytes`. */
+type Read<E extends AnyEvent, Bytes extends boolean> = Bytes extends true ? BinaryEvent : E;
+type WithBytes<Options, Bytes extends boolean> = Options & { bytes?: Bytes | undefined };
+
+/**
+ * Returns a store. It sends nothing yet and needs no closing, so make one for the whole program.
+ *
+ * @example
+ * type OrderEvent = { type: "Placed"; data: { buyer: string } } | { type: "Paid"; data: { cents: number } };
+ * const store = connect<OrderEvent>({ urls: "http://127.0.0.1:7073" });
+ */
+export function connect<E extends AnyEvent = AnyEvent>(options: ConnectOptions): Store<E> {
+  return new Store(options);
+}
+
+/** One context of a Rewind cluster. A call retries by itself, but only where its write takes effect once. */
+export class Store<E extends AnyEvent = AnyEvent> {
+  readonly #gateways: Gateways;
+
+  constructor(options: ConnectOptions) {
+    this.#gateways = new Gateways(options);
+  }
+
+  /**
+   * Appends events to a stream, all or none, and returns when a majority of the replicas has them on disk.
+   *
+   * @throws `WrongExpectedVersion` or `ConditionFailed` if somebody else was faster.
+   * @throws `OutcomeUnknown` if they may have been written.
+   */
+  async append(stream: string, events: readonly NewEvent<E>[], options: AppendOptions): Promise<AppendResult> {
+    return this.#gateways.call(appendCall(stream, events, options));
+  }
+
+  /** Appends to several streams of one partition, all or nothing, and returns a result for each. */
+  async appendMany(appends: readonly Append<E>[], options: AppendManyOptions = {}): Promise<AppendResult[]> {
+    return (await this.#gateways.call<{ results: AppendResult[] }>(appendManyCall(appends, options))).results;
+  }
+
+  /**
+   * Executes a command: folds the stream into a state, appends what `decide` returns, and starts over after a conflict.
+   *
+   * @throws `EventsDeleted` if a part of the stream is gone, unless `partial` or `erased` allows that.
+   * @throws `OutcomeUnknown` if the events may have been written. Repeat the call with the same `id`.
+   */
+  async handle<State, Erased extends boolean = false>(
+    stream: string,
+    command: Command<State, E, Erased>,
+  ): Promise<Outcome<State, E>> {
+    return new Execution(this.#gateways, stream, command as unknown as Command<State>).run() as Promise<
+      Outcome<State, E>
+    >;
+  }
+
+  /**
+   * Reads a stream, page by page. One that does not exist has no events.
+   *
+   * @throws `EventsDeleted` if events after `after` are gone.
+   */
+  async *read<Bytes extends boolean = false>(
+    stream: string,
+    options: WithBytes<ReadOptions, Bytes> = {},
+  ): AsyncGenerator<RecordedEvent<Read<E, Bytes>>, void> {
+    for await (const page of streamPages(this.#gateways, stream, options)) {
+      yield* page.events as RecordedEvent<Read<E, Bytes>>[];
+    }
+  }
+
+  /** Reads the events of all streams, or those that a filter selects. */
+  readAll<Bytes extends boolean = false>(
+    options: WithBytes<ReadAllOptions, Bytes> = {},
+  ): ContextReader<Read<E, Bytes>> {
+    return new ContextReader(this.#gateways, options);
+  }
+
+  /**
+   * Follows the context or one stream: first the stored events, then new ones as they come. It outlasts any outage, and
+   * resumes after the last page that it has yielded.
+   */
+  subscribe<Bytes extends boolean = false>(
+    options: WithBytes<SubscribeOptions, Bytes> = {},
+  ): AsyncGenerator<Page<Read<E, Bytes>>, void> {
+    return subscribe(this.#gateways, options) as AsyncGenerator<Page<Read<E, Bytes>>, void>;
+  }
+
+  /**
+   * Works in a consumer group until `signal` aborts. Each event is handled at least once by one of the group's workers,
+   * and each stream's events one after the other. It outlasts any outage.
+   */
+  async consume<Bytes extends boolean = false>(
+    group: string,
+    handler: Handler<Read<E, Bytes>>,
+    options: WithBytes<ConsumeOptions, Bytes> = {},
+  ): Promise<void> {
+    return new Consumer(this.#gateways, group, handler as Handler, options).run();
+  }
+
+  /** Returns a stream's version, or 0 if it does not exist. */
+  async version(stream: string, { timeout, signal }: CallOptions = {}): Promise<number> {
+    const call = { path: "version", query: { stream }, timeout, signal };
+    return (await this.#gateways.call<{ version: number }>(call)).version;
+  }
+
+  /** Returns the marks that appends have set, by name. */
+  async marks({ timeout, signal }: CallOptions = {}): Promise<Record<string, bigint>> {
+    const call = { path: "marks", timeout, signal };
+    const { marks } = await this.#gateways.call<{ marks: Record<string, number | string> }>(call);
+    return Object.fromEntries(Object.entries(marks).map(([name, value]) => [name, BigInt(value)]));
+  }
+
+  /** Deletes all events of a stream, and appends a tombstone. */
+  async deleteStream(stream: string, options: DeleteOptions): Promise<DeleteResult> {
+    return this.#gateways.call(deletionCall("delete-stream", { stream }, options));
+  }
+
+  /** Deletes a stream's events before a version, and appends a tombstone. */
+  async truncateStream(stream: string, before: number, options: DeleteOptions): Promise<DeleteResult> {
+    return this.#gateways.call(deletionCall("truncate-stream", { stream, before }, options));
+  }
+
+  /** Erases the data, metadata, tags and IDs of events, and appends a tombstone. Their types and versions stay. */
+  async erase(stream: string, versions: readonly number[] | "all", options: WriteOptions): Promise<DeleteResult> {
+    return this.#gateways.call(deletionCall("erase", { stream, versions }, options));
+  }
+}

@@ -1,0 +1,85 @@
+import { RewindError } from "./errors.js";
+import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
+import type { Exchange, Gateways } from "./gateways.js";
+import { errorOf, isTransient, NoAnswer } from "./problems.js";
+import { type Filter, filterQuery } from "./reading.js";
+import { pause } from "./time.js";
+
+const SILENCE = 30_000; // The gateway sends a page every 10 s at least.
+
+export interface SubscribeOptions extends Filter {
+  /** Follows this stream alone, instead of a filter. */
+  stream?: string | undefined;
+  /** Begins after a page's `checkpoint`, a time, a stream's version, or `"now"`. The default is the start. */
+  after?: string | number | Date | undefined;
+  /** With false, only each stream's events are in order, and they come sooner. */
+  ordered?: boolean | undefined;
+  /** Gives each event's exact data as a `Uint8Array`. */
+  bytes?: boolean | undefined;
+  /** Ends the loop, without an error. */
+  signal?: AbortSignal | undefined;
+}
+
+/** Apply a page's events and store its checkpoint in one transaction. A page may be empty. */
+export interface Page<E extends AnyEvent = AnyEvent> {
+  events: RecordedEvent<E>[];
+  checkpoint: string;
+  /** Whether the subscription has reached the events that were the newest when it connected. */
+  caught_up: boolean;
+}
+
+export async function* subscribe(gateways: Gateways, { signal, ...options }: SubscribeOptions): AsyncGenerator<Page> {
+  const query = filterQuery(options);
+  for (let failures = 0; !signal?.aborted; ) {
+    const exchange = gateways.exchange({ path: "subscribe", query }, signal);
+    try {
+      for await (const { token, ...page } of messages(exchange)) {
+        if (signal?.aborted) return;
+        const checkpoint = token ?? page.checkpoint; // A stream's plain checkpoint is a version, which can recur.
+        Object.assign(query, { after: checkpoint });
+        if (page.events.length || page.caught_up) failures = 0;
+        yield { ...page, checkpoint, events: options.bytes ? withBytes(page.events) : page.events };
+      }
+    } catch (error) {
+      if (signal?.aborted) return;
+      if (!(error instanceof RewindError && isTransient(error))) throw error;
+      if (!failures) gateways.onError(error);
+    } finally {
+      exchange.close();
+    }
+    gateways.failed(exchange.url);
+    await pause(failures++, signal);
+  }
+}
+
+/** Yields the Server-Sent Events of one response. It always ends with an error, because a subscription has no end. */
+async function* messages(exchange: Exchange): AsyncGenerator<Page & { token?: string }> {
+  let data = "";
+  let isProblem = false;
+  for await (const line of lines(exchange)) {
+    if (line.startsWith("data:")) data += line.slice("data:".length);
+    else if (line.startsWith("event:")) isProblem = line.endsWith("problem");
+    else if (!line && data) {
+      const message = JSON.parse(data);
+      if (isProblem) throw errorOf(message);
+      data = "";
+      yield message;
+    }
+  }
+  throw new NoAnswer(`${exchange.url} has ended the subscription`);
+}
+
+/** Yields whole lines. The time that the caller spends between them does not count as silence. */
+async function* lines(exchange: Exchange): AsyncGenerator<string> {
+  const response = await exchange.within(SILENCE, exchange.send("text/event-stream"));
+  const reader = (response.body as ReadableStream<Uint8Array>).getReader();
+  const decoder = new TextDecoder();
+  for (let rest = ""; ; ) {
+    const { done, value } = await exchange.within(SILENCE, reader.read());
+    if (done) return;
+    const parts = decoder.decode(value, { stream: true }).split("\n");
+    parts[0] = rest + parts[0];
+    rest = parts.pop() as string;
+    for (const line of parts) yield line.trimEnd();
+  }
+}

@@ -1,0 +1,162 @@
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { test } from "node:test";
+import { connect, InvalidArgument, Park } from "rewind-eventstore";
+import { deferred, event, gateways, proxy, rejects, seeded, store, unique } from "./support.js";
+
+/** Fills streams, and returns a function that consumes them through a proxy, which records the answers. */
+async function groupOf(t, streams, length, choose = () => {}) {
+  const [prefix, group, stop] = [`${randomUUID()}-`, randomUUID(), new AbortController()];
+  for (let number = 0; number < streams; number++) {
+    await store.append(
+      prefix + number,
+      Array.from({ length }, () => event(number)),
+      { expected: 0 },
+    );
+  }
+  const [answers, errors] = [{ ack: [], nack: [], park: [], extend: [] }, []];
+  const urls = await proxy(t, (url, body) => {
+    for (const [kind, list] of Object.entries(JSON.parse(body))) answers[kind].push(...list);
+    return choose(url, body, answers);
+  });
+  const worker = connect({ urls, onError: (error) => errors.push(error) });
+  t.after(() => stop.abort());
+  const consume = (handler, options) => worker.consume(group, handler, { prefix, signal: stop.signal, ...options });
+  return { consume, stop, answers, errors };
+}
+
+test("handlers run at once up to the limit, each stream's in order, and the last ones end after an abort", async (t) => {
+  const { consume, stop, answers } = await groupOf(t, 6, 3);
+  const [seen, full] = [Array.from({ length: 6 }, () => []), deferred()];
+  let [running, most] = [0, 0];
+
+  await consume(
+    async ({ data, version }) => {
+      most = Math.max(most, ++running);
+      if (running === 3) full.resolve();
+      await full.promise;
+      seen[data].push(version);
+      if (seen.flat().length === 18) stop.abort();
+      await store.version("other");
+      running--;
+    },
+    { concurrency: 3 },
+  );
+
+  assert.deepEqual([seen, most, running, answers.ack.length], [seen.map(() => [1, 2, 3]), 3, 0, 18]);
+});
+
+test("a failure is reported and comes again later, and Park parks whatever its reason is", async (t) => {
+  const { consume, stop, answers, errors } = await groupOf(t, 1, 2);
+  const calls = [];
+
+  await consume(
+    ({ version }, { attempt }) => {
+      calls.push([version, attempt]);
+      if (version === 1 && attempt < 3) throw "not even an error";
+      if (version === 1) throw new Park(`\ud83d\n${"😀".repeat(5000)}`);
+      stop.abort();
+    },
+    { retryAfter: 10 },
+  );
+
+  assert.deepEqual(calls, [
+    [1, 1],
+    [1, 2],
+    [1, 3],
+    [2, 1],
+  ]);
+  assert.deepEqual(
+    answers.nack.map((each) => each.retry_after),
+    [0.01, 0.02],
+  );
+  assert.deepEqual(
+    [answers.park.length, errors.map((each) => each.cause)],
+    [1, ["not even an error", "not even an error"]],
+  );
+});
+
+test("a slow handler keeps its lease", async (t) => {
+  const outlasted = deferred();
+  const { consume, stop, answers } = await groupOf(t, 1, 1, (_, __, { extend }) => {
+    if (extend.length === 4) outlasted.resolve();
+  });
+
+  await consume(() => outlasted.promise.then(() => stop.abort()), { lease: 3000, concurrency: 2 });
+
+  assert.deepEqual(answers.ack, [answers.extend[0]]);
+});
+
+for (const [cause, options, choose] of [
+  ["its timeout", { handlerTimeout: 50 }],
+  ["extensions that are lost", {}, (_, body) => ({ fault: body.includes("extend") && "lose request" })],
+]) {
+  test(`a handler that is aborted by ${cause} is not acknowledged, although it returns`, async (t) => {
+    const { consume, stop, answers, errors } = await groupOf(t, 1, 1, choose);
+    const attempts = [];
+
+    await consume((_, { attempt, signal }) => (attempts.push(attempt) === 1 ? once(signal, "abort") : stop.abort()), {
+      lease: 2000,
+      ...options,
+    });
+
+    assert.deepEqual([attempts, answers.ack.length], [[1, 2], 1]);
+    assert.match(errors[0].message, /was aborted/);
+  });
+}
+
+test("a handler that never ends does not stop its worker", async (t) => {
+  const { consume, stop } = await groupOf(t, 2, 1);
+  let calls = 0;
+
+  await consume(() => (++calls === 1 ? new Promise(() => {}) : stop.abort()), { handlerTimeout: 50 });
+
+  assert.equal(calls, 2);
+});
+
+test("nothing new is taken during a last attempt", async (t) => {
+  const polls = [];
+  const { consume, stop } = await groupOf(t, 1, 1, (url) => void (url.includes("limit=0") || polls.push(url)));
+  let during;
+
+  await consume(
+    async (_, { attempt }) => {
+      if (attempt === 1) throw new Error("again");
+      const before = polls.length;
+      await store.append(unique(), [event()], { expected: 0 });
+      during = polls.length - before;
+      stop.abort();
+    },
+    { concurrency: 4, maxAttempts: 2, retryAfter: 1 },
+  );
+
+  assert.equal(during, 0);
+});
+
+test("behind a balancer that loses requests and answers, no event is lost or overtaken", async (t) => {
+  const random = seeded(3);
+  const faults = ["lose request", "lose answer", "bad gateway"];
+  const choose = () => ({ fault: faults[Math.floor(random() * 30)], gateway: gateways[Math.floor(random() * 2)] });
+  const { consume, stop } = await groupOf(t, 8, 4, choose);
+  const [reached, gaps] = [Array(8).fill(0), []];
+
+  const handler = ({ data, version }) => {
+    if (version > reached[data] + 1) gaps.push([data, version]);
+    reached[data] = Math.max(reached[data], version);
+    if (reached.every((each) => each === 4)) stop.abort();
+  };
+  await Promise.all([1, 2, 3].map(() => consume(handler, { concurrency: 4, lease: 2000, maxAttempts: 100 })));
+
+  assert.deepEqual(gaps, []);
+});
+
+test("an abort ends a waiting poll, and wrong options are thrown", async (t) => {
+  const { consume, stop } = await groupOf(t, 0, 0, () => stop.abort());
+
+  for (const wrong of [{ concurrency: 0 }, { lease: 30 }, { types: [] }]) {
+    await rejects(consume(assert.fail, wrong), InvalidArgument);
+  }
+  await consume(assert.fail);
+  await rejects(store.consume("group", assert.fail, { tags: ["a"] }), InvalidArgument, /tag/);
+});

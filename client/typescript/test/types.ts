@@ -1,0 +1,45 @@
+// Calls that the compiler must accept, and mistakes that it must refuse.
+
+import { connect, WrongExpectedVersion } from "rewind-eventstore";
+
+type OrderEvent = { type: "Placed"; data: { buyer: string } } | { type: "Paid"; data: { cents: number } };
+
+const store = connect<OrderEvent>({ urls: "http://127.0.0.1:7073", key: undefined });
+const is = <T>(value: T) => value;
+
+try {
+  await store.append("order-1", [{ type: "Paid", data: { cents: 1 }, tags: ["a"] }], { expected: 0 });
+} catch (error) {
+  if (error instanceof WrongExpectedVersion) is<number>(error.actual);
+}
+// @ts-expect-error the data of another type
+await store.append("order-1", [{ type: "Paid", data: { buyer: "Ada" } }], { expected: 0 });
+// @ts-expect-error no expected version
+await store.append("order-1", [], {});
+
+for await (const event of store.read("order-1")) {
+  if (!event.erased && event.type === "Paid") is<number>(event.data.cents);
+  // @ts-expect-error it may be erased
+  if (event.type === "Paid") is<number>(event.data.cents);
+  if (event.type === "$erased") is<number>(event.version);
+}
+for await (const event of store.readAll({ bytes: true })) if (!event.erased) is<Uint8Array>(event.data);
+for await (const page of store.subscribe({ stream: "order-1" })) is<string>(page.checkpoint);
+
+const outcome = await store.handle("order-1", {
+  initial: () => 0,
+  evolve: (cents, event) => (event.type === "Paid" ? cents + event.data.cents : cents),
+  decide: (cents) => (cents ? [] : [{ type: "Paid", data: { cents: 1 } }]),
+});
+is<number>(outcome.state);
+await store.handle("order-1", {
+  erased: true,
+  initial: () => 0,
+  // @ts-expect-error it may be erased
+  evolve: (cents, event) => (event.type === "Paid" ? cents + event.data.cents : cents),
+  decide: () => [],
+});
+
+await connect({ urls: [] }).consume("mailer", async (event, { attempt, signal }) => {
+  if (!event.erased) is<[string, number, AbortSignal]>([event.data.address, attempt, signal]);
+});

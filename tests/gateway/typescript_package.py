@@ -1,0 +1,225 @@
+"""The TypeScript package as a user gets it: packed, installed, and run against real gateways and nodes.
+
+It needs Node 20 and the npm registry, so a plain `pytest` leaves it out. Run `tox -e typescript`.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import tomllib
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+from gateways import Program, in_thread
+from guide import environment
+from keyed_cluster import KeyedCluster
+from real_cluster import RealCluster, eventually
+
+import rewind
+from rewind.app import Codec, Commands
+from rewind_node.local.demo import free_port_base
+
+pytestmark = pytest.mark.timeout(900)
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/develop/typescript.md").read_text("utf-8")
+SHOWN_URL = "http://127.0.0.1:7073"
+STRICT = "--strict --exactOptionalPropertyTypes --noEmit --target es2022 --module nodenext --types node"
+COMMAND = """
+import { connect } from "rewind-eventstore";
+const outcome = await connect({ urls: process.env.GATEWAY }).handle("zähler-😀", {
+  id: process.argv[2], initial: () => 0, evolve: (sum, event) => sum + event.data.amount,
+  decide: () => [10, 20].map((amount) => ({ type: "Added", data: { amount } })),
+});
+console.log(JSON.stringify([outcome.version, outcome.state, outcome.events.length]));
+"""
+UNDER_KILLS = """
+import { once } from "node:events";
+import { connect } from "rewind-eventstore";
+const store = connect({ urls: process.env.GATEWAY.split(","), timeout: 120_000, onError: () => {} });
+const [followed, consumed, stop] = [[], new Set(), new AbortController()];
+let [written, isEnding] = [0, false];
+once(process.stdin.resume(), "end").then(() => (isEnding = true));
+const readers = Promise.all([
+  store.consume("all", (event) => consumed.add(event.data), { lease: 2000, maxAttempts: 100, signal: stop.signal }),
+  (async () => {
+    for await (const page of store.subscribe({ signal: stop.signal })) followed.push(...page.events.map((e) => e.data));
+  })(),
+]);
+while (!isEnding || followed.length < written || consumed.size < written) {
+  const count = { initial: () => 0, evolve: (n) => n + 1, decide: () => [{ type: "Counted", data: ++written }] };
+  if (!isEnding && written < consumed.size + 20) await store.handle("counter", count);
+  console.log(Math.min(followed.length, consumed.size));
+  await new Promise((resolve) => setTimeout(resolve, 20));
+}
+stop.abort();
+await readers;
+console.log(JSON.stringify({ written, followed }));
+"""
+WITH_KEY = """
+import { connect } from "rewind-eventstore";
+for (const key of [undefined, "ab".repeat(32), `${process.argv[2]}\\n`]) {
+  console.log(await connect({ urls: process.env.GATEWAY, key }).version("s").catch((error) => error.code));
+}
+"""
+
+
+@dataclass
+class Added:
+    amount: int
+
+
+def run(folder, script, url="", **variables):
+    ended = subprocess.run(
+        ["/bin/bash", "-ec", script],
+        cwd=folder,
+        env=environment(url) | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory):
+    """Return a copy of the package's folder, with its tarball."""
+    clone = tmp_path_factory.mktemp("clone")
+    generated = shutil.ignore_patterns("node_modules", "dist", "*.tgz", "package-lock.json")
+    shutil.copytree(ROOT / "client/typescript", clone / "client/typescript", ignore=generated)
+    shutil.copy(ROOT / "LICENSE", clone)
+    run(clone, re.search(r"^\(cd client/typescript.*", PAGE, re.MULTILINE)[0])
+    return clone / "client/typescript"
+
+
+@pytest.fixture(scope="module")
+def shop(package):
+    """Return the guide's project, in which the tarball is installed."""
+    run(package.parents[1], re.search(r'```bash title="project"\n(.*?)```', PAGE, re.DOTALL)[1])
+    return package.parents[1] / "shop"
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as entered:
+        yield entered
+
+
+@pytest.fixture
+def cluster(stack, tmp_path):
+    return stack.enter_context(
+        RealCluster(tmp_path / "nodes", nodes=3, partitions=3, port_base=free_port_base(3))
+    ).serve()
+
+
+@pytest.fixture
+def start_gateway(stack, tmp_path):
+    def start(cluster, address="127.0.0.1:0"):
+        words = ("--servers", cluster.servers, "--timeout", 60, "gateway", "--listen", address)
+        return stack.enter_context(closing(Program(tmp_path / "gateways.log", *words)))
+
+    return start
+
+
+def test_the_source_passes_the_linter(package):
+    run(package, "npm run lint")
+
+
+def test_the_tarball_has_the_version_of_rewind_and_no_dependencies(shop):
+    installed = shop / "node_modules/rewind-eventstore"
+    manifest = json.loads((installed / "package.json").read_text("utf-8"))
+
+    assert (manifest["version"], manifest.get("dependencies")) == (version("rewind-eventstore"), None)
+    assert {each.name for each in installed.iterdir()} == {"dist", "LICENSE", "package.json", "README.md"}
+
+
+def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway):
+    shutil.copytree(package / "test", shop / "test")
+    gateways = [start_gateway(cluster) for _ in range(2)]
+
+    run(shop, f"npx tsc {STRICT} test/types.ts")
+    printed = run(shop, "node --test --test-reporter=tap test/*.test.js", GATEWAYS=",".join(map(Program.url, gateways)))
+
+    assert int(re.search(r"^# pass (\d+)", printed, re.MULTILINE)[1]) > 40
+
+
+def test_the_guide_compiles_and_prints_what_it_shows(shop, cluster, start_gateway):
+    url = start_gateway(cluster).url()
+    files = dict(re.findall(r'```typescript title="(.+?)"\n(.*?)```', PAGE, re.DOTALL))
+    readme = (ROOT / "client/typescript/README.md").read_text("utf-8").replace("order-1", "readme")
+    files["readme.ts"] = re.search(r"```typescript\n(.*?)```", readme, re.DOTALL)[1]
+    for name, source in files.items():
+        (shop / name).write_text(source.replace(SHOWN_URL, url), "utf-8")
+    steps = re.findall(r"^\$ ([^\n]+)\n(.*?)(?=^\$ |^```)", PAGE, re.MULTILINE | re.DOTALL)
+
+    run(shop, f"npx tsc {STRICT} {' '.join(files)}")
+
+    assert len(steps) > 5
+    assert [(command, run(shop, command)) for command, _ in steps] == steps
+    assert run(shop, "npx tsx readme.ts") == "1 Placed { book: 'Momo' }\n"
+
+
+def test_each_language_recognises_the_command_ids_of_the_other(shop, cluster, start_gateway):
+    url = start_gateway(cluster).url()
+    (shop / "command.js").write_text(COMMAND, "utf-8")
+    with rewind.connect(cluster.servers, timeout=60) as store:
+        counters = Commands(store, Codec(Added), lambda: 0, lambda total, event: total + event.amount)
+
+        def in_python(command_id):
+            outcome = counters.execute("zähler-😀", lambda _: [Added(1), Added(2)], id=command_id, timeout=60)
+            return [outcome.version, outcome.state, len(outcome.events)]
+
+        def in_typescript(command_id):
+            return json.loads(run(shop, f"node command.js {command_id}", url))
+
+        first = [in_python("é-😀-1"), in_typescript("é-😀-2")]
+
+        assert first == [in_typescript("é-😀-1"), in_python("é-😀-2")] == [[2, 3, 2], [4, 33, 2]]
+
+
+def test_commands_a_subscription_and_a_group_outlast_kills_of_gateways_and_a_node(shop, cluster, start_gateway, stack):
+    gateways = [start_gateway(cluster) for _ in range(2)]
+    urls, output = [each.url() for each in gateways], shop / "kills.out"
+    (shop / "kills.js").write_text(UNDER_KILLS, "utf-8")
+    streams = {"stdin": subprocess.PIPE, "stdout": stack.enter_context(output.open("w"))}
+    program = stack.enter_context(
+        subprocess.Popen([shutil.which("node"), "kills.js"], cwd=shop, env=environment(",".join(urls)), **streams)
+    )
+    stack.callback(program.kill)
+
+    def wait_for_progress():
+        def delivered():
+            assert program.poll() is None
+            return int(["0", *output.read_text("utf-8").split("\n")[:-1]][-1])
+
+        before = delivered()
+        eventually(lambda: delivered() > before + 25, "new events reach the subscription and the group")
+
+    for number in (0, 1):
+        wait_for_progress()
+        gateways[number].close()
+        wait_for_progress()
+        assert start_gateway(cluster, urls[number].removeprefix("http://")).url()
+    cluster.kill(cluster.leader(1))
+    wait_for_progress()
+    program.stdin.close()
+
+    assert program.wait(120) == 0
+    result = json.loads(output.read_text("utf-8").splitlines()[-1])
+    assert result["followed"] == list(range(1, result["written"] + 1))
+
+
+def test_a_key_is_sent_and_its_refusals_have_their_classes(shop, stack, tmp_path):
+    keyed = stack.enter_context(KeyedCluster(tmp_path, nodes=1))
+    keyed.serve().wait_secure()
+    key = tomllib.loads(keyed.user("reader", "--read", "default").read_text("utf-8"))["secret-key"]
+    url = stack.enter_context(in_thread(keyed.servers, credentials=keyed.user("gateway")))
+    keyed.wait_map_known()
+    (shop / "key.js").write_text(WITH_KEY, "utf-8")
+
+    assert run(shop, f"node key.js {key}", url).split() == ["Unauthenticated", "AccessDenied", "0"]

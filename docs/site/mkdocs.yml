@@ -51,9 +51,11 @@ nav:
       - reference/comparison.md
   - Develop:
       - develop/append-and-read.md
+      - develop/events.md
       - develop/commands.md
       - develop/projections.md
       - develop/timers.md
+      - develop/reactors.md
       - develop/subscriptions.md
       - develop/groups.md
       - develop/order.md
@@ -66,6 +68,7 @@ nav:
       - develop/recipes.md
       - develop/typescript.md
       - develop/http.md
+      - develop/http-groups.md
       - develop/push.md
       - develop/eventsourcing.md
       - develop/guarantees.md

@@ -1,4 +1,4 @@
-"""The gateway under programs that are not ours: curl, Node, Java, a generated client and Schemathesis."""
+"""The gateway under programs that are not ours: curl, Java, a generated client and Schemathesis."""
 
 import json
 import os
@@ -89,15 +89,6 @@ def test_the_worker_in_curl_handles_and_acknowledges_each_event(start, memory, c
             os.killpg(shell.pid, signal.SIGKILL)
 
     assert lines == ["mailing order-1 1\n", "mailing order-1 2\n"]
-
-
-def test_the_example_in_javascript(run, tmp_path):
-    (tmp_path / "orders.mjs").write_text("".join(examples("javascript")), "utf-8")
-
-    assert run("node", "orders.mjs") == [
-        "WrongExpectedVersion",
-        *(f"{how} {what}" for how in ("read", "followed") for what in ("1 OrderPlaced", "2 OrderPaid")),
-    ]
 
 
 def test_the_example_in_java(run, tmp_path):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rewind.backup.markers import is_known_damaged
 from rewind_cluster.backups.chains import Chain
-from rewind_cluster.backups.errors import DamagedFileError, NewerFormatError
+from rewind_cluster.backups.errors import DamagedFileError, NewerFormatError, ReadsRefusedError
 from rewind_cluster.backups.layout import Header
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import read_header
@@ -29,7 +29,7 @@ class Summary(NamedTuple):
     chain: Chain
     header: Header | None
     ok: bool
-    error: DamagedFileError | NewerFormatError | None = None
+    error: DamagedFileError | NewerFormatError | ReadsRefusedError | None = None
 
 
 def summarize(repository: Repository, chain: Chain) -> Summary:
@@ -40,6 +40,8 @@ def summarize(repository: Repository, chain: Chain) -> Summary:
             header = read_header(repository, name, chain.sizes[name])
         except (DamagedFileError, NewerFormatError) as error:
             first_error = first_error or error
+        except ReadsRefusedError as error:
+            return Summary(chain, None, ok=False, error=error)
         else:
             has_its_sizes = header.sizes_checksum in (None, chain.sizes_checksum(chain.parent(name)))
             ok = has_its_sizes and not first_error and not is_known_damaged(chain)

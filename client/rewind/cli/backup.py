@@ -84,12 +84,16 @@ _key_option = click.option(
 )
 
 
+def _warn(text: str) -> None:
+    click.echo(f"rewind: warning: {escape_text(text)}", err=True)
+
+
 @contextmanager
-def _opened(url: str) -> Iterator[Repository]:
+def _opened(url: str, *, may_write: bool = True) -> Iterator[Repository]:
     """Yield a repository, and turn the errors of backups into those that the program prints as one line."""
     try:
         try:
-            repository = open_repository(url)
+            repository = open_repository(url, _warn, may_write=may_write)
         except InvalidArgumentError as error:
             raise click.UsageError(str(error)) from None
         yield repository
@@ -103,8 +107,7 @@ def _warn_if_in_data_directory(url: str) -> None:
     path = Path(url).resolve()
     # Unlike `Path.is_dir`, this function does not raise for a directory that belongs to the node's user.
     if found := next((each for each in (path, *path.parents) if os.path.isdir(each / NODE_DATA)), None):  # noqa: PTH112
-        text = f"the repository is inside a node's data directory, {found}, and would be lost with it: move it"
-        click.echo(f"rewind: warning: {escape_text(text)}", err=True)
+        _warn(f"the repository is inside a node's data directory, {found}, and would be lost with it: move it")
 
 
 @click.group()
@@ -215,7 +218,7 @@ def purge(
 @pass_options
 def list_chains(options: Options, url: str) -> None:
     """List the chains in a repository, and the command that restores each cluster. Needs no node and no key."""
-    with _opened(url) as repository:
+    with _opened(url, may_write=False) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
 
         backup_work.show_chains(options, repository)

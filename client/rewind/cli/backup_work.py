@@ -37,6 +37,7 @@ from rewind.errors import RewindError
 from rewind_cluster.backups.errors import (
     BackupError,
     NewerFormatError,
+    ReadsRefusedError,
     UnreadableFileError,
     UnreadableFolderError,
 )
@@ -319,7 +320,8 @@ def _chain_fields(summary: Summary) -> dict[str, Any]:
 
 def _chain_cells(summary: Summary) -> Sequence[str]:
     chain, header = summary.chain, summary.header
-    fault = "unreadable" if isinstance(summary.error, NewerFormatError | UnreadableFileError) else "damaged"
+    is_unreadable = isinstance(summary.error, NewerFormatError | ReadsRefusedError | UnreadableFileError)
+    fault = "unreadable" if is_unreadable else "damaged"
     return (
         chain.cluster_id,
         chain.name,
@@ -336,7 +338,7 @@ def _restore_lines(url: str, summaries: Sequence[Summary]) -> Iterator[str]:
     """Yield the command that restores each cluster to its newest recovery point."""
     complete = sorted((each for each in summaries if each.chain.until_us), key=lambda each: each.chain.until_us or 0)
     newest_by_cluster = {each.chain.cluster_id: each for each in complete}
-    for cluster_id, (chain, header, ok, _) in newest_by_cluster.items():
+    for cluster_id, (chain, header, ok, error) in newest_by_cluster.items():
         origin = f", which descends from {header.source_cluster}" if header and header.source_cluster else ""
         key = " --backup-key backup.key" if header and header.key_id else ""
         yield ""
@@ -345,7 +347,7 @@ def _restore_lines(url: str, summaries: Sequence[Summary]) -> Iterator[str]:
             f"  rewind-node restore {shlex.quote(url)} --cluster {cluster_id} --until {_time(chain.until_us)}{key} "
             "--data-dir /var/lib/rewind"
         )
-        if not ok:
+        if not ok and not isinstance(error, ReadsRefusedError):
             yield "Its newest chain is damaged: `rewind backup verify` shows the last time that can be restored."
 
 

@@ -5,6 +5,7 @@ ClusterError
     ├── MissingExtraError          the libraries for backups are not installed
     ├── RepositoryError            the repository is unreachable or refuses a request
     │   ├── RepositoryFullError    it has no room for a file
+    │   ├── ReadsRefusedError      it lists its files, but returns none of them
     │   └── UnreadableFolderError  one of its folders cannot be listed
     ├── WrongKeyError              the file is intact, but the given key does not fit it
     ├── NewerFormatError           the file is intact, but a newer program wrote it
@@ -31,6 +32,10 @@ class RepositoryError(BackupError):
 
 class RepositoryFullError(RepositoryError):
     """A write failed because the disk is full or a quota is used up. A smaller file may still fit."""
+
+
+class ReadsRefusedError(RepositoryError):
+    """No file that was tried can be read, so the fault is taken for that of the service or the credentials."""
 
 
 class UnreadableFolderError(RepositoryError):

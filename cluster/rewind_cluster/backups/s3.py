@@ -1,32 +1,38 @@
-"""A repository in an S3 bucket. Backups need only the oldest requests, which every compatible service has."""
+"""A repository in an S3 bucket. Backups need only the oldest requests, which every compatible service has.
 
-import base64
-import hashlib
+A refused read is the fault of one file only if another file can be read between two refusals. Otherwise it is that of
+the service or the credentials, which is no damage. After such a failure, the settings and credentials are read again.
+"""
+
 import re
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from threading import Lock
+from typing import Any, NamedTuple, TypeVar
 
-from botocore.exceptions import ClientError
+from botocore.exceptions import BotoCoreError, ClientError
 
 from rewind_cluster.backups.errors import (
-    BackupError,
+    DamagedFileError,
     MissingFileError,
+    ReadsRefusedError,
     RepositoryError,
     RepositoryFullError,
     UnreadableFileError,
 )
 from rewind_cluster.backups.repository import HiddenFile, OnUnreadable, StoredFile, folder_prefix
-from rewind_cluster.backups.s3_failures import Retrier, cause_of, code_of, is_full
-from rewind_cluster.backups.s3_settings import S3Settings
+from rewind_cluster.backups.s3_failures import CREDENTIAL_CODES, Retrier, cause_of, code_of, is_full
+from rewind_cluster.backups.s3_settings import S3Settings, prefer_session_token
 
 SILENCE_TIMEOUT_S = 30.0
 UPLOAD_TIMEOUT_S = 300.0  # A proxy may take a whole file and then forward it. The largest takes this long at 2 Mbit/s.
 EXPECT_BYTES_MIN = 1024 * 1024  # Sending a smaller file in vain costs less than asking first.
 # These answers may concern one object or the whole service.
-AMBIGUOUS_CODES = ("AccessDenied", "KMS.", "InternalError", "403", "404")
+AMBIGUOUS_CODE = re.compile(r"AccessDenied.*|KMS\..*|InternalError|InvalidObjectState|NoSuchKey|403|404")
+SAMPLE_FILES = 8  # So many other files are tried after a refused read. Each costs a request.
+TEST_FILE = "rewind-read-test"  # It is written if none of them can be read. Listings leave it out.
 UNSUPPORTED_CODES = ("NotImplemented", "501")
 _ROOT_ELEMENTS = {
     "ListObjectsV2": rb"<(\w+:)?List(Bucket|Objects)",
@@ -34,24 +40,32 @@ _ROOT_ELEMENTS = {
     "GetBucketVersioning": rb"<(\w+:)?\w*Versioning",
 }
 
+T = TypeVar("T")
+
+
+class _Clients(NamedTuple):
+    """Two clients of `botocore` that differ in their timeouts."""
+
+    general: Any
+    uploads: Any
+
 
 class S3Repository:
-    """A repository at `s3://BUCKET/PREFIX`."""
+    """A repository at `s3://BUCKET/PREFIX`. The other arguments are those of `open_repository`."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, warn: Callable[[str], None] = lambda _: None, *, may_write: bool = False) -> None:
         self.url = url
         self._bucket, _, prefix = url.removeprefix("s3://").partition("/")
         self._prefix = folder_prefix(prefix.strip("/"))
-        self._is_express = self._bucket.endswith("--x-s3")  # Such a bucket takes neither `StartAfter` nor MD5.
+        self._may_write = may_write
         self._has_seen_versions = False
+        self._readable_path = ""  # This file could be read when another was last refused.
         self._retrier = Retrier()
+        self._clients: _Clients | None = None
+        self._opening = Lock()
         with self._errors("open it"):
-            self._settings = S3Settings(self._bucket)
-            self._client = self._settings.client(SILENCE_TIMEOUT_S, SILENCE_TIMEOUT_S)
-            self._uploads = self._settings.client(SILENCE_TIMEOUT_S, UPLOAD_TIMEOUT_S)
-        for client in (self._client, self._uploads):
-            client.meta.events.register("before-parse.s3", self._check_answer)
-        self._uploads.meta.events.register("before-send.s3.PutObject", _send_small_file_at_once)
+            self._settings = S3Settings(self._bucket, warn)
+            self._open()
 
     def list_files(
         self,
@@ -63,7 +77,8 @@ class S3Repository:
         with self._errors(f"list {folder}"):
             files = self._objects(folder_prefix(folder), after)
             # Consoles store a folder as an empty object whose name ends with a slash.
-            return sorted(file for file in files if file.path > after and not file.path.endswith("/"))
+            files = (file for file in files if not file.path.endswith("/") and file.path != TEST_FILE)
+            return sorted(file for file in files if file.path > after)
 
     def hidden_files(self, folder: str = "") -> list[HiddenFile]:
         """Return the files below a folder that have an old version with any bytes."""
@@ -74,52 +89,110 @@ class S3Repository:
                 if self._may_have_versions(error):
                     raise
                 return []
-        return [HiddenFile(path, "an old version") for path in sorted(paths)]
+        return [HiddenFile(path, "an old version") for path in sorted(paths - {TEST_FILE})]
 
     def read(self, path: str, start: int, end: int) -> bytes:
         """Return a range of a file."""
+        download = partial(self._download, path, start, end)
         with self._errors(f"read {path}"):
             try:
-                return self._retrier.call(partial(self._download, path, start, end)) if start < end else b""
+                return self._call(download) if start < end else b""
             except ClientError as error:
+                self._check_refusal(path, error)
                 code = code_of(error)
-                if code in ("InvalidRange", "416"):  # The range starts beyond the end of the file.
-                    return b""
-                is_ambiguous = code.startswith(AMBIGUOUS_CODES)
-                if code == "NoSuchKey" or (is_ambiguous and not self._is_listed(path)):
+            try:  # The service may have recovered just before the other file was read.
+                return self._call(download, code)
+            except ClientError as error:
+                if code_of(error) == "NoSuchKey":
                     raise MissingFileError(path) from None
-                if code == "InvalidObjectState" or is_ambiguous:
+                if code_of(error) == code:
                     raise UnreadableFileError(path, cause_of(error)) from error
                 raise
 
     def write(self, path: str, data: bytes) -> None:
         """Store a file with one request, because an interrupted multipart upload leaves parts behind."""
-        parameters = self._settings.for_write | {"Key": self._prefix + path, "Body": data}
-        if not self._is_express:  # Object Lock needs a checksum, and this is the one that all services know.
-            parameters["ContentMD5"] = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+        parameters = self._settings.for_write(data)
         with self._errors(f"write {path}"):
-            self._retrier.call(partial(self._uploads.put_object, **parameters))
+            self._call(lambda clients: clients.uploads.put_object(**parameters, Key=self._prefix + path))
 
     def delete(self, path: str) -> None:
         """Delete a file, if it exists."""
         with self._errors(f"delete {path}"):
             try:
-                self._request(self._client.delete_object, Key=self._prefix + path)
+                self._request("delete_object", Key=self._prefix + path)
             except ClientError as error:
                 if code_of(error) not in ("NoSuchKey", "404") or self._is_listed(path):
                     raise
 
-    def _request(self, operation: Any, **parameters: str) -> Any:
-        return self._retrier.call(partial(operation, **self._settings.for_bucket, **parameters))
+    def _open(self) -> _Clients:
+        with self._opening:
+            if (clients := self._clients) is None:
+                clients = _Clients(*self._settings.clients(SILENCE_TIMEOUT_S, SILENCE_TIMEOUT_S, UPLOAD_TIMEOUT_S))
+                for client in clients:
+                    client.meta.events.register("before-parse.s3", self._check_answer)
+                clients.uploads.meta.events.register("before-send.s3.PutObject", _send_small_file_at_once)
+                self._clients = clients
+            return clients
+
+    def _call(self, request: Callable[[_Clients], T], final_code: str | None = None) -> T:
+        """Return a request's result, after retries. Refused credentials are loaded once more: they may be renewed."""
+        try:
+            return self._retrier.call(partial(request, self._open()), final_code)
+        except ClientError as error:
+            if code_of(error) not in CREDENTIAL_CODES:
+                raise
+        prefer_session_token()
+        self._clients = None
+        return self._retrier.call(partial(request, self._open()), final_code)
+
+    def _request(self, operation: str, **parameters: str) -> Any:
+        return self._call(
+            lambda clients: getattr(clients.general, operation)(**self._settings.for_bucket, **parameters)
+        )
+
+    def _check_refusal(self, path: str, error: ClientError) -> None:
+        """Raise unless a refused read may be the fault of a file that exists."""
+        if not AMBIGUOUS_CODE.fullmatch(code_of(error)):
+            raise error
+        if not self._is_listed(path):
+            raise MissingFileError(path) from None
+        if not self._can_read_another(path):
+            raise ReadsRefusedError(
+                f"{self.url}: cannot read {path}, nor any other file that was tried: {cause_of(error)}; "
+                "check the service, the permissions and the storage class"
+            ) from error
+
+    def _can_read_another(self, path: str) -> bool:
+        """Try files of all ages in the cluster's folder, and then a new one, because all may need a lost KMS key."""
+        if self._readable_path not in ("", path) and self._can_read(self._readable_path):
+            return True
+        files = self._objects(path.partition("/")[0], "")
+        others = sorted((file.path for file in files if file.size and file.path != path), reverse=True)
+        if found := next(filter(self._can_read, others[:: len(others) // SAMPLE_FILES + 1]), None):
+            self._readable_path = found
+            return True
+        is_readable = False
+        if self._may_write:
+            with suppress(RepositoryError):
+                self.write(TEST_FILE, b"test")
+                is_readable = self._can_read(TEST_FILE)
+                self.delete(TEST_FILE)
+        return is_readable
+
+    def _can_read(self, path: str) -> bool:
+        try:
+            return bool(self._download(path, 0, 1, self._open()))
+        except (BotoCoreError, ClientError):
+            return False
 
     def _is_listed(self, path: str) -> bool:
         """Return whether a file exists. This raises if the service as a whole fails or refuses this user."""
         return any(file.path == path for file in self._objects(path, ""))
 
     def _objects(self, prefix: str, after: str) -> Iterator[StoredFile]:
-        position = {"StartAfter": self._prefix + after} if after and not self._is_express else {}
+        position = {"StartAfter": self._prefix + after} if after and not self._settings.is_express else {}
         while True:
-            page = self._request(self._client.list_objects_v2, Prefix=self._prefix + prefix, **position)
+            page = self._request("list_objects_v2", Prefix=self._prefix + prefix, **position)
             rows, token = page.get("Contents", ()), page.get("NextContinuationToken")
             yield from (StoredFile(row["Key"].removeprefix(self._prefix), row["Size"]) for row in rows)
             if not page.get("IsTruncated", token):
@@ -132,7 +205,7 @@ class S3Repository:
     def _old_versions(self, prefix: str) -> Iterator[str]:
         position: dict[str, str] = {}
         while True:
-            page = self._request(self._client.list_object_versions, Prefix=self._prefix + prefix, **position)
+            page = self._request("list_object_versions", Prefix=self._prefix + prefix, **position)
             for row in page.get("Versions", ()):
                 if not row.get("IsLatest") and row.get("Size") != 0:
                     yield row["Key"].removeprefix(self._prefix)
@@ -147,14 +220,19 @@ class S3Repository:
         if self._has_seen_versions:
             return True
         try:
-            versioning = self._retrier.call(partial(self._client.get_bucket_versioning, Bucket=self._bucket))
+            versioning = self._call(lambda clients: clients.general.get_bucket_versioning(Bucket=self._bucket))
         except ClientError as error:
             return not all(code_of(each) in UNSUPPORTED_CODES for each in (listing_error, error))
         return bool(versioning.get("Status"))
 
-    def _download(self, path: str, start: int, end: int) -> bytes:
+    def _download(self, path: str, start: int, end: int, clients: _Clients) -> bytes:
         wanted = f"bytes={start}-{end - 1}"
-        answer = self._client.get_object(**self._settings.for_read, Key=self._prefix + path, Range=wanted)
+        try:
+            answer = clients.general.get_object(**self._settings.for_read, Key=self._prefix + path, Range=wanted)
+        except ClientError as error:
+            if code_of(error) in ("InvalidRange", "416"):  # The range starts beyond the end of the file.
+                return b""
+            raise
         with closing(answer["Body"]) as body:
             if found := re.match(r"bytes (\d+)-", answer.get("ContentRange", "")):
                 first = int(found[1])
@@ -187,9 +265,12 @@ class S3Repository:
     def _errors(self, action: str) -> Iterator[None]:
         try:
             yield
-        except BackupError:
+        except DamagedFileError:
             raise
         except Exception as error:  # The errors of `botocore`'s parsers and credential sources share no other base.
+            self._clients = None
+            if isinstance(error, RepositoryError):
+                raise
             kind = RepositoryFullError if is_full(error) else RepositoryError
             raise kind(f"{self.url}: cannot {action.strip()}: {cause_of(error)}") from error
 

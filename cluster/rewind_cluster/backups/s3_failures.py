@@ -1,5 +1,7 @@
 """Failures of requests to S3: which ones are retried, for how long, and the one line that names the cause."""
 
+import os
+import re
 import ssl
 from collections.abc import Callable
 from http import HTTPStatus
@@ -9,13 +11,27 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from botocore import exceptions
+from botocore.parsers import ResponseParserError
 
 RETRY_FOR_S = 60.0
 CONNECT_FOR_S = 15.0  # If a server has never answered and accepts no connection, its address is probably wrong.
 FIRST_PAUSE_S = 0.1
 PAUSE_MAX_S = 5.0
 ERROR_CHARACTERS_MAX = 400
-TRANSIENT_CODES = ("RequestTimeout", "SlowDown", "OperationAborted", "IncompleteBody", "BadDigest")
+# These pass by themselves, whichever status they come with. The codes of KMS have the prefix `KMS.`.
+TRANSIENT_CODE = re.compile(
+    r"Throttl|SlowDown|TooManyRequests|(^|\.|Request|Bandwidth)LimitExceeded|ThroughputExceeded|Timeout|Internal"
+    r"|Unavailable|OperationAborted|InProgress|PriorRequestNotComplete|IncompleteBody|BadDigest|IDPCommunication"
+)
+# A renewed file or another answer of a credential service can end these.
+CREDENTIAL_CODES = (
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "InvalidTokenId",
+    "SignatureDoesNotMatch",
+    "TokenRefreshRequired",
+)
 FULL_WORDS = ("quotaexceeded", "storagefull", "insufficientstorage", "insufficientcapacity", "storagecapexceeded")
 REMEDIES = {
     "AuthorizationHeaderMalformed": "check AWS_REGION",
@@ -26,9 +42,15 @@ REMEDIES = {
     "RequestTimeTooSkewed": "set this machine's clock",
     "SignatureDoesNotMatch": "check AWS_SECRET_ACCESS_KEY",
 }
+# `botocore` gives only a text if a credential service refuses a request, or a program's output is invalid.
+_LASTING_CREDENTIAL_FAILURE = re.compile(r"response 4(?!08|29)\d\d|Unsupported version|Missing required key")
 _NETWORK_ERRORS = (exceptions.ConnectionError, exceptions.HTTPClientError, exceptions.IncompleteReadError)
 
 T = TypeVar("T")
+
+
+class NoRoleCredentialsError(Exception):
+    """The metadata service that was named has given no credentials."""
 
 
 class Retrier:
@@ -37,8 +59,11 @@ class Retrier:
     def __init__(self) -> None:
         self._has_connected = False
 
-    def call(self, request: Callable[[], T]) -> T:
-        """Return a request's result. A transient failure is retried at least once, however long the request took."""
+    def call(self, request: Callable[[], T], final_code: str | None = None) -> T:
+        """Return a request's result. A transient failure is retried at least once, however long the request took.
+
+        A failure with `final_code` is not retried.
+        """
         start_s, pause_s, is_retry = monotonic(), FIRST_PAUSE_S, False
         while True:
             try:
@@ -46,7 +71,8 @@ class Retrier:
             except Exception as error:
                 self._has_connected |= not isinstance(error, exceptions.ConnectionError)
                 limit_s = RETRY_FOR_S if self._has_connected else CONNECT_FOR_S
-                if not _is_transient(error) or (is_retry and monotonic() - start_s >= limit_s):
+                is_late = is_retry and monotonic() - start_s >= limit_s
+                if is_late or not _is_transient(error) or code_of(error) == final_code:
                     raise
             else:
                 self._has_connected = True
@@ -72,7 +98,7 @@ def cause_of(error: Exception) -> str:
     """Return one line for an operator."""
     if isinstance(error, exceptions.ClientError):
         code, message = code_of(error), error.response.get("Error", {}).get("Message") or ""
-        parts = (f"HTTP status {code}" if code.isdigit() else code, message.rstrip("."), REMEDIES.get(code))
+        parts = (f"HTTP status {code}" if code.isdigit() else code, message.rstrip("."), _remedy(code))
         line = ": ".join(filter(None, parts))
     elif isinstance(error, _NETWORK_ERRORS):
         line = _network_cause(error)
@@ -81,6 +107,12 @@ def cause_of(error: Exception) -> str:
     else:
         line = str(error) or type(error).__name__
     return " ".join(line.split())[:ERROR_CHARACTERS_MAX]
+
+
+def _remedy(code: str) -> str | None:
+    if code in CREDENTIAL_CODES and "AWS_ACCESS_KEY_ID" not in os.environ:
+        return "renew the credentials of the profile or the role"
+    return REMEDIES.get(code)
 
 
 def _network_cause(error: exceptions.BotoCoreError) -> str:
@@ -117,8 +149,10 @@ def _is_transient(error: Exception) -> bool:
     if status := _status_of(error):
         is_busy = status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
         is_failing = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
-        return is_busy or code_of(error) in TRANSIENT_CODES or (is_failing and not is_full(error))
+        return is_busy or ((is_failing or bool(TRANSIENT_CODE.search(code_of(error)))) and not is_full(error))
+    if isinstance(error, exceptions.CredentialRetrievalError):
+        return not _LASTING_CREDENTIAL_FAILURE.search(str(error))
     cause = _system_error(error)
     if isinstance(cause, ssl.SSLError):
         return cause.reason not in ("CERTIFICATE_VERIFY_FAILED", "WRONG_VERSION_NUMBER")
-    return isinstance(error, _NETWORK_ERRORS)
+    return isinstance(error, (*_NETWORK_ERRORS, NoRoleCredentialsError, ResponseParserError))

@@ -1,21 +1,29 @@
 """The settings for S3: `AWS_*` variables and profiles, checked and turned into clients. `docs/operate/s3.md` has all.
 
-An invalid setting raises `ValueError`. Its message names the variable, and never has the value of a secret.
+An invalid setting raises `ValueError`. Its message names the variable, and never has the value of a secret. A
+setting that is ignored draws a warning.
 """
 
 import base64
+import hashlib
 import os
 import re
-import ssl
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 from botocore import UNSIGNED
 from botocore.config import Config
+from botocore.exceptions import ConfigParseError, InvalidRegionError, ProfileNotFound
 from botocore.handlers import validate_bucket_name
 from botocore.session import Session
+from botocore.utils import validate_region_name
 
+from rewind_cluster.backups.s3_failures import NoRoleCredentialsError, Retrier, cause_of
+from rewind_cluster.backups.s3_network import authorities_file, ignored_proxy_settings
 from rewind_cluster.backups.typed_text import unquoted
 
+DEFAULT_REGION = "us-east-1"
 CONNECTIONS_MAX = 32  # This is more than the threads of a restore, so that each keeps its connection.
 ALIASES = {  # Version 0.3.0 accepted the names on the left.
     "AWS_ENDPOINT": "AWS_ENDPOINT_URL",
@@ -24,76 +32,147 @@ ALIASES = {  # Version 0.3.0 accepted the names on the left.
     "AWS_TOKEN": "AWS_SESSION_TOKEN",
 }
 _ENDPOINT = (r"(?i)https?://([\w.-]+|\[[^]]+])(:\d{1,5})?(/[^\s?#]*)?", "have the form https://HOST[:PORT]")
-_REGION = (r"[A-Za-z0-9-]+", "be a name such as us-east-1")
 _HEADER = (r"[ -~]+", "be one line of ASCII characters")
 _FORMS = {
     "AWS_ENDPOINT_URL": _ENDPOINT,
     "AWS_ENDPOINT_URL_S3": _ENDPOINT,
-    "AWS_REGION": _REGION,
-    "AWS_DEFAULT_REGION": _REGION,
     "AWS_ACCESS_KEY_ID": _HEADER,
     "AWS_SESSION_TOKEN": _HEADER,
     "AWS_SSE_CUSTOMER_KEY_BASE64": (r"[A-Za-z0-9+/]{43}=", "be 32 bytes in Base64"),
 }
+# Of two variables that differ, the first applies. In version 0.3.0 it was the second.
+_RIVALS = (("AWS_ENDPOINT_URL", "AWS_ENDPOINT"), ("AWS_SECURITY_TOKEN", "AWS_SESSION_TOKEN"))
+_CREDENTIAL_VARIABLES = (
+    "AWS_ACCESS_KEY_ID",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+)
+_WITHOUT_FILES = {  # The third item is the default value, and no variable overrides it.
+    "profile": (None, None, None, None),
+    "config_file": (None, None, os.devnull, None),
+    "credentials_file": (None, None, os.devnull, None),
+}
 
 
 class S3Settings:
-    """The settings for one bucket. `for_bucket`, `for_read` and `for_write` are the parameters of such requests."""
+    """The settings for one bucket. `for_bucket` and `for_read` are the parameters of such requests."""
 
-    def __init__(self, bucket: str) -> None:
+    def __init__(self, bucket: str, warn: Callable[[str], None]) -> None:
         _clean_variables()
         self._bucket = bucket
-        self._session = Session()
-        self._session.unregister("before-parameter-build.s3", validate_bucket_name)  # It refuses Ceph's tenants.
-        # Rewind uses no time of a listing, and parsing them is most of its cost.
-        self._session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=str)
-        if region := os.environ.get("AWS_REGION"):
-            self._session.set_config_variable("region", region)
-        self._choose_authorities()
-        if not _is_on("AWS_SKIP_SIGNATURE") and self._session.get_credentials() is None:
-            profile = f" in the profile {name}" if (name := self._session.profile) else ""
-            raise ValueError(
-                f"there are no credentials{profile}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
-            )
+        self._warn = cache(warn)  # Each text is passed on once.
+        self.is_express = bucket.endswith("--x-s3")  # Such a bucket takes neither `StartAfter` nor MD5.
+        for used, ignored in _RIVALS:
+            if len({os.environ.get(used), os.environ.get(ignored)} - {None}) > 1:
+                warn(f"{used} and {ignored} differ, and {used} comes first: remove one of them")
+        self._checksum = os.environ.get("AWS_CHECKSUM_ALGORITHM", "").lower()
+        if self._checksum not in ("", "sha256"):
+            warn("AWS_CHECKSUM_ALGORITHM is ignored, because only sha256 is supported")
+        # This is decided once. Otherwise a profile that is being rewritten could lose its endpoint for a moment.
+        self._session_variables = None if self._uses_files() else _WITHOUT_FILES
 
         self.for_bucket: dict[str, Any] = {"Bucket": bucket}
         if _is_on("AWS_REQUEST_PAYER", "requester"):
             self.for_bucket["RequestPayer"] = "requester"
         self.for_read = self.for_bucket | _customer_key()
-        self.for_write = self.for_read | _server_side_encryption()
 
-    def client(self, connect_timeout_s: float, read_timeout_s: float) -> Any:
-        """Return a client of `botocore` that does not retry."""
-        endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
-        is_virtual = _is_on("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
-        if endpoint and is_virtual:  # The client adds the bucket to the host name itself.
-            endpoint = endpoint.replace(f"://{self._bucket}.", "://", 1)
+    def for_write(self, data: bytes) -> dict[str, Any]:
+        """Return the parameters of an upload. Object Lock needs a checksum, and all services know MD5."""
+        parameters = self.for_read | _server_side_encryption() | {"Body": data}
+        if self._checksum == "sha256":
+            parameters["ChecksumSHA256"] = base64.b64encode(hashlib.sha256(data).digest()).decode()
+        elif not self.is_express:
+            parameters["ContentMD5"] = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+        return parameters
+
+    def clients(self, connect_timeout_s: float, *read_timeouts_s: float) -> list[Any]:
+        """Read the files and the credentials anew, and return a client that does not retry for each read timeout."""
+        session = Session(self._session_variables)
+        session.unregister("before-parameter-build.s3", validate_bucket_name)  # It refuses Ceph's tenants.
+        # Rewind uses no time of a listing, and parsing them is most of its cost.
+        session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=str)
+        _choose_region(session)
+        session.set_config_variable("ca_bundle", authorities_file(session.get_config_variable("ca_bundle"), self._warn))
+        if not _is_on("AWS_SKIP_SIGNATURE"):
+            Retrier().call(partial(_load_credentials, session))
+        return [self._client(session, connect_timeout_s, each) for each in read_timeouts_s]
+
+    def _uses_files(self) -> bool:
+        """Return False if the profile or its files are unusable, and variables give the credentials anyway."""
+        try:
+            Session().get_scoped_config()
+        except (ConfigParseError, ProfileNotFound) as error:
+            if not _is_on("AWS_SKIP_SIGNATURE") and not any(name in os.environ for name in _CREDENTIAL_VARIABLES):
+                raise
+            self._warn(f"{cause_of(error)}; only the AWS_* variables apply")
+            return False
+        return True
+
+    def _client(self, session: Session, connect_timeout_s: float, read_timeout_s: float) -> Any:
+        endpoint, options = _endpoint(), dict[str, object]()
+        if _is_on("AWS_VIRTUAL_HOSTED_STYLE_REQUEST"):  # The client adds the bucket to the host name itself.
+            options["addressing_style"] = "virtual"
+            endpoint = endpoint and endpoint.replace(f"://{self._bucket}.", "://", 1)
+        if _is_on("AWS_UNSIGNED_PAYLOAD"):
+            options["payload_signing_enabled"] = False
         config = Config(
             connect_timeout=connect_timeout_s,
             read_timeout=read_timeout_s,
             retries={"total_max_attempts": 1, "mode": "standard"},
             max_pool_connections=CONNECTIONS_MAX,
             signature_version=UNSIGNED if _is_on("AWS_SKIP_SIGNATURE") else None,
-            s3={"addressing_style": "virtual"} if is_virtual else None,
+            s3=options or None,
             # By default a checksum follows the body, which many services refuse or store as part of the file.
             request_checksum_calculation="when_required",
             response_checksum_validation="when_required",
         )
-        client = self._session.create_client("s3", endpoint_url=endpoint, config=config)
+        client = session.create_client("s3", endpoint_url=endpoint, config=config)
         if not client.meta.endpoint_url.lower().startswith("https:") and not _is_on("AWS_ALLOW_HTTP"):
             raise ValueError("the endpoint is not HTTPS; set AWS_ALLOW_HTTP=true if that is intended")
+        for text in ignored_proxy_settings(client.meta.endpoint_url):
+            self._warn(text)
         return client
 
-    def _choose_authorities(self) -> None:
-        """Trust the configured certificate authorities, or else the system's, which `botocore` would ignore."""
-        if bundle := self._session.get_config_variable("ca_bundle"):
-            try:
-                ssl.create_default_context(cafile=bundle)
-            except OSError as error:
-                cause = "it has no certificate in PEM format" if isinstance(error, ssl.SSLError) else error.strerror
-                raise ValueError(f"cannot use {bundle} as AWS_CA_BUNDLE: {cause}") from None
-        elif bundle := ssl.get_default_verify_paths().cafile:
-            self._session.set_config_variable("ca_bundle", bundle)
+
+def prefer_session_token() -> None:
+    """Let `AWS_SESSION_TOKEN` apply from now on, because the service has refused the token that comes before it."""
+    if "AWS_SESSION_TOKEN" in os.environ:
+        os.environ.pop("AWS_SECURITY_TOKEN", None)
+
+
+def _endpoint() -> str | None:
+    return os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
+
+
+def _choose_region(session: Session) -> None:
+    """Set the region. `botocore` takes only a part of a host name, but other services may sign with any word."""
+    region = os.environ.get("AWS_REGION") or session.get_config_variable("region")
+
+    def sign_for_region(request: Any, **_: Any) -> None:
+        request.context.setdefault("signing", {})["region"] = region
+
+    try:
+        validate_region_name(region)
+    except InvalidRegionError:
+        if not _endpoint() or not re.fullmatch(r"[\w.:@+-]+", region, re.ASCII):
+            raise ValueError("AWS_REGION, or else AWS_DEFAULT_REGION, must be a name such as us-east-1") from None
+        session.register("before-sign.s3", sign_for_region)
+        session.set_config_variable("region", DEFAULT_REGION)
+    else:
+        session.set_config_variable("region", region)
+
+
+def _load_credentials(session: Session) -> None:
+    if session.get_credentials() is not None:
+        return
+    # `botocore` does not tell a failing metadata service from none, so only one that was named is waited for.
+    if session.get_config_variable("ec2_metadata_service_endpoint") and not _is_on("AWS_EC2_METADATA_DISABLED"):
+        raise NoRoleCredentialsError("there are no credentials, and AWS_EC2_METADATA_SERVICE_ENDPOINT gives none")
+    profile = f" in the profile {name}" if (name := session.profile) else ""
+    raise ValueError(
+        f"there are no credentials{profile}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
+    )
 
 
 def _clean_variables() -> None:
@@ -110,6 +189,8 @@ def _clean_variables() -> None:
     for alias, name in ALIASES.items():
         if alias in os.environ:
             os.environ.setdefault(name, os.environ[alias])
+    # Nothing can renew a variable, so the service decides whether its keys are still valid.
+    os.environ.pop("AWS_CREDENTIAL_EXPIRATION", None)
     for name, (pattern, rule) in _FORMS.items():
         if name in os.environ and not re.fullmatch(pattern, os.environ[name]):
             raise ValueError(f"{name} must {rule}")

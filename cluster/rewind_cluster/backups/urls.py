@@ -1,6 +1,7 @@
 """Repository URLs: a directory, or `s3://BUCKET/PREFIX`."""
 
 import re
+from collections.abc import Callable
 from os.path import isdir
 from pathlib import Path
 
@@ -11,8 +12,11 @@ from rewind_cluster.backups.typed_text import unquoted
 from rewind_cluster.errors import InvalidArgumentError
 
 
-def open_repository(url: str) -> Repository:
-    """Return the repository at a URL. Raises `InvalidArgumentError`, `MissingExtraError` or `RepositoryError`."""
+def open_repository(url: str, warn: Callable[[str], None] = lambda _: None, *, may_write: bool = False) -> Repository:
+    """Return the repository at a URL. Raises `InvalidArgumentError`, `MissingExtraError` or `RepositoryError`.
+
+    `warn` is told of settings that are ignored. `may_write`: if S3 returns no file, a new one may be written as a test.
+    """
     require_extra()
     cleaned = unquoted(url)
     scheme, separator, location = cleaned.partition("://")
@@ -25,7 +29,7 @@ def open_repository(url: str) -> Repository:
     require_extra(("botocore",))
     from rewind_cluster.backups.s3 import S3Repository  # noqa: PLC0415 - it needs the extra
 
-    return S3Repository(f"s3://{location}")
+    return S3Repository(f"s3://{location}", warn, may_write=may_write)
 
 
 def _check_location(location: str) -> None:

@@ -102,7 +102,7 @@ def _restore(
     directory: DataDirectory, arguments: Arguments, options: RestoreOptions, until_us: int | None, output: Output
 ) -> None:
     options = replace(options, keys=_read_keys(arguments.backup_key))
-    repository = open_repository(arguments.url)
+    repository = open_repository(arguments.url, output.warned)
     from rewind_node.restore.restorer import Restorer  # noqa: PLC0415 - only now is the extra known to be installed
     from rewind_node.restore.standby import Standby  # noqa: PLC0415
 

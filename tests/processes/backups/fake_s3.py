@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 Answer = tuple[int, bytes, dict[str, str]]
 PAGE_FILES = 2
+URL, PATH, DATA = "s3://bucket/p", "a/1/x", b"0123456789"  # The fixture `server` has this file.
 
 
 def refusal(status: int, code: str, message: str = "Refused.") -> Answer:

@@ -59,7 +59,7 @@ def test_a_deleted_file_is_missing_and_can_be_deleted_again(s3):
 
 @pytest.mark.usefixtures("s3")
 def test_a_file_deleted_under_object_lock_is_hidden_until_its_delete_marker_is_removed():
-    client, repository = S3Settings("locked").client(60, 60), open_repository("s3://locked/p")
+    client, repository = S3Settings("locked", pytest.fail).clients(60, 60)[0], open_repository("s3://locked/p")
     lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}
     client.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
     client.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration=lock)

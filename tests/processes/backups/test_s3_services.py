@@ -1,56 +1,35 @@
-"""The S3 repository with the settings that people write and the answers that services give, on a fake server."""
+"""The S3 repository with the answers that services give, on a fake server."""
 
 import base64
 import hashlib
-import os
 import re
-import socket
-import ssl
-from functools import cache
-from unittest.mock import patch
 
-import botocore.session
 import pytest
-import trustme
-from fake_s3 import refusal, running_fake_s3
-from s3_server import s3_variables, use_only
+from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
+from fake_s3 import DATA, PATH, URL, refusal
 
-from rewind_cluster.backups import s3_failures
-from rewind_cluster.backups.errors import MissingFileError, RepositoryError, RepositoryFullError, UnreadableFileError
+from rewind.cli import program
+from rewind_cluster.backups.errors import (
+    MissingFileError,
+    ReadsRefusedError,
+    RepositoryError,
+    RepositoryFullError,
+    UnreadableFileError,
+)
 from rewind_cluster.backups.urls import open_repository
-from rewind_cluster.errors import InvalidArgumentError
+from rewind_node.testing import MemoryCluster
 
-URL, PATH, DATA = "s3://bucket/p", "a/1/x", b"0123456789"
+pytestmark = pytest.mark.usefixtures("pauses", "server")
+
 DENIED, UNSUPPORTED = refusal(403, "AccessDenied"), refusal(501, "NotImplemented")
+AMBIGUOUS = [
+    DENIED,
+    refusal(403, "InvalidObjectState"),
+    refusal(400, "KMS.DisabledException"),
+    refusal(500, "InternalError"),
+    refusal(404, "NoSuchKey"),
+]
 WEB_PAGE = (200, b"<html><body>Sign in</body></html>", {})
-shared_loader = cache(botocore.session.create_loader)  # Loading the description of S3 would be most of each test.
-
-
-@pytest.fixture(autouse=True)
-def pauses(monkeypatch):
-    """Return the pauses between retries, which take only simulated time."""
-    taken = []
-    monkeypatch.setattr(s3_failures, "sleep", taken.append)
-    monkeypatch.setattr(s3_failures, "monotonic", lambda: sum(taken))
-    return taken
-
-
-@pytest.fixture(autouse=True)
-def server():
-    """Return a server with one file. No other host can be reached, even if a setting is misread."""
-    resolve = socket.getaddrinfo
-
-    def only_loopback(host, *rest):
-        if host != "127.0.0.1":
-            pytest.fail(f"a request was meant for {host}")
-        return resolve(host, *rest)
-
-    with patch.dict(os.environ), pytest.MonkeyPatch.context() as patches, running_fake_s3() as server:
-        patches.setattr(socket, "getaddrinfo", only_loopback)
-        patches.setattr(botocore.session, "create_loader", shared_loader)
-        use_only(patches, s3_variables(server.endpoint))
-        server.objects[f"p/{PATH}"] = DATA
-        yield server
 
 
 def read():
@@ -109,14 +88,65 @@ def test_a_service_may_ignore_ranges(server):
     assert parts == [b"234", b"89", b""]
 
 
-@pytest.mark.parametrize(
-    ("status", "code"), [(403, "InvalidObjectState"), (403, "AccessDenied"), (400, "KMS.DisabledException")]
-)
-def test_an_object_that_is_listed_but_not_returned_is_unreadable(server, status, code):
-    server.override = lambda request: request.key and refusal(status, code)
+def test_what_botocore_would_retry_is_retried_whichever_status_it_has(server):
+    codes = [*ThrottledRetryableChecker._THROTTLED_ERROR_CODES, *TransientRetryableChecker._TRANSIENT_ERROR_CODES]
+    answers = [refusal(status, code) for status in (400, 403) for code in (*codes, "KMS.ThrottlingException")]
+    repository = open_repository(URL)
+    server.override = lambda _: pending.pop() if pending else None
 
-    with pytest.raises(UnreadableFileError, match=f"{PATH} cannot be read: {code}"):
+    for answer in answers:
+        pending = [answer] * 3
+        assert repository.read(PATH, 0, 99) == DATA
+    pending = [refusal(200, "InternalError"), (200, b"<ListBucketResult><Contents>", {})]
+    assert repository.list_files() == [(PATH, 10)]
+
+
+@pytest.mark.parametrize("answer", AMBIGUOUS, ids=lambda answer: answer[1][13:25])
+def test_a_file_is_damaged_if_it_is_refused_while_another_is_returned(server, answer):
+    server.objects["p/a/2/y"] = DATA
+    server.override = lambda request: answer if request.key.endswith(PATH) else None
+
+    with pytest.raises(MissingFileError if b"NoSuchKey" in answer[1] else UnreadableFileError, match=PATH):
         read()
+
+
+@pytest.mark.parametrize("may_write", [False, True])
+@pytest.mark.parametrize("answer", AMBIGUOUS, ids=lambda answer: answer[1][13:25])
+def test_a_service_that_returns_no_file_has_damaged_none(server, answer, may_write):
+    server.objects["p/a/2/y"] = DATA
+    before = dict(server.objects)
+    server.override = lambda request: request.command == "GET" and request.key and answer
+
+    with pytest.raises(ReadsRefusedError):
+        open_repository(URL, may_write=may_write).read(PATH, 0, 99)
+    assert server.objects == before
+    assert any(request.command == "PUT" for request in server.requests) == may_write
+
+
+def test_a_refusal_that_ends_before_another_file_is_tried_is_no_damage(server):
+    server.objects["p/a/2/y"] = DATA
+    server.override = lambda _: DENIED if len(server.requests) == 1 else None
+
+    assert read() == DATA
+
+
+def test_all_files_are_damaged_if_only_a_new_one_can_be_read(server):
+    server.override = lambda request: request.key.endswith(PATH) and refusal(400, "KMS.DisabledException")
+
+    with pytest.raises(UnreadableFileError, match=r"KMS\.DisabledException"):
+        open_repository(URL, may_write=True).read(PATH, 0, 99)
+
+
+def test_verify_gives_no_verdict_and_leaves_no_marker_while_all_reads_are_refused(server, capsys):
+    with MemoryCluster(partitions=1) as cluster:
+        assert program.run(["--servers", cluster.url, "backup", "run", URL]) == 0
+    before, _ = dict(server.objects), capsys.readouterr()
+    server.override = lambda request: request.command == "GET" and request.key and DENIED
+
+    codes = [program.run(["backup", *words.split(), URL]) for words in ("verify", "verify --latest", "list")]
+
+    assert (codes, server.objects) == ([1, 1, 0], before)
+    assert "damaged" not in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -224,120 +254,3 @@ def test_versions_that_cannot_be_listed_are_not_taken_for_none(server, listing, 
 
     with pytest.raises(RepositoryError, match="cannot list the old versions"):
         repository.hidden_files()
-
-
-@pytest.mark.parametrize("form", ["{}\n", '"{}"\r', " '{}' "])
-def test_line_ends_and_quotes_are_not_part_of_variables_or_of_the_url(server, form):
-    os.environ |= {"AWS_REGION": "eu-west-1", "AWS_SESSION_TOKEN": "", "AWS_PROFILE": ""}
-    os.environ |= {name: form.format(value) for name, value in os.environ.items() if name.startswith("AWS_")}
-
-    assert open_repository(form.format(URL)).read(PATH, 0, 99) == DATA
-    assert re.search(r"Credential=test/\d+/eu-west-1/s3", server.requests[0].headers["Authorization"])
-
-
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("AWS_ENDPOINT_URL", "127.0.0.1:1"),
-        ("AWS_ENDPOINT_URL", "http://user:hidden@127.0.0.1:1"),
-        ("AWS_SESSION_TOKEN", "hidden\nhidden"),
-        ("AWS_REGION", "us-east-1 # Virginia"),
-        ("AWS_ACCESS_KEY_ID", ""),
-        ("AWS_SECRET_ACCESS_KEY", ""),
-        ("AWS_ALLOW_HTTP", "false"),
-        ("AWS_PROFILE", "absent"),
-        ("AWS_CA_BUNDLE", "/absent"),
-        ("AWS_CA_BUNDLE", os.devnull),
-    ],
-)
-def test_an_invalid_variable_is_named_before_any_request(server, name, value):
-    os.environ[name] = value
-
-    with pytest.raises(RepositoryError, match=rf"\A.*{name}.*\Z") as raised:
-        open_repository(URL)
-    assert "hidden" not in str(raised.value)
-    assert not server.requests
-
-
-def test_a_profile_gives_the_credentials_and_the_region(server, tmp_path):
-    del os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
-    with pytest.raises(RepositoryError, match="there are no credentials"):
-        read()
-    profile = b"[profile shop]\r\nregion=eu-west-2\r\naws_access_key_id=shop\r\naws_secret_access_key=s\r\n"
-    (tmp_path / "config").write_bytes(profile)
-    os.environ |= {"AWS_PROFILE": "shop", "AWS_CONFIG_FILE": str(tmp_path / "config")}
-
-    assert read() == DATA
-    assert re.search(r"Credential=shop/\d+/eu-west-2/s3", server.requests[0].headers["Authorization"])
-
-
-def test_a_pod_s_token_is_exchanged_for_the_credentials_of_its_role(server, tmp_path):
-    del os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
-    (tmp_path / "token").write_bytes(b"token")
-    os.environ["AWS_WEB_IDENTITY_TOKEN_FILE"] = str(tmp_path / "token")
-    os.environ["AWS_ROLE_ARN"] = "arn:aws:iam::000000000000:role/backup"
-    granted = b"""<Response><AssumeRoleWithWebIdentityResult><Credentials>
-        <AccessKeyId>role</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>
-        <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></Response>"""
-    server.override = lambda request: request.command == "POST" and (200, granted, {})
-
-    assert read() == DATA
-    assert "Credential=role/" in server.requests[-1].headers["Authorization"]
-
-
-def test_the_other_variables_of_version_0_3_still_apply(server):
-    os.environ["AWS_ENDPOINT"] = os.environ.pop("AWS_ENDPOINT_URL")
-    os.environ |= {"AWS_TOKEN": "t", "AWS_REQUEST_PAYER": "true"}
-    os.environ |= {"AWS_SERVER_SIDE_ENCRYPTION": "aws:kms", "AWS_SSE_KMS_KEY_ID": "k"}
-    key = base64.b64encode(bytes(32)).decode()
-
-    open_repository(URL).write(PATH, DATA)
-    os.environ |= {"AWS_SERVER_SIDE_ENCRYPTION": "sse-c", "AWS_SSE_CUSTOMER_KEY_BASE64": key}
-    read()
-
-    put, get = (request.headers for request in server.requests)
-    names = ("security-token", "request-payer", "server-side-encryption", "server-side-encryption-aws-kms-key-id")
-    assert [put[f"x-amz-{name}"] for name in names] == ["t", "requester", "aws:kms", "k"]
-    assert get["x-amz-server-side-encryption-customer-key"] == key
-
-
-@pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "SSL_CERT_FILE"])
-def test_a_private_certificate_authority_is_trusted_once_it_is_named(tmp_path, pauses, variable):
-    authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    authority.issue_cert("127.0.0.1").configure_cert(tls)
-    authority.cert_pem.write_to_path(tmp_path / "authority.crt")
-
-    with running_fake_s3(tls) as secure:
-        os.environ["AWS_ENDPOINT_URL"] = secure.endpoint
-        with pytest.raises(RepositoryError, match=r"certificate of 127\.0\.0\.1:\d+ is not trusted.*AWS_CA_BUNDLE"):
-            read()
-        os.environ[variable] = str(tmp_path / "authority.crt")
-
-        assert open_repository(URL).list_files() == []
-    assert not pauses
-
-
-@pytest.mark.parametrize(
-    ("url", "advice"),
-    [
-        ("s3://bucket/p?region=eu-west-1", "AWS_REGION"),
-        ("s3://bucket/p?endpoint=http://127.0.0.1/", "AWS_ENDPOINT_URL"),
-        ("s3://127.0.0.1:9000/bucket", "AWS_ENDPOINT_URL"),
-        ("s3://key:hidden/hidden@bucket/p", "AWS_ACCESS_KEY_ID"),
-        ("s3://my bucket/p", "bucket's name"),
-        ("s3:///p", "bucket's name"),
-        ("s3://bucket/a/../b", "prefix"),
-    ],
-)
-def test_a_url_that_would_be_misread_is_refused(url, advice):
-    with pytest.raises(InvalidArgumentError, match=advice) as raised:
-        open_repository(url)
-
-    assert "hidden" not in str(raised.value)
-
-
-@pytest.mark.parametrize("prefix", ["p ", "p?region=x"])
-def test_a_final_slash_reaches_a_prefix_that_version_0_3_took_literally(server, prefix):
-    server.objects[f"{prefix}/old"] = DATA
-
-    assert open_repository(f"s3://bucket/{prefix}/").read("old", 0, 99) == DATA

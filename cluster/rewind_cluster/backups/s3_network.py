@@ -1,0 +1,77 @@
+"""The way to an S3 server: the certificate authorities that are trusted, and proxy settings that do not apply."""
+
+import os  # noqa: TID251 - backups are stored with real I/O
+import re
+import ssl
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import IO
+from urllib.parse import urlsplit
+
+from botocore.httpsession import get_cert_path
+from botocore.utils import get_environ_proxies
+
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[\w+/=\s]+-----END CERTIFICATE-----", re.ASCII)
+_open_bundles: list[IO[bytes]] = []  # Each of these files is deleted when it is closed.
+
+
+def authorities_file(configured: str | None, warn: Callable[[str], None]) -> str | None:
+    """Return a file with the configured authorities, or else with the system's, which `botocore` would ignore."""
+    if configured:
+        try:
+            ssl.create_default_context(cafile=configured)
+        except OSError as error:
+            cause = "it has no certificate in PEM format" if isinstance(error, ssl.SSLError) else error.strerror
+            warn(f"cannot use {configured} as AWS_CA_BUNDLE: {cause}; the system's authorities are trusted instead")
+        else:
+            return configured
+    system = ssl.get_default_verify_paths().cafile
+    if not (added := sorted(set(_certificates_in(os.environ.get("SSL_CERT_DIR", ""))))):
+        return system
+    return _bundle("\n".join([Path(system or get_cert_path(verify=True)).read_text("latin-1"), *added, ""]))
+
+
+def _certificates_in(directories: str) -> Iterator[str]:
+    """Yield the certificates in a list of directories, but not an invalid one, which would spoil a whole bundle."""
+    checker = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for directory in filter(None, directories.split(os.pathsep)):
+        for path in Path(directory).glob("*"):
+            with suppress(OSError):
+                for certificate in _CERTIFICATE.findall(path.read_text("latin-1") if path.is_file() else ""):
+                    checker.load_verify_locations(cadata=certificate)
+                    yield certificate
+
+
+@cache
+def _bundle(certificates: str) -> str:
+    """Return the path of a file that lasts as long as this process, because `botocore` takes no directory."""
+    if sys.platform == "linux":  # A container may have no directory that can be written.
+        path = f"/proc/self/fd/{os.memfd_create('authorities')}"
+    else:
+        _open_bundles.append(NamedTemporaryFile(delete=os.name != "nt"))  # noqa: SIM115
+        path = _open_bundles[-1].name
+    Path(path).write_text(certificates, "latin-1")
+    return path
+
+
+def ignored_proxy_settings(endpoint: str) -> Iterator[str]:
+    """Yield a warning for each proxy setting that would change the route to an endpoint, if `botocore` knew it."""
+    url, proxies = urlsplit(endpoint), get_environ_proxies(endpoint)
+    variable = f"{url.scheme.upper()}_PROXY"
+    is_in_range = any(_is_in(url.hostname or "", entry.strip()) for entry in proxies.get("no", "").split(","))
+    if url.scheme in proxies and is_in_range:
+        yield f"a range of addresses in NO_PROXY is ignored, so requests use {variable}: add {url.hostname} to NO_PROXY"
+    elif url.scheme not in proxies and "all" in proxies and not is_in_range:
+        yield f"ALL_PROXY is ignored, so requests to {url.hostname} use no proxy: for an HTTP proxy, set {variable}"
+
+
+def _is_in(host: str, network: str) -> bool:
+    try:
+        return ip_address(host) in ip_network(network, strict=False)
+    except ValueError:
+        return False

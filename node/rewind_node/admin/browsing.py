@@ -39,6 +39,7 @@ from rewind_node.admin.lookups import (
 PAGE = 50  # Streams or events per response.
 # A page of the largest events takes a lookup for each. Only a long run of deleted events takes more.
 ROUNDS_MAX = 4 * PAGE
+STREAM_ROUNDS_MAX = 8  # Each round passes over thousands of deleted streams, and the node pauses after it.
 VERSION_DIGITS_MAX = 18
 DEPTH_MAX = 32  # Metadata is shown to this depth, because msgpack can nest deeper than the JSON encoder.
 EXACT_MAX = 2**53  # Browsers round larger numbers.
@@ -87,25 +88,51 @@ async def contexts(node: LookupClient, may_read: Callable[[str], bool]) -> dict[
 
 
 async def streams(node: LookupClient, query: Query) -> dict[str, Any]:
-    """Return a page of the streams that begin with `prefix` and sort after `after`, and the unreachable partitions."""
+    """Return a page of the streams that begin with `prefix` and sort after `after`, and the unreachable partitions.
+
+    Among many deleted streams, a page can be short or empty. If there may be `more`, they come after `next`.
+    """
     context = context_of(query)
     prefix, after = (_checked(key, query[key]) if query.get(key) else "" for key in ("prefix", "after"))
     partitions = await _Partitions.of(node, context)
-    # Any partition may hold the whole page, so each is asked for a page, and one more name to show if more follow.
-    names = await partitions.ask(FindStreams, dict.fromkeys(partitions.numbers, (prefix, after, PAGE + 1)))
-    found = sorted((name, partition) for partition, stream_names in names.items() for name in stream_names)
+    found, next_after = await _stream_names(partitions, prefix, after)
     page_by_partition: dict[int, list[str]] = defaultdict(list)
-    for name, partition in found[:PAGE]:
+    for name, partition in found:
         page_by_partition[partition].append(name)
     heads = await partitions.ask(FindVersions, {partition: (page,) for partition, page in page_by_partition.items()})
     versions: dict[str, int] = {}  # The streams of a partition that has failed meanwhile are listed without one.
     for partition, stream_versions in heads.items():
         versions.update(zip(page_by_partition[partition], stream_versions, strict=False))
     return {
-        "streams": [{"stream": name, "version": versions.get(name)} for name, _ in found[:PAGE]],
-        "more": len(found) > PAGE,
+        "streams": [{"stream": name, "version": versions.get(name)} for name, _ in found],
+        "more": bool(next_after),
+        **({"next": next_after} if next_after else {}),
         "missing_partitions": sorted(partitions.missing),
     }
+
+
+async def _stream_names(partitions: _Partitions, prefix: str, after: str) -> tuple[list[tuple[str, int]], str]:
+    """Return a page of names, each with its partition, and the name after which the next page begins, or ""."""
+    found: list[tuple[str, int]] = []
+    wanted = dict.fromkeys(partitions.numbers, after)
+    unfinished: dict[int, str] = {}  # This has the last name that each such partition has examined.
+    for _ in range(STREAM_ROUNDS_MAX):
+        # Any partition may hold the whole page, so each is asked for a page, and one more name to show if more follow.
+        fields = {number: (prefix, start, PAGE + 1, True) for number, start in wanted.items()}
+        for number, page in (await partitions.ask(FindStreams, fields)).items():
+            found += ((name, number) for name in (page if isinstance(page, list) else page["names"]))
+            if not isinstance(page, list) and page["examined"]:
+                unfinished[number] = page["examined"]
+        # Beyond this name, a partition may have streams that sort before those of the others.
+        limit = min(unfinished.values(), default="")
+        certain = sorted(each for each in found if not limit or each[0] <= limit)
+        if len(certain) > PAGE:
+            return certain[:PAGE], certain[PAGE - 1][0]
+        if not limit:
+            break
+        slowest = min(unfinished, key=unfinished.__getitem__)
+        wanted = {slowest: unfinished.pop(slowest)}
+    return certain, limit
 
 
 async def events(node: LookupClient, query: Query) -> dict[str, Any]:

@@ -30,6 +30,7 @@ from rewind_node.admin.lookups import (
     PartitionLookup,
     RangePage,
     StreamEvent,
+    StreamsPage,
 )
 from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
 from rewind_node.partition.range_reader import Limits, Range
@@ -81,9 +82,9 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
     partition, context = _partition(state.map, lookup), state.map.context_numbers[lookup.context]
     replica = state.replicas.get(partition)
     if isinstance(replica, DataPartition) and replica.damage is None and replica.is_complete:
-        rows: list[Any] = []
-        if replica.guard(lambda: rows.extend(_read(replica, context, lookup))):
-            return Found(lookup.request, rows)
+        results: list[object] = []
+        if replica.guard(lambda: results.append(_read(replica, context, lookup))):
+            return Found(lookup.request, results[0])
         state.touch(replica)  # The read has found corruption, which the loop must now handle.
     text = f"no healthy replica of partition {partition} is reachable: see which nodes are down"
     return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
@@ -115,7 +116,7 @@ def _names(lookup: PartitionLookup) -> list[str]:
     return [lookup.stream] if isinstance(lookup, FindEvents) else []
 
 
-def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> list[Any]:
+def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> object:
     if isinstance(lookup, FindVersions):
         return [replica.index.head(context, stream) for stream in _names(lookup)]
     if isinstance(lookup, FindParked):
@@ -124,22 +125,20 @@ def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> list
     if isinstance(lookup, FindRange):
         return list(_range(replica, context, lookup.position, count))
     if isinstance(lookup, FindStreams):
-        return _streams(replica, context, lookup, count)
+        page = _streams(replica, context, lookup, count)
+        return page if lookup.wants_page else page["names"]
     return _events(replica, context, lookup, 1 if lookup.whole else count)
 
 
-def _streams(replica: DataPartition, context: int, lookup: FindStreams, count: int) -> list[str]:
-    """Return the names of up to `count` existing streams.
-
-    The caller takes a shorter list for the end of the listing. So if deleted streams leave a page short, more are read.
-    """
+def _streams(replica: DataPartition, context: int, lookup: FindStreams, count: int) -> StreamsPage:
+    """Return the names of up to `count` existing streams. If deleted streams leave a page short, more are read."""
     names, after = replica.stream_names(context, lookup.prefix, lookup.after or None, count, 1)
     for _ in range(PAGES_MAX):
         if len(names) >= count or not after:
             break
         more, after = replica.stream_names(context, lookup.prefix, after, NAMES_MAX, 1)
         names += more
-    return names[:count]
+    return StreamsPage(names=names[:count], examined=names[count - 1] if len(names) > count else after)
 
 
 def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int) -> list[Any]:

@@ -4,7 +4,7 @@ The HTTP process is not a client: it has no key, and its messages are read-only.
 one partition. If another node has the better replica, the lookup is forwarded unchanged in `PeerLookup`.
 """
 
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from rewind_cluster.wire import Codec, Items, message
 
@@ -22,7 +22,10 @@ class FindContexts:
 
 @message(LOOKUP_CODEC, 2)
 class FindStreams:
-    """Asks for the names of a partition's streams that begin with `prefix`, in order, those after `after`."""
+    """Asks for the names of a partition's streams that begin with `prefix`, in order, those after `after`.
+
+    With `wants_page`, the result is a `StreamsPage`. Nodes before version 0.5.0 ignore that, and send only the names.
+    """
 
     request: int
     context: str
@@ -30,6 +33,7 @@ class FindStreams:
     prefix: str
     after: str | None
     count_max: int
+    wants_page: bool = False
 
 
 @message(LOOKUP_CODEC, 3)
@@ -135,6 +139,13 @@ class StreamEvent(NamedTuple):
     row: EventRow
 
 
+class StreamsPage(TypedDict):
+    """Names of streams. If others may follow, `examined` is the last name that was looked at, and otherwise ""."""
+
+    names: list[str]
+    examined: str
+
+
 class RangePage(NamedTuple):
     """Events, the newest first. The rest begins at `next_position` (0: none), and is older than `timestamp`."""
 
@@ -154,9 +165,9 @@ class ParkedEvent(NamedTuple):
 
 
 PartitionLookup = FindStreams | FindVersions | FindEvents | FindRange | FindParked
-RESULT_TYPES: dict[type[Any], type[Any]] = {
+RESULT_TYPES: dict[type[Any], Any] = {
     FindContexts: list[tuple[str, int, int]],
-    FindStreams: list[str],
+    FindStreams: StreamsPage | list[str],
     FindVersions: list[int],
     FindEvents: tuple[int, int, list[EventRow]],
     FindRange: RangePage,

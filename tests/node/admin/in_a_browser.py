@@ -98,6 +98,31 @@ def test_a_stream_is_read_and_an_event_has_an_address_and_keeps_its_numbers(page
     expect(page.locator("pre")).to_have_text(f'{{ "n": {2**63 + 7} }}')
 
 
+def test_the_link_on_an_id_shows_no_other_event_of_the_same_version(page):
+    page.goto("#events?stream=order-2&version=1")
+    page.click(".event a")
+    page.reload()
+    expect(page.locator(".event")).to_be_visible()
+
+    page.goto(page.url.replace("time=2", "time=1"))  # A link to an earlier life of the stream has an earlier time.
+
+    expect(page.locator("#events .hint")).to_have_text("That event was deleted or has expired.")
+    expect(page.locator("details[open]")).to_have_count(0)
+    page.press("#version", "Enter")
+    expect(page.locator(".event")).to_be_visible()
+
+
+def test_a_page_of_only_deleted_streams_is_not_taken_for_the_end(page):
+    empty = {"streams": [], "more": True, "next": "order-9998", "missing_partitions": []}
+    page.route("**/api/streams?context=default", lambda route: route.fulfill(json=empty))
+    page.click("#to-events")
+    expect(page.locator("#streams .hint")).to_contain_text("Only deleted")
+
+    page.get_by_text("More streams").click()
+
+    expect(page.locator("#streams bdi")).to_have_text(["order-9999", "person"])
+
+
 def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
     page.goto("#events?stream=person")
     expect(page.locator("summary")).to_contain_text(["$truncated", "$erased", "erased", "two"])

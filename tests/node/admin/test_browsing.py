@@ -23,13 +23,13 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch
 from rewind_cluster.protocol.group_messages import Park
 from rewind_cluster.tags import join_tags
-from rewind_node.admin import lookup_client, lookup_execution
+from rewind_node.admin import browsing, lookup_client, lookup_execution, lookup_scheduler
 from rewind_node.admin.browsing import PAGE
 from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookup_execution import PREVIEW_BYTES
 from rewind_node.admin.lookup_scheduler import LookupScheduler
-from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, Found
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, FindStreams, Found
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import BROWSING_MAX, Application, State
 from rewind_node.config.options import HttpOptions
@@ -388,3 +388,36 @@ def test_an_event_has_its_tags_apart_from_its_metadata(current):
     event = get(current, "event", stream="s").json
 
     assert (event["tags"], event["metadata"]) == (["x", "y"], {"by": 1})
+
+
+@pytest.mark.parametrize("rounds", [1, 2, browsing.STREAM_ROUNDS_MAX])
+def test_the_streams_behind_many_deleted_ones_are_listed_in_order(current, named, monkeypatch, rounds):
+    monkeypatch.setattr(lookup_execution, "PAGES_MAX", 0)
+    monkeypatch.setattr(browsing, "PAGE", 2)
+    monkeypatch.setattr(browsing, "STREAM_ROUNDS_MAX", rounds)
+    cluster, names = current.cluster, [f"s{number:02}" for number in range(30)]
+    crowded = [name for name in names if cluster.partition_of(name) == cluster.partition_of(names[0])]
+    for name in names:
+        cluster.client(name).append(name, named(name))
+    for name in crowded[:-1]:
+        delete(cluster, name, Tombstone.DELETED)
+
+    pages = [get(cluster.hosts[0], "streams").json]
+    while pages[-1]["more"]:
+        pages.append(get(cluster.hosts[0], "streams", after=pages[-1]["next"]).json)
+
+    assert [row["stream"] for page in pages for row in page["streams"]] == sorted({*names} - {*crowded[:-1]})
+
+
+def test_streams_are_listed_between_this_version_and_one_that_knows_no_pages(alone, named, monkeypatch):
+    def find_as_before(state, lookup):
+        if isinstance(lookup, FindStreams):
+            found = lookup_execution.find(state, msgspec.structs.replace(lookup, wants_page=False))
+            assert isinstance(found.result, list)
+            return found
+        return lookup_execution.find(state, lookup)
+
+    monkeypatch.setattr(lookup_scheduler, "find", find_as_before)
+    alone.cluster.client().append("s", named("a"))
+
+    assert get(alone, "streams").json["streams"] == [{"stream": "s", "version": 1}]

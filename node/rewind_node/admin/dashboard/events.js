@@ -2,6 +2,7 @@
 
 const READ_TIMEOUT_MS = 30_000;
 const FOLLOW_MS = 2000; // the pause between an answer and the next request
+const EVENT_GONE = "That event was deleted or has expired.";
 let token = ""; // in memory only, because behind a proxy other pages share this one's storage
 let shown = {}; // the last query of each pane, and the readable contexts
 
@@ -58,8 +59,11 @@ async function streamRows(query) {
     return markCurrent(row);
   });
   rows.unshift(...missingHints("Streams", answer));
-  if (answer.more) rows.push(more("More streams", () => streamRows({...query, after: answer.streams.at(-1).stream})));
-  return rows.length ? rows : [hint(prefix ? `No stream begins with “${prefix}”.` : `${context} has no streams yet.`)];
+  const notes = answer.streams.length ? [] : [hint("Only deleted or expired streams were found so far.")];
+  if (answer.more) rows.push(more("More streams", () => streamRows({...query, after: answer.next}), ...notes));
+  if (rows.length) return rows;
+  if (query.after) return [hint("There are no more streams.")];
+  return [hint(prefix ? `No stream begins with “${prefix}”.` : `${context} has no streams yet.`)];
 }
 
 function markCurrent(row) {
@@ -102,14 +106,18 @@ async function eventRows(query) {
     find("length").textContent = `version ${number(answer.version)} · ${query.context} · partition ${answer.partition}`;
   }
   const rows = answer.events.map(event => eventRow(event, query));
-  if (answer.more) rows.push(more("Older events", () => eventRows({...query, version: answer.events.at(-1).version - 1})));
+  if (query.time && !answer.events.some(event => isEventAt(event, query))) rows.unshift(hint(EVENT_GONE, "bad"));
+  if (answer.more) rows.push(more("Older events", () => eventRows({...query, time: "", version: answer.events.at(-1).version - 1})));
   else if (answer.events.at(-1)?.version !== 1) rows.push(hint("Earlier events were deleted or have expired."));
   return rows;
 }
 
+// A stream that has expired begins again at version 1, so a link also has the event's time, which an erasure keeps.
+const isEventAt = (event, {version, time}) => event.version === Number(version) && (!time || event.time === time);
+
 // Only the events in a list of several streams have a `stream` of their own.
 function eventRow(event, {context, stream = event.stream}, ...notes) {
-  const query = {context, stream, version: event.version};
+  const query = {context, stream, version: event.version, time: event.time};
   const row = element("details", "", element("summary", event.stream ? "with-stream" : "",
     event.stream ? link(addressOf({context, stream}), "", named(stream)) : element("span", "quiet", number(event.version)),
     element("b", "", named(event.type)),
@@ -118,13 +126,14 @@ function eventRow(event, {context, stream = event.stream}, ...notes) {
     ...notes));
   row.dataset.position = event.position; // `fill` must tell apart two events that look the same
   row.addEventListener("toggle", async () => row.append(...await eventView(query)), {once: true});
-  row.open = !event.stream && event.version === Number(here().version);
+  row.open = !event.stream && isEventAt(event, here());
   return row;
 }
 
 async function eventView(query) {
   const event = await read("event", query), heading = (...parts) => element("p", "ends quiet", ...parts);
   if (event.error) return failure(event, () => eventView(query));
+  if (!isEventAt(event, query)) return [hint(EVENT_GONE, "bad")];
   const view = element("div", "event",
     element("dl", "",
       fact("type", named(event.type)),
@@ -152,7 +161,7 @@ async function loadContexts() {
 async function showBrowser() {
   if (!shown.contexts?.length) await loadContexts();
   if (!shown.contexts?.length) return;
-  const {context, prefix = "", stream = "", version = "", group = "", latest = ""} = here();
+  const {context, prefix = "", stream = "", version = "", time = "", group = "", latest = ""} = here();
   find("context").value = context;
   if (document.activeElement !== find("prefix")) find("prefix").value = prefix;
   find("version").value = version;
@@ -165,7 +174,7 @@ async function showBrowser() {
   find("streams").querySelectorAll("a").forEach(markCurrent);
   fill("stream", [named(stream || (group ? `Parked events of ${group}` : "Latest events"))]);
   showPane("streams", {context, prefix}, streamRows);
-  showPane("events", {context, stream, version, group}, query => {
+  showPane("events", {context, stream, version, time, group}, query => {
     for (const id of ["length", "events"]) find(id).replaceChildren(); // never show events under another stream's name
     return readerRows(query);
   });

@@ -23,9 +23,9 @@ find("plot").onpointermove = find("plot").onpointerleave = point;
 find("context").onchange = () => go({context: find("context").value}, "streams");
 find("prefix").oninput = () => searchAfter(TYPING_MS);
 find("search").onsubmit = () => searchAfter(0);
-find("jump").onsubmit = () => go({...here(), version: find("version").value}, "events");
-find("newest").onclick = () => go({...here(), version: ""}, "events");
-find("follow").onchange = () => find("follow").checked && go({...here(), version: ""}, "events", "replaceState");
+find("jump").onsubmit = () => go({...here(), version: find("version").value, time: ""}, "events");
+find("newest").onclick = () => go({...here(), version: "", time: ""}, "events");
+find("follow").onchange = () => find("follow").checked && go({...here(), version: "", time: ""}, "events", "replaceState");
 find("unlock").onsubmit = () => {
   token = find("token").value.trim();
   find("unlock").reset();

@@ -1,5 +1,6 @@
 """`rewind delete`, `truncate`, `erase` and `context retention`: the commands that delete events."""
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -14,6 +15,7 @@ from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import format_time
 from rewind.core.request_types import ReadConsistency
 from rewind.core.seek import Seek, SeekResult, seek_position, seek_time
+from rewind.errors import InvalidArgument, RewindError
 from rewind.events import ALL, AppendResult
 from rewind_cluster.names import shown
 from rewind_cluster.settings import DURATION, UNITS_US
@@ -36,8 +38,7 @@ def delete(options: Options, stream: str, force: bool, expected: int, yes: bool)
     """Delete all events of STREAM permanently."""
     if not yes:
         confirm("deleting a stream", f"Delete all events of the stream {stream!r}?")
-    with options.store() as store:
-        result = store.delete_stream(stream, expected, force=force)
+    result = _delete(options, stream, lambda store: store.delete_stream(stream, expected, force=force))
     _print_result(options, result, "is deleted", operation="delete", stream=stream)
 
 
@@ -52,8 +53,7 @@ def truncate(options: Options, stream: str, before: int, force: bool, expected: 
     """Delete the oldest events of STREAM permanently."""
     if not yes:
         confirm("truncating a stream", f"Delete the events of the stream {stream!r} before version {before}?")
-    with options.store() as store:
-        result = store.truncate_stream(stream, before, expected, force=force)
+    result = _delete(options, stream, lambda store: store.truncate_stream(stream, before, expected, force=force))
     outcome = f"is truncated before version {before}"
     _print_result(options, result, outcome, operation="truncate", stream=stream, before=before)
 
@@ -76,9 +76,28 @@ def erase(options: Options, stream: str, versions: tuple[int, ...], is_all: bool
     what = "all events" if is_all else f"version{'s' * (len(chosen) > 1)} {', '.join(map(str, chosen))}"
     if not yes:
         confirm("erasing events", f"Erase {what} of the stream {stream!r}?")
-    with options.store() as store:
-        result = store.erase(stream, ALL if is_all else chosen, expected)
+    result = _delete(options, stream, lambda store: store.erase(stream, ALL if is_all else chosen, expected))
     _print_result(options, result, f"has {what} erased", operation="erase", stream=stream, versions=chosen or "all")
+
+
+def _delete(options: Options, stream: str, call: Callable[[Store], AppendResult | None]) -> AppendResult | None:
+    """Make a deletion. If it writes no tombstone, say so where copies may hold expired events of the stream."""
+    warning = (
+        f"rewind: no tombstone was written, so if events of {shown(stream)} have expired, copies such as a Parquet "
+        "export still hold them; to remove them there, append any event to the stream, delete it, and export again"
+    )
+    with _CountingStore(options.target) as store:
+        store.open_context()
+        arguments.check_stream(stream)
+        try:
+            result = call(store)
+        except InvalidArgument:  # The stream lacks a version, which it may have had before it began again.
+            if store.may_have_expired(stream):
+                click.echo(warning, err=True)
+            raise
+        if result is None and store.may_have_expired(stream):
+            click.echo(warning, err=True)
+    return result
 
 
 def _print_result(options: Options, result: AppendResult | None, outcome: str, **request: Any) -> None:
@@ -94,7 +113,15 @@ def _print_result(options: Options, result: AppendResult | None, outcome: str, *
 
 
 class _CountingStore(Store):
-    """A store that can count the events that a retention policy would expire."""
+    """A store that can count the events that a retention policy has expired, or would expire."""
+
+    def may_have_expired(self, stream: str) -> bool:
+        """Return False if a stream's partition has never lost an event to retention."""
+        try:
+            (extent,) = self._ask(partial(seek_position, 0), [self._calls.partition_of(stream)]).values()
+        except RewindError:
+            return True
+        return extent.expired > 0
 
     def count_expiring(self, max_age: timedelta | None, max_events: int | None) -> int:
         """Return how many positions a policy would expire now, beyond those that have expired already."""
@@ -107,9 +134,11 @@ class _CountingStore(Store):
             due = {number: max(position, by_age[number].after) for number, position in due.items()}
         return sum(max(0, due[number] - extent.expired) for number, extent in extents.items())
 
-    def _ask(self, seek: Seek) -> dict[int, SeekResult]:
+    def _ask(self, seek: Seek, partitions: Iterable[int] = ()) -> dict[int, SeekResult]:
         calls, newest = self._calls, ReadConsistency(fresh=True, at_least=0)
-        requests = {number: seek(calls.origin, number, newest, calls.timeout_us) for number in calls.partitions}
+        requests = {
+            number: seek(calls.origin, number, newest, calls.timeout_us) for number in partitions or calls.partitions
+        }
         return self._engine.execute_all(requests)
 
 

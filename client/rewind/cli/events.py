@@ -217,6 +217,7 @@ def delete_context(options: Options, name: str, yes: bool) -> None:
         confirm("deleting a context", f"Delete the context {name!r} with all its events?")
     with options.cluster() as store:
         store.delete_context(name)
+    click.echo("rewind: a Parquet copy or another export of this context still holds its events", err=True)
     if options.as_json:
         print_json({"name": name, "deleted": True})
     else:

@@ -107,6 +107,21 @@ def test_an_export_warns_only_if_events_are_missing(run, store, what):
     assert "would skip work" in truncated[2]
 
 
+def test_a_deletion_without_a_tombstone_says_that_copies_may_hold_expired_events(run, store, monkeypatch):
+    assert run("delete", "nobody", "--yes")[::2] == (0, "")
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    store.set_retention("default", max_age=timedelta(milliseconds=1))
+    while store.version("person"):
+        time.sleep(PAUSE_S)
+    store.set_retention("default", max_age=None)
+
+    results = [run(*words.split(), "person", "--yes") for words in ("delete", "erase --all", "truncate --before 2")]
+    store.append("person", NewEvent("Said", b"1"))
+    results += [run("erase", "person", version, "--yes") for version in ("3", "1")]
+
+    assert [(code, "copies" in errors) for code, _, errors in results] == [*[(0, True)] * 3, (1, True), (0, False)]
+
+
 def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, monkeypatch):
     monkeypatch.setattr(retention, "STEP_US", 300_000)
     store.set_retention("default", max_age=timedelta(days=1))

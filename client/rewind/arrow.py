@@ -4,6 +4,7 @@ It needs the extra `arrow`. A table holds no events: each scan reads them from t
 is a timestamp up to which the events of all partitions are final.
 """
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import datetime
 from itertools import accumulate, chain, takewhile
@@ -31,6 +32,8 @@ except ModuleNotFoundError as error:
     ) from None
 
 __all__ = ["EventTable"]
+
+logger = logging.getLogger("rewind.client")
 
 BATCH_EVENTS_MAX = 2048  # DuckDB processes this many rows at a time.
 BATCH_BYTES_TARGET = 4 * 1024 * 1024  # This bounds a batch of large events, of which each consumer thread holds one.
@@ -80,6 +83,10 @@ class EventTable:
     """The number of scans that have begun."""
     events_read: int
     """The number of events that all scans have read so far."""
+    data_not_json: int
+    """The most events in one scan whose data is not JSON, so that their `data` is NULL. Empty data does not count."""
+    metadata_not_json: int
+    """The most events in one scan whose `metadata` is NULL, because JSON cannot represent it."""
     error: BaseException | None
     """The exception of the last scan that failed. Its consumer gets only the text, and raises an error of its own."""
 
@@ -111,7 +118,8 @@ class EventTable:
         newest = store.read_all(ordered=True, reverse=True, limit=1, after=after, until=until)
         self.until = max((event.timestamp for event in newest), default=0)
         self.checkpoint = newest.checkpoint
-        self.scans = self.events_read = 0
+        self.scans = self.events_read = self.data_not_json = self.metadata_not_json = 0
+        self._has_warned = False
         self.error = None
 
     def __arrow_c_schema__(self) -> object:
@@ -142,14 +150,28 @@ class EventTable:
 
     def _scan(self) -> Iterator[RecordBatch]:
         self.scans += 1
+        data_not_json = metadata_not_json = 0
         try:
             for events in _batches(self._events()):
                 self.events_read += len(events)
-                yield _record_batch(events)
+                batch = _record_batch(events)
+                if nulls := batch["data"].null_count:
+                    data_not_json += nulls - sum(not event.data for event in events)
+                metadata_not_json += batch["metadata"].null_count
+                self.data_not_json = max(self.data_not_json, data_not_json)
+                self.metadata_not_json = max(self.metadata_not_json, metadata_not_json)
+                yield batch
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - it is kept, and raised as text
             self.error = error
             # Only text crosses Arrow's C interface, and a NUL in it would abort the process.
             raise RuntimeError(escape_text(f"{type(error).__name__}: {error}")) from None
+        finally:
+            self._log_null_values()
+
+    def _log_null_values(self) -> None:
+        if not self._has_warned and (text := null_values_warning(self.data_not_json, self.metadata_not_json)):
+            self._has_warned = True
+            logger.warning(text)
 
     def _events(self) -> Iterable[Event]:
         if self._streams:
@@ -166,6 +188,15 @@ class EventTable:
                     raise
             else:
                 return
+
+
+def null_values_warning(data_not_json: int, metadata_not_json: int) -> str:
+    """Return the warning for so many events whose data, and whose metadata, the JSON columns lack, or ""."""
+    texts = {
+        "events whose data is not JSON in UTF-8: {:,}; their `data` is NULL, and `data_bytes` has it": data_not_json,
+        "events whose metadata JSON cannot represent: {:,}; their `metadata` is NULL": metadata_not_json,
+    }
+    return "; ".join(text.format(count) for text, count in texts.items() if count)
 
 
 def removes_events(tombstone: Event) -> bool:

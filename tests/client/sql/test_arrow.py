@@ -204,3 +204,12 @@ def test_duckdb_accepts_all_data_that_is_classed_as_json(database, datas):
     found = database.execute("select coalesce(encode(data), data_bytes), json(data) from fuzzed").fetchall()
 
     assert [data for data, _ in found] == datas
+
+
+def test_events_that_are_not_json_draw_one_warning(store, caplog):
+    store.append("a", [NewEvent("T", data) for data in (b"1", b"", b"NaN")])
+    table = EventTable(store)
+
+    assert column(table, "data") == column(table, "data") == ["1", None, None]
+
+    assert (table.data_not_json, ["not JSON" in text for text in caplog.messages]) == (1, [True])

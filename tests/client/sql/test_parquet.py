@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 from both_shells import PAUSE_S
 
-from rewind import NewEvent
+from rewind import ALL, NewEvent
 from rewind.arrow import SCHEMA
 from rewind.cli.sql import parquet
 from rewind_node import testing
@@ -180,6 +180,45 @@ def test_expired_events_stay_with_a_warning_until_their_stream_is_deleted(run, s
     store.delete_stream("a")
     export()
     assert copied(copy) == stored(store)
+
+
+def test_expired_events_stay_only_if_all_tombstones_are_erasures_of_other_versions(store, export, copy, monkeypatch):
+    tombstones = {
+        "other version": lambda stream: store.erase(stream, [1]),
+        "forged": lambda stream: store.append(stream, NewEvent("$erased", b'{"versions":[]}')),
+        "unreadable": lambda stream: store.append(stream, NewEvent("$erased", b'{"versions":[1e99]}')),
+        "all": lambda stream: store.erase(stream, ALL),
+        "erased tombstone": lambda stream: (store.erase(stream, [1]), store.erase(stream, [2])),
+        "truncated": lambda stream: (store.truncate_stream(stream, 2), store.erase(stream, [2])),
+    }
+    for stream in tombstones:
+        store.append(stream, [PLAIN] * 3)
+    export()
+    for stream in tombstones:
+        expire(store, monkeypatch, stream)
+    for stream in tombstones:
+        store.append(stream, SECRET)
+    export()
+
+    for stream, append_tombstones in tombstones.items():
+        append_tombstones(stream)
+    export()
+
+    expired = [row[1:3] for row in copied(copy) if row[4] == '"plain"' and row[1] in tombstones]
+    assert sorted(expired) == [("forged", 1), ("forged", 2), ("forged", 3), ("other version", 2), ("other version", 3)]
+    assert [row for row in copied(copy) if row[4] != '"plain"'] == stored(store)
+
+
+def test_the_errors_for_a_deleted_context_say_that_the_copy_keeps_its_events(run, store, copy):
+    store.create_context("tenant")
+    store.with_context("tenant").append("a", SECRET)
+    run("--context", "tenant", "export", "--parquet", copy)
+
+    for step in ("delete tenant --yes", "create tenant"):
+        assert ("still holds" in run("context", *step.split())[2]) == step.startswith("delete")
+        code, _, errors = run("--context", "tenant", "export", "--parquet", copy)
+
+        assert (code, "still hold" in errors, "context was deleted" in errors, len(copied(copy))) == (1, True, True, 1)
 
 
 def test_events_that_expire_before_their_export_are_an_error(run, store, export, copy, monkeypatch):

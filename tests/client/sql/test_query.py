@@ -2,16 +2,20 @@
 
 import csv
 import io
+import socket
 import sys
 import tempfile
+from itertools import product
 
 import pytest
 
 import rewind
-from rewind import NewEvent
+from rewind import NewEvent, packing
 from rewind.arrow import EventTable
+from rewind.cli import program
 from rewind.cli.sql import extra
 from rewind.cli.sql.database import Database
+from rewind.cli.sql.spreadsheets import without_formulas
 
 COUNT = "select count(*) as n from events"
 
@@ -22,8 +26,8 @@ def appended(store):
 
 
 def after_the_cut(monkeypatch, action):
-    add_table = Database.add_table
-    monkeypatch.setattr(Database, "add_table", lambda *args, **kwargs: (add_table(*args, **kwargs), action())[0])
+    take_cut = Database._take_cut
+    monkeypatch.setattr(Database, "_take_cut", lambda *args: (take_cut(*args), action())[0])
 
 
 def test_the_options_select_events(query, appended):
@@ -64,8 +68,8 @@ def test_json_keeps_types_and_is_valid_for_every_value(query):
 
 
 def test_csv_has_no_formulas_and_keeps_all_other_text(run):
-    formulas = ["=1", "+1", "-1", "@A1", " =1", "\t1", "\n1", "\uff1d1"]
-    others = ['a,"b"\nc', "null", "é\x1b"]
+    formulas = ["=1", "+1+1", "-1+1", "@A1", " =1", "\t1", "\n1", "\uff1d1"]
+    others = ['a,"b"\nc', "null", "é\x1b", "-7.5", "+1e-3", "-1.234,50"]
     texts = ", ".join(f"'{text}'" for text in formulas + others)
 
     output = run("sql", "--csv", f'select unnest([{texts}]) as "=t", -1204329569 as n, null as n')[1]
@@ -75,6 +79,79 @@ def test_csv_has_no_formulas_and_keeps_all_other_text(run):
         ["'=t", "n", "n_1"],
         *([each, "-1204329569", ""] for each in cells),
     ]
+
+
+@pytest.mark.parametrize("separator", ",;\t")
+def test_csv_has_no_formulas_wherever_it_is_split(separator):
+    formulas = ["=1", "-1+1", "- 2*A1", "@SUM(A1)", "+ HYPERLINK (A1)", "-cmd|' /C calc'!A0", "-cmd\t|a!A0"]
+    starts, gaps = ["", "a;", "a\n", "a\r", "a\t", "a,", "a;b\n"], ["", " ", '"', "\t"]
+    text = io.StringIO()
+
+    values = (without_formulas("".join(parts)) for parts in product(starts, gaps, formulas, ["", ";"]))
+    csv.writer(text, quoting=csv.QUOTE_ALL).writerows(["first", value] for value in values)
+
+    cells = [cell.lstrip() for row in csv.reader(text.getvalue().splitlines(), delimiter=separator) for cell in row]
+    assert [cell for cell in cells if cell.startswith(tuple(formulas))] == []
+
+
+def test_csv_keeps_ordinary_text_after_a_semicolon_or_a_line_end():
+    texts = ["To buy:\n- milk\n- 2 eggs!", "red; - green", "a = b; c = d", "1;-2.5;+3", "thanks\n@ada\n--\nBob"]
+
+    assert list(map(without_formulas, texts)) == texts
+
+
+@pytest.mark.parametrize(
+    ("text", "output", "errors"),
+    [
+        ("copy (select 1 as a) to '/dev/stdout'", "a\n1\n", "rows: 1\n"),
+        ("create table t as from range(3)", "", "rows: 3\n"),
+        ("create table t (a int); prepare p as insert into t values (1); execute p", "", "rows: 1\n"),
+        ("set threads = 1", "", ""),
+        ("set enable_progress_bar = true; set progress_bar_time = 0; select 1 as a", '{"a":1}\n', ""),
+        ('select 1 as "Count"', '{"Count":1}\n', ""),
+        ('prepare p as select 1 as "Count"; execute p', '{"Count":1}\n', ""),
+        ('create table t (a int); insert into t values (7) returning a as "Count"', '{"Count":7}\n', ""),
+    ],
+)
+def test_standard_output_has_only_what_a_statement_asks_for(capfd, text, output, errors):
+    assert (program.run(["--servers", "127.0.0.1:1", "sql", "--json", text]), *capfd.readouterr()) == (
+        0,
+        output,
+        errors,
+    )
+
+
+def test_only_a_query_that_reads_events_needs_the_cluster(capsys, tmp_path):
+    (tmp_path / "events.csv").write_text("a\n1\n")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        command = ["--servers", f"127.0.0.1:{silent.getsockname()[1]}", "--timeout", "0.1", "sql", "--json"]
+
+        codes = [program.run([*command, f"from {each}"]) for each in (f"'{tmp_path}/events.csv' as events", "events")]
+
+    output, errors = capsys.readouterr()
+    assert (codes, output, errors.count("\n"), "127.0.0.1" in errors) == ([0, 1], '{"a":1}\n', 1, True)
+
+
+def test_a_table_that_is_too_wide_for_the_terminal_shows_every_value(run, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+
+    output = run("sql", "select " + ", ".join(f"'value{day}' as day{day}" for day in range(30)))[1]
+
+    assert output.split() == [f"{word}{day}" for day in range(30) for word in ("day", "value")]
+
+
+def test_events_that_are_not_json_are_counted_once_however_often_they_are_read(run, store, tmp_path, monkeypatch):
+    monkeypatch.setattr(packing, "_plain_json", lambda metadata: metadata)  # Other clients can store bytes there.
+    datas = [b"1", b"", b"erased", b"\xef\xbb\xbf1", b"NaN", b'"\xe9"']
+    store.append("a", [NewEvent("T", data) for data in datas] + [NewEvent("T", b"1", metadata={"raw": b"\xff"})])
+    monkeypatch.undo()
+    store.erase("a", [3])
+
+    for words in (("sql", "select data from events; select data from events"), ("export", "--parquet", tmp_path)):
+        code, _, errors = run(*words)
+
+        assert (code, errors.count("\n"), "in UTF-8: 3;" in errors, "represent: 1;" in errors) == (0, 1, True, True)
 
 
 @pytest.mark.parametrize("count", [0, 100, 201])

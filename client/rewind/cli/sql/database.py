@@ -8,16 +8,18 @@ import shutil
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import click
 import duckdb
+from arro3.core import RecordBatch, RecordBatchReader
 from rich.live import Live
 
-from rewind.arrow import EventTable
+from rewind.arrow import SCHEMA, EventTable, null_values_warning
 from rewind.blocking.store import Store
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
@@ -26,7 +28,44 @@ MEMORY_LIMIT = "1GiB"  # DuckDB's default is most of the machine's memory, and a
 PROGRESS_INTERVAL_S = 1.0
 # An interrupt between two statements is lost, so it is repeated, for half a second in all.
 INTERRUPTS_MAX, INTERRUPT_INTERVAL_S = 10, 0.05
-SETTINGS = "set TimeZone = 'UTC'; set python_enable_replacements = false; set enable_progress_bar = false"
+SETTINGS = (
+    "set TimeZone = 'UTC'; set python_enable_replacements = false; set enable_progress_bar = false; "
+    "set enable_progress_bar_print = false"  # A query may turn the bar on, and DuckDB draws it on standard output.
+)
+
+
+class _QuietTable(EventTable):
+    """A table that logs nothing, because the command prints one warning for all its scans."""
+
+    def _log_null_values(self) -> None:
+        pass
+
+
+class LazyTable:
+    """A table that is opened by its first scan, so that a query which reads only files needs no cluster."""
+
+    def __init__(self, open_table: Callable[[], EventTable]) -> None:
+        self.table: EventTable | None = None
+        self.error: BaseException | None = None
+        self._open_table = open_table
+        self._opening = threading.Lock()
+
+    def __arrow_c_schema__(self) -> object:
+        return SCHEMA.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return RecordBatchReader.from_batches(SCHEMA, self._scan()).__arrow_c_stream__()
+
+    def _scan(self) -> Iterator[RecordBatch]:
+        with self._opening:
+            if self.table is None and self.error is None:
+                try:
+                    self.table = self._open_table()
+                except Exception as error:  # noqa: BLE001 - only text crosses Arrow's C interface, so it is kept
+                    self.error = error
+        if self.table is None:
+            raise RuntimeError("the table cannot be opened")
+        yield from RecordBatchReader.from_arrow(self.table)
 
 
 class Database:
@@ -48,6 +87,7 @@ class Database:
         self._temporary = temporary
         self._hint = hint
         self._tables: list[EventTable] = []
+        self._lazy_tables: list[LazyTable] = []
         self._shows_progress = sys.stderr.isatty()
         self._progress_lock = threading.Lock()
         self._progress = Live(
@@ -60,8 +100,17 @@ class Database:
 
     def add_table(self, name: str, **selection: Any) -> EventTable:
         """Take a cut, and offer the selected events under a name."""
-        table = EventTable(self._store, **selection)
-        self._tables.append(table)
+        self.connection.register(name, table := self._take_cut(selection))
+        return table
+
+    def add_lazy_table(self, name: str, **selection: Any) -> LazyTable:
+        """Offer the selected events under a name. The first scan opens the store's context, and takes the cut."""
+
+        def open_table() -> EventTable:
+            self._store.open_context()
+            return self._take_cut(selection)
+
+        self._lazy_tables.append(table := LazyTable(open_table))
         self.connection.register(name, table)
         return table
 
@@ -86,6 +135,10 @@ class Database:
             self._shows_progress = False
             self._progress.stop()
 
+    def _take_cut(self, selection: dict[str, Any]) -> EventTable:
+        self._tables.append(table := _QuietTable(self._store, **selection))
+        return table
+
     def _show_progress(self) -> None:
         with self._progress_lock:
             if not self._shows_progress:
@@ -101,7 +154,7 @@ class Database:
         try:
             work()
         except duckdb.Error as error:
-            scan_errors = (table.error for table in self._tables if table.error is not None)
+            scan_errors = filter(None, [table.error for table in self._lazy_tables + self._tables])
             outcome.set_exception(next(scan_errors, RewindError(_describe(error))))
         except BaseException as error:  # noqa: BLE001 - `run` raises it
             outcome.set_exception(error)
@@ -122,6 +175,13 @@ class Database:
         self.hide_progress()
         if is_stuck:  # The thread may be writing to a full pipe, and a normal exit would wait to flush that.
             os._exit(128 + signal.SIGINT)
+
+
+def warn_of_null_values(tables: Collection[EventTable]) -> None:
+    """Print how many events of these tables have data or metadata that their JSON columns lack."""
+    data, metadata = sum(each.data_not_json for each in tables), sum(each.metadata_not_json for each in tables)
+    if text := null_values_warning(data, metadata):
+        click.echo(f"rewind: {text}", err=True)
 
 
 @contextmanager

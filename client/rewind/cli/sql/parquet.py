@@ -16,18 +16,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, time
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import click
 import duckdb
+import msgspec
 
 from rewind.arguments import check_until
 from rewind.arrow import SCHEMA, EventTable
 from rewind.blocking.store import Store
 from rewind.cli.options import Options, print_json
-from rewind.cli.sql.database import Database
-from rewind.errors import EventsDeleted, InvalidArgument, RewindError, StaleCheckpoint
+from rewind.cli.sql.database import Database, warn_of_null_values
+from rewind.errors import ContextNotFound, EventsDeleted, InvalidArgument, RewindError, StaleCheckpoint
 from rewind.events import TOMBSTONE_TYPES, Event
+from rewind_cluster.deletion.requests import Tombstone
 
 CHECKPOINT_KEY = "rewind.checkpoint"
 TEMPORARY, LOCK = "_tmp", "_lock"  # Spark and Trino ignore names that begin with an underscore.
@@ -43,32 +45,58 @@ RETENTION_WARNING = (
 )
 
 
+class _Erasure(msgspec.Struct):
+    """The data of a tombstone that names the versions which were erased."""
+
+    versions: list[Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]]
+
+
 def export_parquet(options: Options, directory: Path) -> None:
     """Bring the copy in a directory up to date, and print what has changed."""
     _check_path(directory)
-    with options.cluster() as store:
+    with options.cluster() as store, _advising(directory):
         context = store.open_context()
         with _locked(directory.resolve()) as temporary:
             database = Database(store, temporary)
             copy = _Copy(store, database, temporary.parent)
-            try:
-                database.run(copy.update)
-            except (EventsDeleted, StaleCheckpoint) as error:
-                cause = (
-                    "events have expired before they were exported"
-                    if isinstance(error, EventsDeleted)
-                    else "the copy's checkpoint is stale, because the cluster was restored to an earlier state"
-                )
-                raise RewindError(
-                    f"{cause}; delete the directory {directory}, which gets no further erasures, and export anew"
-                ) from None
+            database.run(copy.update)
+    warn_of_null_values(copy.days)
     if context.max_age or context.max_events:
         click.echo(RETENTION_WARNING, err=True)
-    counts = {"events": copy.events_added, "files_added": len(copy.added), "files_rewritten": len(copy.rewritten)}
+    counts = {
+        "events": sum(day.events_read for day in copy.days),
+        "files_added": len(copy.added),
+        "files_rewritten": len(copy.rewritten),
+    }
     if options.as_json:
         print_json(counts)
     else:
         click.echo(", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items()))
+
+
+@contextmanager
+def _advising(directory: Path) -> Iterator[None]:
+    """Add to an error that the copy may keep events which the store has lost, and what to do about that."""
+    try:
+        yield
+    except (EventsDeleted, StaleCheckpoint) as error:
+        cause = (
+            "events have expired before they were exported"
+            if isinstance(error, EventsDeleted)
+            else "the copy's checkpoint is stale, because the cluster was restored to an earlier state"
+        )
+        raise RewindError(
+            f"{cause}; delete the directory {directory}, which gets no further erasures, and export anew"
+        ) from None
+    except RewindError as error:
+        if not any(directory.glob("day=*/*.parquet")):
+            raise
+        if isinstance(error, ContextNotFound):
+            advice = f"{directory} still holds the exported events: if their context was deleted, delete the directory"
+        else:
+            advice = f"until an export succeeds, {directory} may still hold events that were deleted or erased"
+        error.args = (f"{error}; {advice}",)
+        raise
 
 
 def _check_path(directory: Path) -> None:
@@ -115,7 +143,7 @@ class _Copy:
         self._older = sorted(path for path in paths if path.match("[!._]*.parquet"))
         self.added: list[Path] = []
         self.rewritten: set[Path] = set()
-        self.events_added = 0
+        self.days: list[EventTable] = []
 
     def update(self) -> None:
         """Add the events up to one cut, a file for each day, and apply all deletions."""
@@ -126,7 +154,8 @@ class _Copy:
         while first := next(self._store.read_all(after=after, until=cut.until, limit=1), None):
             after = self._add_day(first, after, cut.until)
         # A deletion after the cut may have removed an earlier tombstone before this run could read it.
-        self._apply_deletions({event.stream for event in cut.later_tombstones()}, [*self._older, *self.added])
+        later = ((event.stream, event.type, event.data) for event in cut.later_tombstones())
+        self._apply_deletions(later, [*self._older, *self.added])
 
     def _last_checkpoint(self) -> str | None:
         if not self._older:
@@ -139,7 +168,8 @@ class _Copy:
             raise
         except InvalidArgument as error:
             raise InvalidArgument(
-                f"{self._directory} is the copy of another context or cluster ({error}); choose another directory"
+                f"{self._directory} is the copy of another context or cluster ({error}); choose another directory, and "
+                "delete this one if its context was deleted"
             ) from None
         return checkpoint
 
@@ -150,29 +180,41 @@ class _Copy:
         events = self._database.add_table("events", after=after, until=min(until, end_of_day))
         self._write(f"select {COLUMNS} from events", new, events.checkpoint)
         # The files of this run were read after these deletions, so they need no rewrite.
-        with_tombstones = f"select distinct stream from {FILES} where type in $types"
-        streams = self._query(with_tombstones, files=_patterns([new]), types=sorted(TOMBSTONE_TYPES))
-        self._apply_deletions(set(streams), self._older)
+        tombstones = self._database.connection.execute(
+            f"select stream, type, data from {FILES} where type in $types",
+            {"files": _patterns([new]), "types": sorted(TOMBSTONE_TYPES)},
+        )
+        self._apply_deletions(iter(tombstones.fetchone, None), self._older)
         path = self._directory / f"day={day}" / f"{first.timestamp:020}.parquet"
         path.parent.mkdir(exist_ok=True)
         _sync_directory(self._directory)
         _commit(new, path)
         self.added.append(path)
-        self.events_added += events.events_read
+        self.days.append(events)
         return events.checkpoint
 
-    def _apply_deletions(self, streams: set[str], files: Sequence[Path]) -> None:
-        """Replace these streams' rows by what the store has left of them.
+    def _apply_deletions(self, tombstones: Iterable[tuple[Any, ...]], files: Sequence[Path]) -> None:
+        """Replace the rows of these tombstones' streams by what the store has left. Each has a stream, type and data.
 
-        Tombstones are not interpreted, because anybody who may append can append an event of such a type.
+        Anybody who may append can append an event of such a type, so the store decides about the events that it has.
+        The other rows stay only if all tombstones of their stream prove that they do not cover them.
         """
-        if not streams or not files:
+        erased = _erased_versions(tombstones)
+        if not erased or not files:
             return
+        partly = {stream: versions for stream, versions in erased.items() if versions is not None}
+        self._query("create or replace table partly as select unnest($streams::varchar[]) as stream", streams=[*partly])
+        self._query(
+            "create or replace table erased as "
+            "select unnest($streams::varchar[]) as stream, unnest($versions::bigint[]) as version",
+            streams=[stream for stream, versions in partly.items() for _ in versions],
+            versions=[version for versions in partly.values() for version in versions],
+        )
         self._query(
             f"create or replace table changed as select distinct stream, filename from {FILES} "
             "where stream in (select unnest($streams))",
             files=_patterns(files),
-            streams=list(streams),
+            streams=list(erased),
         )
         held = self._query("select distinct stream from changed")
         for start in range(0, len(held), STREAMS_PER_TABLE):
@@ -186,7 +228,9 @@ class _Copy:
                 raise
         rows = (
             f"from {FILES} anti join changed using (stream) "
-            f"union all from kept semi join {FILES} using (stream, timestamp)"
+            f"union all from kept semi join {FILES} using (stream, timestamp) "
+            f"union all from {FILES} semi join partly using (stream) anti join erased using (stream, version) "
+            "anti join kept using (stream, timestamp)"
         )
         rewritten = self._directory / TEMPORARY / "rewritten"
         for path in map(Path, self._query("select distinct filename from changed order by filename")):
@@ -212,6 +256,18 @@ class _Copy:
     def _query(self, statement: str, **parameters: Any) -> list[str]:
         """Run a statement, and return the first column of its result."""
         return [row[0] for row in self._database.connection.execute(statement, parameters).fetchall()]
+
+
+def _erased_versions(tombstones: Iterable[tuple[Any, ...]]) -> dict[str, set[int] | None]:
+    """Return the versions that each stream's tombstones name, or None if one of them may cover any version."""
+    erased: dict[str, set[int] | None] = {}
+    for stream, kind, data in tombstones:
+        if kind == Tombstone.ERASED and (versions := erased.setdefault(stream, set())) is not None:
+            with suppress(ValueError, RecursionError):  # It says "all", or was itself erased.
+                versions.update(msgspec.json.decode(data or b"", type=_Erasure).versions)
+                continue
+        erased[stream] = None
+    return erased
 
 
 def _patterns(paths: Iterable[Path]) -> list[str]:

@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import polars as pl
+
+from rewind import NewEvent
+
 PAGE = Path(__file__).parents[3] / "docs" / "develop" / "sql.md"
 
 
@@ -31,3 +35,14 @@ def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_pat
             for command in text.splitlines():
                 output_of(command)
     assert len(blocks) == 9
+
+
+def test_the_expressions_in_the_text_work(store, run, query, tmp_path):
+    store.append("a", [NewEvent("T", b'{"owner":"Ada","amount":12345678901234567.89}'), NewEvent("T", b"NaN")])
+    run("export", "--parquet", tmp_path)
+    text, copy = PAGE.read_text(encoding="utf-8"), f"{tmp_path}/*/*.parquet"
+    exact, where, owners = (re.search(f"`({start}.*?)`", text)[1] for start in ("json_transform", "where ", r"frame\["))
+
+    assert query(f"from '{copy}' select {exact}::varchar as a order by version")[0]["a"][:20] == "12345678901234567.89"
+    assert query(f"from '{copy}' select version {where}") == [{"version": 2}]
+    assert eval(owners, {"polars": pl, "frame": pl.read_parquet(copy)})[0] == "Ada"  # noqa: S307

@@ -391,11 +391,13 @@ def test_an_event_has_its_tags_apart_from_its_metadata(current):
 
 
 @pytest.mark.parametrize("rounds", [1, 2, browsing.STREAM_ROUNDS_MAX])
-def test_the_streams_behind_many_deleted_ones_are_listed_in_order(current, named, monkeypatch, rounds):
+def test_the_streams_behind_many_deleted_ones_are_listed_in_order(make_cluster, named, monkeypatch, rounds):
     monkeypatch.setattr(lookup_execution, "PAGES_MAX", 0)
     monkeypatch.setattr(browsing, "PAGE", 2)
     monkeypatch.setattr(browsing, "STREAM_ROUNDS_MAX", rounds)
-    cluster, names = current.cluster, [f"s{number:02}" for number in range(30)]
+    cluster = make_cluster(1, partitions=2, level=feature_levels.PROGRAM).start()
+    cluster.until(lambda: cluster.hosts[0].state.map.level == feature_levels.PROGRAM)
+    names = [f"s{number:02}" for number in range(30)]
     crowded = [name for name in names if cluster.partition_of(name) == cluster.partition_of(names[0])]
     for name in names:
         cluster.client(name).append(name, named(name))

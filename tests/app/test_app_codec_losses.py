@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import Enum
+from functools import reduce
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
@@ -15,7 +16,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
-from pydantic import AnyUrl, BaseModel, Field, Json, RootModel, SecretStr, create_model
+from pydantic import AnyUrl, BaseModel, Field, Json, PlainSerializer, RootModel, SecretStr, create_model
 
 from rewind import Event, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, Erased, UndecodableEvent
@@ -62,6 +63,11 @@ class Refund(Payment):
 @dataclass
 class Reading:
     value: float | None = field(compare=False)
+
+
+@dataclass
+class Cached:
+    value: Annotated[int, Field(exclude=True)] = 0
 
 
 class Point(NamedTuple):
@@ -136,6 +142,8 @@ def test_a_value_or_class_that_would_be_lost_is_refused(value):
             f'{{"{UUID(int=0)}":"09:00:00","7":["0001-01-01"]}}',
         ),
         (in_model(Any, {None: Open(cached=1, n=2), True: RootModel[int](3)}), '{"None":{"n":2},"true":3}'),
+        (in_model(Any, in_model(Annotated[int, PlainSerializer(lambda n: n * 100)], 1)), '{"held":100}'),
+        (in_model(Cached, Cached(7)), "{}"),
         (in_model(Box, Box[int](item=1)), '{"item":1}'),
         (in_model(Json[list[int]], "[1]"), '"[1]"'),
         (in_model(tuple[Path, AnyUrl], ("/a", "http://localhost")), '["/a","http://localhost/"]'),
@@ -144,6 +152,14 @@ def test_a_value_or_class_that_would_be_lost_is_refused(value):
 def test_a_change_of_form_is_stored_as_ever(value, stored, caplog):
     assert Codec(type(value)).encode(value).data.decode() == f'{{"held":{stored}}}'
     assert not caplog.messages
+
+
+def test_a_deeply_nested_value_is_still_checked():
+    kept, lost = (in_dataclass(Any, reduce(lambda inner, _: [inner], range(300), each)) for each in (1, math.inf))
+
+    assert Codec(type(kept)).encode(kept).data.count(b"[") == 300
+    with pytest.raises(InvalidArgument, match="field held"):
+        Codec(type(lost)).encode(lost)
 
 
 def test_an_unreadable_event_is_refused_without_being_quoted():

@@ -77,6 +77,16 @@ def test_a_validator_that_changes_a_stored_value_draws_one_warning(annotation, s
     assert "918273" not in message
 
 
+def test_a_change_is_noticed_among_events_that_lack_an_added_field(caplog):
+    cls = pydantic.create_model("Holder", held=(CAPPED, ...), added=(str, ""))
+
+    read(cls, '{"held":1}', '{"held":2}', '{"held":3,"added":"a"}')
+    assert not caplog.messages
+
+    read(cls, '{"held":1}', '{"held":50}')
+    assert len(caplog.messages) == 1
+
+
 def test_a_change_is_noticed_at_any_event_and_depth(caplog):
     class Line(msgspec.Struct, rename="upper", omit_defaults=True):
         cents: int = 0

@@ -91,7 +91,15 @@ class Comparison:
         return _is_same_scalar(value, copy)
 
     def _are_same(self, values: Collection[Any], copies: Collection[Any], rivals: Rivals) -> bool:
-        return all(self.is_same(value, copy, rivals) for value, copy in zip(values, copies, strict=True))
+        classes = {*map(type, values), *map(type, copies)}
+        fields = stored_fields(cls := classes.pop()) if len(classes) == 1 else None
+        if not fields or (is_model(cls) and any(each.model_extra for each in values)):
+            return all(self.is_same(value, copy, rivals) for value, copy in zip(values, copies, strict=True))
+        # Records of one class are compared field by field, because `==` on lists is much faster than a call for each.
+        return all(
+            self._is_same_plain(_column(values, field.name), _column(copies, field.name), field.rivals)
+            for field in fields
+        )
 
     def _is_same_mapping(self, value: Mapping[Any, Any], copy: Mapping[Any, Any], rivals: Rivals) -> bool:
         if ATOMS.issuperset(map(type, value)) and value.keys() == copy.keys():
@@ -130,17 +138,36 @@ class Comparison:
         return all(key in values and self.is_same(value, values[key]) for key, value in given.items())
 
 
+class _RoundTrip(Comparison):
+    """The comparison of a new event with its copy, in which a model in `Any` has become JSON."""
+
+    __slots__ = ()
+
+    def _is_kept(self, record: Any, parsed: Any) -> bool:
+        if not is_model(cls := type(record)):
+            return super()._is_kept(record, parsed)
+        known = len(self.absent)
+        is_kept = super()._is_kept(record, parsed)
+        # The JSON lacks the fields of a subclass that stood in for its declared base.
+        lacks_field = any(field.name in getattr(each, "model_fields_set", ()) for each, field in self.absent[known:])
+        del self.absent[known:]
+        if is_kept and not lacks_field:
+            return True
+        # A model with serializers of its own decides what its JSON is.
+        decorators = cls.__pydantic_decorators__
+        annotated = (type(each).__name__ for info in cls.model_fields.values() for each in info.metadata)
+        has_annotated = not {"PlainSerializer", "WrapSerializer"}.isdisjoint(annotated)
+        return bool(decorators.model_serializers or decorators.field_serializers or has_annotated)
+
+
 def lost_field(record: Any, copy: Any) -> str | None:
     """Return the first field of a record that its copy has with another value or class."""
-    comparison = Comparison()
-    if changed := comparison.changed_fields(record, copy):
-        return changed[0]
-    # A model in `Any` comes back as a dict, which lacks the fields of a subclass that stood in for its declared base.
-    for inner, field in comparison.absent:
-        is_set = is_model(type(inner)) and field.name in inner.model_fields_set
-        if is_set and not inner.__pydantic_decorators__.model_serializers:
-            return f"{type(inner).__name__}.{field.name}"
-    return None
+    try:
+        changed = _RoundTrip().changed_fields(record, copy)
+    except RecursionError:  # `==` reaches four times as deep.
+        names = [field.name for field in stored_fields(type(record)) or ()]
+        changed = [name for name in names if getattr(record, name, None) != getattr(copy, name, None)]
+    return changed[0] if changed else None
 
 
 def _is_same_class(record: Any, copy: Any) -> bool:
@@ -151,6 +178,10 @@ def _is_same_class(record: Any, copy: Any) -> bool:
         getattr(each, "__pydantic_generic_metadata__", {}).get("origin") or type(each) for each in (record, copy)
     )
     return one is other
+
+
+def _column(records: Collection[Any], name: str) -> list[Any]:
+    return [getattr(record, name, None) for record in records]
 
 
 def _plain(value: Any) -> Any:

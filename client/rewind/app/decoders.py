@@ -16,7 +16,7 @@ import msgspec
 
 from rewind.app.comparison import Comparison
 from rewind.app.fields import Field, is_model, stored_fields
-from rewind.app.serialization import serialize
+from rewind.app.serialization import quiet_serializer
 from rewind.app.user_code import inspect_class, reads_clock
 from rewind.errors import InvalidArgument
 
@@ -50,6 +50,8 @@ class ClassDecoder:
             self._decode = cls.model_validate_json if is_model(cls) else msgspec.json.Decoder(cls).decode
         except (TypeError, NameError) as error:
             raise InvalidArgument(f"{cls.__name__} cannot be read from JSON: {error}") from None
+        self._serialize = quiet_serializer(cls)
+        self._added = b"}"  # the JSON of the fields that were added at the class's end, once they have been checked
         self._reads_clock = False
         self._date_counts: set[int] = set()
         self._constant: set[tuple[type, str]] = set()  # the fields whose defaults were found not to vary
@@ -64,22 +66,23 @@ class ClassDecoder:
 
     def _decode_checked(self, data: bytes) -> Any:
         value = self._decode(data)
-        if self._cls in _warned:
-            self.decode = self._decode
-            return value
         try:
-            problem = self._problem(value, data)
+            again = self._serialize(value)
+            if self._reads_clock and self._expires(data):
+                _warn(self._cls, _EXPIRES)
+            elif again in (data, data[:-1] + self._added):
+                return value
+            elif problem := self._problem(value, data, again):
+                _warn(self._cls, problem)
+            elif again.startswith(data[:-1] + b","):
+                self._added = again[len(data) - 1 :]
         except Exception:  # noqa: BLE001 - An event that was read is never refused, whatever its serializers raise.
             return value
-        if problem:
-            _warn(self._cls, problem)
+        if self._cls in _warned:
+            self.decode = self._decode
         return value
 
-    def _problem(self, value: Any, data: bytes) -> str | None:
-        if self._reads_clock and self._expires(data):
-            return _EXPIRES
-        if (again := serialize(value, warnings=False)) == data:
-            return None
+    def _problem(self, value: Any, data: bytes, again: bytes) -> str | None:
         comparison, stored = Comparison(), _parse(data)
         for name in comparison.changed_fields(value, stored):
             if not self._is_restored(value, name, stored, again):
@@ -91,7 +94,7 @@ class ClassDecoder:
     def _is_restored(self, value: Any, name: str, stored: Any, again: bytes) -> bool:
         """Return whether a field's serializer undoes its validator. One that encrypts may give other text each time."""
         key = next((field.key for field in stored_fields(self._cls) or () if field.name == name), name)
-        new, newer = (_part(_parse(each), key) for each in (again, serialize(value, warnings=False)))
+        new, newer = (_part(_parse(each), key) for each in (again, self._serialize(value)))
         return new != newer or _is_within(_part(stored, key), new)
 
     def _varying_field(self, value: Any, data: bytes, absent: list[tuple[Any, Field]]) -> str | None:

@@ -50,15 +50,19 @@ def _stored_fields(cls: Any) -> tuple[Field, ...] | None:
         hints = {name: info.annotation for name, info in cls.model_fields.items()}
     elif is_dataclass(cls):
         with suppress(Exception):  # A class in `Any` is stored even if its annotations cannot be evaluated.
-            hints = get_type_hints(cls)
+            hints = get_type_hints(cls, include_extras=True)
     if infos := getattr(cls, "model_fields" if is_model(cls) else "__pydantic_fields__", None):
         found = [
             (name, info.serialization_alias or name, info.default_factory)
             for name, info in infos.items()
-            if not info.exclude and not getattr(info, "exclude_if", None)
+            if not _is_excluded(info)
         ]
     elif is_dataclass(cls):
-        found = [(f.name, f.name, None if f.default_factory is MISSING else f.default_factory) for f in fields(cls)]
+        found = [
+            (f.name, f.name, None if f.default_factory is MISSING else f.default_factory)
+            for f in fields(cls)
+            if not _is_excluded(f.default, *getattr(hints.get(f.name), "__metadata__", ()))
+        ]
     elif issubclass(cls, msgspec.Struct):
         defaults = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
         keys = zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
@@ -71,6 +75,11 @@ def _stored_fields(cls: Any) -> tuple[Field, ...] | None:
 
 
 stored_fields: Callable[[type], tuple[Field, ...] | None] = lru_cache(CLASSES_MAX)(_stored_fields)
+
+
+def _is_excluded(*infos: object) -> bool:
+    """Return whether one of these is a pydantic `Field` that keeps its field out of the JSON."""
+    return any(getattr(info, "exclude", None) is True or callable(getattr(info, "exclude_if", None)) for info in infos)
 
 
 def union_members(union: Any) -> list[Any]:

@@ -1,6 +1,6 @@
 """Objects as JSON. The bytes must never change: SQL, other languages and retries across an upgrade rely on them."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from datetime import date
 from typing import Any
@@ -12,15 +12,23 @@ from rewind.app.fields import is_model, stored_fields
 from rewind.app.user_code import reads_clock
 
 
-def serialize(value: Any, *, omit_unset: bool = False, warnings: bool = True) -> bytes:
-    """Return an object as JSON. `warnings`: let pydantic warn of values that do not have their declared type."""
+def serialize(value: Any, *, omit_unset: bool) -> bytes:
+    """Return an object as JSON."""
     if not hasattr(value, "model_dump_json"):
         return _encode(value)
-    options = {} if warnings else {"warnings": False}
+    text: str
     if omit_unset:
-        value, options = _with_changed_fields_set(value), {**options, "exclude_unset": True}
-    text: str = value.model_dump_json(by_alias=True, round_trip=True, **options)
+        text = _with_changed_fields_set(value).model_dump_json(by_alias=True, round_trip=True, exclude_unset=True)
+    else:
+        text = value.model_dump_json(by_alias=True, round_trip=True)
     return text.encode()
+
+
+def quiet_serializer(cls: Any) -> Callable[[Any], bytes]:
+    """Return a fast function for a class's JSON, with which pydantic does not warn of values of undeclared types."""
+    if not is_model(cls):
+        return _encode
+    return lambda value: cls.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True, warnings=False)
 
 
 # Tools that freeze the time return subclasses of `date` and `datetime`, which msgspec passes to this hook.

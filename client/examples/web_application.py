@@ -56,7 +56,7 @@ def evolve(order: Order, event: OrderEvent) -> Order:
     match event:
         case PaymentReceived(cents=cents):
             return Order(paid_cents=order.paid_cents + cents, receipts=order.receipts)
-        case ReceiptIssued() | Erased("ReceiptIssued"):
+        case ReceiptIssued() | Erased(current_type="ReceiptIssued"):
             return Order(paid_cents=order.paid_cents, receipts=order.receipts + 1)
         case _:
             return order

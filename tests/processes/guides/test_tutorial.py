@@ -40,3 +40,6 @@ def test_each_command_prints_what_the_tutorial_shows(make_cluster, tmp_path):
         if SHOWN_PID in command:
             assert victim.exit_code() is not None
             cluster.start_node(victim)  # as `rewind-node dev` does
+
+    stored = subprocess.check_output(["rewind", "export"], env=environment, text=True, timeout=WAIT_MAX_S)  # noqa: S607
+    assert ('"Ada"' in stored, '"Bob"' in stored) == (True, False)

@@ -1,46 +1,23 @@
-"""Rival projections on a real PostgreSQL server, with each driver."""
+"""Projections on a real PostgreSQL server, with each driver."""
 
-import os
-import shutil
-import subprocess
+import threading
+from contextlib import suppress
+from datetime import timedelta
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import psycopg
 import pytest
 import sqlalchemy
-from app_domain import CODEC, WAIT_S, append
+from app_domain import CODEC, WAIT_S, append, until
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import rewind
-from rewind.app import AsyncProjection, Projection, ProjectionFailed
+from rewind.app import AsyncProjection, Projection, ProjectionFailed, runner
 
 pytestmark = pytest.mark.slow
 
 EVENTS = 120
-
-
-@pytest.fixture(scope="module")
-def server():
-    """Start a server that listens only on a socket in its own directory, and return its URL."""
-    program = shutil.which("pg_ctl") or max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"), default=None)
-    assert program, "these tests need PostgreSQL: apt-get install postgresql"
-    user = "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
-    with TemporaryDirectory(prefix="rewind-postgresql-") as directory:  # Only its owner can enter `tmp_path`.
-        if user:
-            shutil.chown(directory, user)
-
-        def control(*words):
-            subprocess.run([program, "-D", "data", *words], user=user, cwd=directory, check=True)
-
-        control("init", "-o", "--no-sync --auth=trust --username=test --encoding=UTF8 --no-locale")
-        control("start", "-l", "log", "-o", f"-F -h '' -k {directory}")
-        try:
-            yield f"postgresql://test@/postgres?host={directory}"
-        finally:
-            control("stop", "-m", "immediate")
 
 
 @pytest.fixture
@@ -161,3 +138,88 @@ def test_an_error_of_the_orm_is_reported_at_its_event(store, server, admin):
         ).catch_up()
 
     assert numbers(admin) == [1]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("driver", ASYNCIO)
+async def test_a_deferred_constraint_is_blamed_on_its_event(store, url, server, admin, driver):
+    admin.execute("ALTER TABLE log ADD UNIQUE (n) DEFERRABLE INITIALLY DEFERRED")
+    append(store, "s", 1, 2, 3, 2, 4)
+
+    async with rewind.connect_async(url) as awaited:
+        view = AsyncProjection(awaited, "log", CODEC, ASYNCIO[driver](server), insert)
+        with pytest.raises(ProjectionFailed, match="event 4 of"):
+            await view.catch_up()
+        assert await view.lag(timeout=WAIT_S) > timedelta(0)
+
+    assert numbers(admin) == [1, 2, 3]
+
+
+def test_an_error_that_a_handler_swallows_is_blamed_on_its_event(store, server, admin):
+    def apply(*arguments):
+        with suppress(psycopg.IntegrityError):
+            insert(*arguments)
+
+    append(store, "s", 1, -2, 3)
+
+    with pytest.raises(ProjectionFailed, match="event 2 of"):
+        Projection(store, "log", CODEC, BLOCKING["psycopg"](server), apply).catch_up()
+    assert numbers(admin) == [1]
+
+
+@pytest.mark.usefixtures("admin")
+@pytest.mark.parametrize("driver", ["psycopg", "session"])
+@pytest.mark.parametrize(
+    "statement", ["DO 'BEGIN RAISE deadlock_detected; END'", "SELECT pg_terminate_backend(pg_backend_pid())"]
+)
+def test_a_deadlock_or_a_lost_connection_is_blamed_on_no_event(store, server, driver, statement):
+    append(store, "s", 1)
+    sql = statement if driver == "psycopg" else sqlalchemy.text(statement)
+
+    with pytest.raises((psycopg.OperationalError, sqlalchemy.exc.OperationalError)):
+        Projection(store, "log", CODEC, BLOCKING[driver](server), lambda tx, *_: tx.execute(sql)).catch_up()
+
+
+def test_a_stalled_rival_is_reported_and_handlers_keep_their_lock_timeout(store, server, admin, monkeypatch):
+    monkeypatch.setattr(runner, "STALL_S", 1)
+    limits, resumed, token = [], threading.Event(), append(store, "s", 1).token
+
+    def stall(tx, *rest):
+        limits.extend(tx.execute("SHOW lock_timeout").fetchone())
+        resumed.wait(WAIT_S)
+        insert(tx, *rest)
+
+    def make(limit, apply):
+        begin = partial(psycopg.connect, server, options=f"-c lock_timeout={limit}")
+        return Projection(store, "log", CODEC, begin, apply)
+
+    with make("1h", stall) as stalled:
+        until(lambda: limits)
+        with make("0", insert) as waiting:
+            until(lambda: waiting.error)
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            make("1s", insert).catch_up()
+        resumed.set()
+        stalled.wait_for(token, timeout=WAIT_S)
+
+    assert ("for a lock" in str(waiting.error), limits, numbers(admin)) == (True, ["1h"], [1])
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_a_copy_that_finds_the_checkpoint_of_another_schema_draws_a_warning(store, server, admin, caplog, has_copy):
+    append(store, "s", 1)
+    Projection(store, "log", CODEC, partial(psycopg.connect, server), insert).catch_up()
+    admin.execute("DROP SCHEMA IF EXISTS green CASCADE; CREATE SCHEMA green")
+    admin.execute("CREATE TABLE green.log (n int)" if has_copy else "CREATE TABLE green.other (n int)")
+    view = Projection(
+        store, "log", CODEC, partial(psycopg.connect, server, options="-c search_path=green,public"), insert
+    )
+
+    view.catch_up()
+
+    assert (len(caplog.messages), numbers(admin)) == (has_copy, [1])
+    if has_copy:
+        admin.execute(caplog.text.split("`")[1])
+        view.catch_up()
+        assert admin.execute("SELECT n FROM green.log").fetchall() == [(1,)]
+    admin.execute("DROP SCHEMA green CASCADE")

@@ -265,6 +265,9 @@ class SqlCheckpoint(Checkpoint):
             manager = await manager
         if drivers.is_from("django", manager):
             raise InvalidArgument("Django's `atomic` does not say which connection it uses: give django_atomic()")
+        if drivers.is_from("psycopg", manager) and hasattr(manager, "close") and not getattr(manager, "_pool", None):
+            # Its `with` leaves a connection open if the commit fails.
+            transaction.push_async_callback(lambda: resolve(manager.close()))
         if hasattr(manager, "__aenter__"):
             return await transaction.enter_async_context(manager)
         if hasattr(manager, "__enter__"):

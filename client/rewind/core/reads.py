@@ -18,7 +18,7 @@ points sort like their UTF-8 bytes.
 
 import heapq
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from rewind.core.copies.rereader import Rereader
 from rewind.core.expiry import check_overtaken, stream_forgotten
@@ -32,7 +32,7 @@ from rewind.core.request_types import (
     read_range,
 )
 from rewind.core.requests import Request
-from rewind.core.rows import Cursor, Filter
+from rewind.core.rows import Filter, ReadCursor
 from rewind.core.seek import Seek, SeekResult, positions_and_watermarks
 from rewind.errors import EventsDeleted, InvalidArgument, ProtocolError
 from rewind.events import Event
@@ -227,7 +227,9 @@ class ContextRead:
         self._skip_expired = skip_expired
         self._seek = seek
         self._starts: dict[int, SeekResult] = {}
-        self._cursor = Cursor(origin, positions)
+        self._cursor = ReadCursor(origin, positions)
+        self._partition = 0  # that of the current chunk
+        self._events = self._cursor.events
         positions = {partition: positions[partition] for partition in consistencies}
         self._lowest = dict(positions)  # the read returns only events after these positions
         # The next chunk of each partition starts at this position. None means the newest, in a reverse read.
@@ -261,6 +263,7 @@ class ContextRead:
     def raise_limit(self, count: int) -> None:
         """Let a read that is `full` return `count` more events."""
         self._remaining = count - self._cursor.raise_limit(count)
+        self._follow_cursor()
 
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
@@ -321,8 +324,16 @@ class ContextRead:
         if not ended:
             self._schedule.append(partition)
         self._cursor.enter(chunk.rows, None if self._reverse else chunk.through, self._remaining)
+        self._partition = partition
+        self._follow_cursor()
         if self._remaining is not None:
             self._remaining -= min(self._remaining, chunk.rows.count)
+
+    def _follow_cursor(self) -> None:
+        self._events = self._cursor.events
+        if self._reverse:  # A chunk holds whole appends, so it can exceed the range. Such events are skipped.
+            lowest = self._lowest[self._partition]
+            self._events = filter(lambda event: event.position > lowest, self._events)
 
     def _check_overtaken(self, positions: dict[int, int], watermarks: dict[int, int]) -> None:
         check_overtaken(self._origin, self._cursor.positions | positions, watermarks, skip_expired=self._skip_expired)
@@ -373,18 +384,13 @@ class ContextRead:
     def _describe(self, partition: int) -> str:
         return f"reading partition {partition}"
 
-    def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return until the next chunk is needed."""
-        events = self._cursor.rest()
-        return (each for each in events if each.position > self._lowest[each.partition]) if self._reverse else events
+    def at_hand(self) -> tuple[Iterator[Event], Collection[int]]:
+        """Return an iterator over some of the events that `pop` would return next, and their partitions."""
+        return self._events, (self._partition,)
 
     def pop(self) -> Event | None:
         """Return the next event, or None if the current chunk is exhausted."""
-        while not self._cursor.at_end:
-            event = self._cursor.pop()
-            if not self._reverse or event.position > self._lowest[event.partition]:
-                return event  # A chunk holds whole appends, so it can exceed the range. Such events are skipped.
-        return None
+        return next(self._events, None)
 
 
 CHUNK_NAMES_MAX = 1000  # per request, and so per partition

@@ -11,10 +11,12 @@ A checkpoint includes the last delivered event. If that is the last of its range
 including the filtered events.
 """
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, islice, repeat
+from itertools import chain, compress, filterfalse, islice, repeat
+from operator import length_hint
 
 import msgpack
 from msgspec.structs import astuple
@@ -245,14 +247,6 @@ class Cursor:
         if through is not None and not rows.count:
             self._positions[rows.partition] = through
 
-    def raise_limit(self, count: int) -> int:
-        """Go on with up to `count` of the events that `count_max` has excluded, and return how many there are."""
-        assert self.at_end
-        self._left = min(count, self._excluded)
-        self._excluded -= self._left
-        self._events = islice(self._unlimited, self._left)
-        return self._left
-
     def extend(self, through: int) -> None:
         """Extend the current range to `through`, over positions that have no matching events."""
         self._update_positions()
@@ -264,10 +258,43 @@ class Cursor:
         self._left -= 1
         return event
 
-    def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return."""
-        while self._left:  # another caller may have entered the next range while this generator was suspended
-            for event in self._events:
-                self._last_popped = event
-                self._left -= 1
-                yield event
+
+class ReadCursor(Cursor):
+    """The cursor of a read, whose consumer iterates over `events` instead of calling `pop`.
+
+    That iterator consists of built-ins, which count the events and keep the last one, so an event costs no Python call.
+    """
+
+    def __init__(self, origin: Origin, positions: dict[int, int]) -> None:
+        super().__init__(origin, positions)
+        self._last_taken: deque[Event] = deque(maxlen=1)
+        self._offer_events()
+
+    def _offer_events(self) -> None:
+        self._untaken = repeat(True, self._left)
+        self.events: Iterator[Event] = filterfalse(self._last_taken.append, compress(self._events, self._untaken))
+
+    def _update_positions(self) -> None:
+        if self._last_taken:
+            self._left, self._last_popped = length_hint(self._untaken), self._last_taken.pop()
+        super()._update_positions()
+
+    @property
+    def at_end(self) -> bool:
+        """Whether the current range has no more events."""
+        return not length_hint(self._untaken)
+
+    def enter(self, rows: Rows | EventList, through: int | None, count_max: int | None = None) -> None:
+        """Start on the first `count_max` events of a range."""
+        super().enter(rows, through, count_max)
+        self._offer_events()
+
+    def raise_limit(self, count: int) -> int:
+        """Go on with up to `count` of the events that `count_max` has excluded, and return how many there are."""
+        assert self.at_end
+        self._update_positions()
+        self._left = min(count, self._excluded)
+        self._excluded -= self._left
+        self._events = islice(self._unlimited, self._left)
+        self._offer_events()
+        return self._left

@@ -71,7 +71,7 @@ def test_a_decoded_range_counts_as_merged_only_when_the_consumer_is_near_its_end
         merging.add(EventList(partition, events, count), count, partial(merged.append, partition))
     merging.set_watermark(1000)
 
-    counts = [len(merged) for _ in merging.rest()]
+    counts = [len(merged) for _ in iter(merging.pop, None)]
 
     assert 999 - merge.SLICE_EVENTS <= counts.index(1) < 999
     assert 1500 - merge.SLICE_EVENTS <= counts.index(2) < 1500

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from rewind.core import reads
-from rewind.core.reads import ContextRead
 from rewind.core.request_types import ContextRange
 from rewind.core.rows import Rows
 from rewind.errors import InvalidArgument, ProtocolError
@@ -62,7 +61,9 @@ def read_on(lab: Any, read: Any, take: Callable[[Any], Iterable[Event]]) -> list
 def finish(request: pytest.FixtureRequest) -> Finish:
     """Read to the end as the readers do, and check that no more is asked for than may be on its way."""
     in_a_loop = request.param == "in a loop"
-    return lambda lab, read: read_on(lab, read, ContextRead.rest if in_a_loop else lambda it: iter(it.pop, None))
+    return lambda lab, read: read_on(
+        lab, read, (lambda it: it.at_hand()[0]) if in_a_loop else lambda it: iter(it.pop, None)
+    )
 
 
 def places(events: list[Event]) -> set[tuple[int, int]]:
@@ -175,7 +176,7 @@ def test_nothing_is_asked_for_beyond_the_limit(ordered: Any, reverse: bool) -> N
     read.accept(partition, ordered.ask(request).result)
 
     assert read.next_request() is None
-    assert len(list(read.rest())) == 3
+    assert len(list(iter(read.pop, None))) == 3
 
 
 def test_in_reverse_the_checkpoint_is_that_of_the_newest_event(ordered: Any, finish: Finish) -> None:

@@ -60,7 +60,7 @@ class Reader:
                 raise
             self.received += result.rows.count if wanted[0] else 0
             self.read.accept(wanted[0], result)
-            yield from self.read.rest()
+            yield from iter(self.read.pop, None)
 
 
 def execute(world, call):

@@ -1,6 +1,6 @@
 """Reads of a stream or a context that hand out no event whose lease has ended; see `rewind.core.copies`."""
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterator
 
 from rewind.core.copies.rereader import CopyLease, Leases, Missing, checkpoint_before
@@ -58,7 +58,7 @@ class LeasedRead:
         self._clock_ns = clock_ns
         self._rereader = read.rereader()
         self._leases = Leases()  # Its positions are negated in a reverse read.
-        self._until_ns: defaultdict[int, int] = defaultdict(int)  # No lease of a partition ends before this time.
+        self._until_ns: dict[int, int] = {}  # No lease of a partition ends before this time.
         self._outdated: Event | None = None  # This is the next event, if it must be read again.
         self._skipped = 0  # So many events were gone when they were read again, and still count towards `limit`.
 
@@ -93,7 +93,8 @@ class LeasedRead:
         self._read.accept(partition, chunk)
         if isinstance(chunk, ContextRange) and chunk.rows.count:
             through = -chunk.through - 1 if self._rereader.reverse else chunk.through
-            self._leases.add(partition, through, CopyLease(request.sent_us + COPY_AGE_MAX_US))
+            self._leases.add(partition, through, lease := CopyLease(request.sent_us + COPY_AGE_MAX_US))
+            self._until_ns.setdefault(partition, lease.until_us * 1000)
 
     def reread_request(self) -> Request | None:
         """Return the request that reads the next event again, if that is needed."""
@@ -107,22 +108,31 @@ class LeasedRead:
         """Return the next event, or None if a request is needed."""
         while (event := self._outdated or self._read.pop()) is not None:
             if self._clock_ns() < self._until_ns[event.partition]:
+                self._outdated = None  # `rest` may have set it because another partition's lease has ended.
                 return event
             if (current := self._current(event)) is not None or self._outdated is not None:
                 return current
         return None
 
     def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return until a request is needed."""
-        clock_ns, until_ns = self._clock_ns, self._until_ns
+        """Yield the events that `pop` would return until a request is needed.
+
+        Leases are looked up once for many events. Only the clock is read for each, because the consumer may have paused
+        after any of them, or its whole process may have, so that no timer could have fired.
+        """
+        clock_ns = self._clock_ns
         while (first := self.pop()) is not None:
+            events, partitions = self._read.at_hand()
+            until_ns = min(map(self._until_ns.__getitem__, partitions))
             yield first
-            for event in self._read.rest() if self._outdated is None else ():
-                if clock_ns() >= until_ns[event.partition]:
+            if self._outdated is not None:  # Another caller has used `pop` while this generator was suspended.
+                continue
+            for event in events:
+                if clock_ns() >= until_ns:
                     self._outdated = event
                     break
                 yield event
-                if self._outdated is not None:  # Another caller has used `pop` while this generator was suspended.
+                if self._outdated is not None:
                     break
 
     def _current(self, event: Event) -> Event | None:

@@ -71,6 +71,7 @@ class Merge:
         self._slice: list[Event] = []
         self._iterator = iter(self._slice)  # Its length tells how many were delivered, at no cost per event.
         self._output: Iterator[Event] = self._iterator  # This is `_iterator`, as far as it is released.
+        self._partitions: set[int] = set()  # The slice has events of these.
         self._deliverable = 0  # `limit` and `hold_last` allow so many of the slice's events.
         self._ending: list[tuple[int, Callable[[], None]]] = []  # The slice's ranges: last sort key, and `on_merged`.
         self._undelivered: dict[int, list[int]] | None = None
@@ -158,12 +159,9 @@ class Merge:
         while self._ending and (stop == self._deliverable or self._ending[-1][0] < self._key(self._slice[stop])):
             self._ending.pop()[1]()
 
-    def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return. Only one in `SLICE_EVENTS` costs a call of `pop`."""
-        while (event := self.pop()) is not None:
-            output = self._output
-            yield event
-            yield from output
+    def at_hand(self) -> tuple[Iterator[Event], set[int]]:
+        """Return an iterator over the released events, which cost no call of `pop`, and the slice's partitions."""
+        return self._output, self._partitions
 
     def _has_head_up_to(self, key: int | None) -> bool:
         """Return whether a waiting run begins at or before a sort key."""
@@ -184,6 +182,7 @@ class Merge:
             last = self._key(piece[-1]) if last is None else max(last, self._key(piece[-1]))
         if overlaps:  # The sort by timestamp is stable, so this orders equal timestamps by partition.
             pieces.sort(key=lambda piece: piece[0].partition, reverse=self._sign < 0)
+        self._partitions = {piece[0].partition for piece in (events, *pieces) if piece}
         for piece in pieces:
             events += piece
         if overlaps:

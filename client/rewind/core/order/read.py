@@ -12,7 +12,7 @@ the buffer, and report where it begins. It is fetched only when the merge has re
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from rewind.core.copies.rereader import Rereader
@@ -253,9 +253,9 @@ class OrderedRead:
             share = min(PREFETCHED_ROW_BYTES_MAX, max(ROW_BYTES_MIN, BUFFER_BYTES_MAX // len(unfinished)))
             self._row_bytes_max = share if len(unfinished) > 1 else 0
 
-    def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return until the next chunk is needed."""
-        return self._merge.rest()
+    def at_hand(self) -> tuple[Iterator[Event], Collection[int]]:
+        """Return an iterator over some of the events that `pop` would return next, and their partitions."""
+        return self._merge.at_hand()
 
     def rereader(self) -> Rereader:
         """Return a reader for the events of this read that have been buffered for too long."""

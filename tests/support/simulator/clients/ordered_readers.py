@@ -98,7 +98,7 @@ class OrderedReader:
                 self._application.recorder.fail_scan(self._tag, None if expected else error)
                 self._record(is_whole=False)
                 return
-            self._events += map(_key, self._read.rest())
+            self._events += map(_key, iter(self._read.pop, None))
             self.request_chunks()
             if self._read.full or not self._requests:
                 self._application.recorder.end_scan(self._tag)

@@ -614,7 +614,8 @@ class Store:
         `after=None` starts with the first event that is left.
 
         In a context with retention, resume with the subscription's `checkpoint` as `after`, because a stream that has
-        expired uses its versions again. Once events have expired there, a future version raises `EventsDeleted`.
+        expired uses its versions again; a version logs a warning. Once events have expired there, a future version
+        raises `EventsDeleted`. A checkpoint from before a future version was reached may repeat earlier versions.
 
         Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
 

@@ -4,6 +4,7 @@ A *call* is an append, a request, a read or a subscription's start, ready to be 
 blocks. The cluster map is read without a lock, because it is only ever replaced as a whole.
 """
 
+import logging
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -15,7 +16,7 @@ from rewind import arguments
 from rewind.calls.old_tokens import OldTokens
 from rewind.core import request_types
 from rewind.core.append import Append, Given, Part, first_few
-from rewind.core.feed import NOW, Now, StartPosition, StreamStartPosition
+from rewind.core.feed import NOW, Now, StartPosition
 from rewind.core.groups.requests import MemberSpec, PendingMember
 from rewind.core.order.deletions import deletions_request
 from rewind.core.order.read import OrderedRead
@@ -26,6 +27,7 @@ from rewind.core.requests import Request
 from rewind.core.routing import Routing
 from rewind.core.rows import Filter
 from rewind.core.seek import Seek, seek_checkpoint, seek_oldest, seek_position, seek_time
+from rewind.core.stream_start import StreamStartPosition
 from rewind.engine.deduplication import RetryDeduplicator, this_caller
 from rewind.errors import (
     Closed,
@@ -58,11 +60,14 @@ from rewind_cluster.wire import ENCODER
 METADATA_ITEM_BYTES = 6  # msgpack's overhead for a short key and a short value
 MARK_BYTES = 12  # the size of a packed mark, without its name
 CLOCK_SKEW_MAX = timedelta(minutes=1)  # clock skew cannot explain a time that is further ahead
+WARNED_STREAMS_MAX = 100  # A store warns once of each stream that is followed from a version, and of only so many.
 CLOSED = "the store is closed; call with_context again"
 
 EventsArgument = NewEvent | Iterable[NewEvent]
 PartArgument = tuple[str, EventsArgument, int]
 After = str | int | datetime | None  # a checkpoint, a position, a time, or the start
+
+logger = logging.getLogger("rewind.client")
 
 
 class Calls:
@@ -78,6 +83,7 @@ class Calls:
         self._context: Context | None = None
         self._single_partition: int | None = None  # set for an ordered context, which has only one partition
         self._ids = RandomIds()
+        self._warned_streams: set[str] = set()
         self.deduplicator = RetryDeduplicator()
         self.is_closed = False  # only this store is closed; its engine may serve others
 
@@ -441,6 +447,9 @@ class Calls:
         version = None if after is NOW else arguments.check_after(0 if after is None else after)
         prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
         timeout_us = self.timeout(timeout)
+        may_expire = self.origin.context in self._routing.expiring
+        if may_expire and version:
+            self._warn_of_reused_versions(name, version)
         return StreamStartPosition(
             self.origin,
             self.partition_of(name),
@@ -451,7 +460,17 @@ class Calls:
             starts_at_oldest=after is None,
             checkpoint=checkpoint,
             skip_expired=arguments.check_flag("skip_expired", skip_expired),
+            may_expire=may_expire,
         )
+
+    def _warn_of_reused_versions(self, stream: str, version: int) -> None:
+        if stream not in self._warned_streams and len(self._warned_streams) < WARNED_STREAMS_MAX:
+            self._warned_streams.add(stream)
+            logger.warning(
+                "subscribing to stream %r after version %d, in a context with retention: if the stream has expired "
+                "and begun again, its new events up to that version are skipped; resume from a checkpoint instead",
+                stream, version,
+            )  # fmt: skip
 
     def group(
         self,

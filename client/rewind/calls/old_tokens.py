@@ -15,7 +15,7 @@ from rewind.calls.steps import Steps
 from rewind.core.feed import StartPosition
 from rewind.core.request_types import ReadConsistency
 from rewind.core.seek import SeekResult, seek_checkpoint_limit
-from rewind.errors import InvalidArgument, StaleCheckpoint
+from rewind.errors import InvalidArgument, RewindError, StaleCheckpoint
 from rewind.queries import Condition
 from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.lineage import children, parent_of
@@ -135,5 +135,10 @@ class OldTokens:
 def find_start(start_position: StartPosition, old: OldTokens) -> Steps[None]:
     """Verify the checkpoint of a subscription or group if it is old, and then resolve its start position."""
     yield from old.verify()
-    for partition, result in (yield dict(start_position.requests())).items():
+    try:
+        results = yield dict(start_position.requests())
+    except RewindError as error:
+        start_position.failed(error)
+        return
+    for partition, result in results.items():
         start_position.accept(partition, result)

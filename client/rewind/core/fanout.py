@@ -136,7 +136,7 @@ class Subscriber:
         self.subscription = subscription
         self.partition = partition
         self.shared = shared
-        self.through = subscription.positions[partition]
+        self.through = 0 if subscription.starts_at_version else subscription.positions[partition]
         self.version = subscription.version
         self.reads_by_position = not subscription.stream or subscription.starts_at_checkpoint
         self.has_reached_version = self.reads_by_position or self.through > 0

@@ -27,7 +27,7 @@ from typing import Final, Protocol
 from rewind.core.connection import Connection
 from rewind.core.copies.rereader import CopyLease
 from rewind.core.expiry import check_overtaken
-from rewind.core.request_types import ReadConsistency, get_position, get_version
+from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import Request
 from rewind.core.retrying import Backoff
 from rewind.core.rows import EventList, Filter, Rows, accept_rows
@@ -36,7 +36,7 @@ from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.protocol.client_messages import CLIENT_CODEC, VersionIs
+from rewind_cluster.protocol.client_messages import CLIENT_CODEC
 from rewind_cluster.protocol.ranges import WINDOW_BYTES_MAX, Consumed, EventsAre, Subscribe, Unsubscribe
 from rewind_cluster.wire import Frame
 
@@ -141,6 +141,7 @@ class SubscriptionState:
         self.version = 0  # the version of that stream after which the subscription starts
         self.starts_at_oldest = False  # whether that stream's first events may have expired
         self.starts_at_checkpoint = False  # whether only its position is known, and not that stream's version there
+        self.starts_at_version = False  # whether it selects by `version`, and `positions` is only its first checkpoint
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // self.partition_count))
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
@@ -394,6 +395,10 @@ class StartPosition:
                 f"{newest}; give one that this cluster returned"
             )
 
+    def failed(self, error: RewindError) -> None:
+        """Handle the failure of `requests`: raise it, unless the subscription can begin without their results."""
+        raise error
+
     def subscription(self) -> SubscriptionState:
         """Return the subscription. Raises `EventsDeleted` if its start has expired."""
         if not self._skip_expired:
@@ -407,71 +412,3 @@ class StartPosition:
     def positions(self) -> dict[int, int]:
         """Return the position after which to start in each partition."""
         return {partition: position or 0 for partition, position in self._positions.items()}
-
-
-class StreamStartPosition(StartPosition):
-    """The start position of a subscription to one stream: after `version`, or with None after its current version.
-
-    `starts_at_oldest`: it starts at the first event that is left, although earlier ones may have expired.
-    `checkpoint`: it starts after this position instead.
-    """
-
-    def __init__(
-        self,
-        origin: Origin,
-        partition: int,
-        stream: str,
-        version: int | None,
-        timeout_us: int,
-        *,
-        from_leaders: bool,
-        starts_at_oldest: bool = False,
-        checkpoint: int | None = None,
-        skip_expired: bool = False,
-    ) -> None:
-        super().__init__(
-            origin,
-            {partition: checkpoint or 0},
-            Filter(None, stream),
-            timeout_us,
-            from_leaders=from_leaders,
-            skip_expired=skip_expired,
-        )
-        self._starts_at_oldest = starts_at_oldest
-        self._starts_at_checkpoint = checkpoint is not None
-        self._partition = partition
-        self._stream = stream
-        self._version = version
-        self._position_of_version = 0
-
-    def requests(self) -> list[tuple[int, Request]]:
-        """Return the request for the stream's version or the one that validates the checkpoint, if that is needed."""
-        if self._version is not None:
-            return super().requests() if self._starts_at_checkpoint else []
-        consistency = ReadConsistency(fresh=True, at_least=0)
-        request = get_version(self._origin, self._partition, self._stream, consistency, self.timeout_us)
-        request.accept = self._accept_version
-        return [(self._partition, request)]
-
-    def _accept_version(self, message: VersionIs, _: Sequence[Frame]) -> int:
-        """Keep the position too, because the stream may expire and reuse this version before it is read."""
-        self._position_of_version = message.position
-        return message.version
-
-    def accept(self, partition: int, newest: int | SeekResult) -> None:
-        """Record the stream's version, or validate the checkpoint."""
-        assert partition == self._partition
-        if self._starts_at_checkpoint:
-            super().accept(partition, newest)
-            return
-        assert isinstance(newest, int)
-        self._version, self._positions[partition] = newest, self._position_of_version
-
-    def subscription(self) -> SubscriptionState:
-        """Return the subscription."""
-        assert self._version is not None
-        subscription = super().subscription()
-        subscription.stream, subscription.version = self._stream, self._version
-        subscription.starts_at_oldest = self._starts_at_oldest
-        subscription.starts_at_checkpoint = self._starts_at_checkpoint
-        return subscription

@@ -31,7 +31,7 @@ from rewind.gateway.queries import FILTER_PARAMETERS, Query, parse_version
 from rewind.tokens import parse_token
 
 PATH = "/v1/subscribe"
-PARAMETERS = ("after", "stream", *FILTER_PARAMETERS, "ordered", "skip_expired", "base64")
+PARAMETERS = ("after", "stream", *FILTER_PARAMETERS, "ordered", "skip_expired", "base64", "token_ids")
 HEADERS = (
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store, no-transform"),
@@ -67,7 +67,7 @@ class _StreamCursor:
     """A subscriber's place in one stream. Its checkpoint is a version.
 
     Retention can restart versions. So it resumes by `token`, the client's own checkpoint, as soon as that is known to
-    be past the version at which it started.
+    be past the version at which it started. That is at once, unless the version is in the future or was not found.
     """
 
     def __init__(self, store: AsyncStore, query: Query, last_id: str) -> None:
@@ -95,7 +95,8 @@ class _StreamCursor:
         return await self._subscribe(after)
 
     def advance(self, subscription: AsyncSubscription, page: Page | None) -> None:
-        if page is not None or self.token or (self._start_exists and subscription.caught_up):
+        is_placed = subscription.caught_up or any(parse_token("checkpoint", subscription.checkpoint)[1].values())
+        if page is not None or self.token or (self._start_exists and is_placed):
             self.token = subscription.checkpoint
         if page is not None:
             self.checkpoint = str(page.last_version)
@@ -127,9 +128,9 @@ class Subscribers:
                 if request.method == "HEAD":
                     await send({"type": "http.response.body"})
                     return
-                await _until_first_ends(
+                await until_first_ends(
                     sending := asyncio.create_task(subscriber.send_pages()),
-                    asyncio.create_task(_disconnected(request.receive)),
+                    asyncio.create_task(disconnected(request.receive)),
                     asyncio.create_task(self._stopping.wait()),
                 )
             finally:
@@ -162,6 +163,7 @@ class _Subscriber:
         self._new_page = partial(Page, store, base64=query.flag("base64"), is_line=True)
         kind = _ContextCursor if query.optional("stream") is None else _StreamCursor
         self._cursor = kind(store, query, request.headers.get("last-event-id", ""))
+        self._has_token_ids = query.flag("token_ids")
         self._account = Account(self, ())
         self._admitted = asyncio.Event()
         self._subscription: AsyncSubscription | None = None
@@ -216,8 +218,9 @@ class _Subscriber:
     async def _send_page(self, page: Page) -> None:
         checkpoint = self._cursor.checkpoint
         token = {"token": self._cursor.token} if self._cursor.token else {}
+        message_id = self._cursor.token if self._has_token_ids and token else checkpoint
         page.finish(
-            b"id: %b\ndata: " % checkpoint.encode(), b"\n\n", checkpoint=checkpoint, **token, caught_up=self._caught_up
+            b"id: %b\ndata: " % message_id.encode(), b"\n\n", checkpoint=checkpoint, **token, caught_up=self._caught_up
         )
         self._is_writing = True
         await self._shared.sender.send(page, self._connection, self._send, self._on_piece)
@@ -285,12 +288,14 @@ class _Subscriber:
         return page
 
 
-async def _disconnected(receive: Receive) -> None:
+async def disconnected(receive: Receive) -> None:
+    """Wait until the caller hangs up."""
     while (await receive())["type"] != "http.disconnect":
         pass
 
 
-async def _until_first_ends(*tasks: asyncio.Task[object]) -> None:
+async def until_first_ends(*tasks: asyncio.Task[object]) -> None:
+    """Wait until one of the tasks ends, and cancel the others."""
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:

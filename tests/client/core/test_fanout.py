@@ -183,7 +183,7 @@ def test_the_past_of_a_stream_is_read_by_its_index(lab: Any) -> None:
     assert [(each.partition, each.after, each.prefix) for each in heard(lab, Subscribe)] == [
         (live.partition, 54, "{x}a")
     ]
-    assert (len(heard(lab, ReadStream)), heard(lab, ReadAll)) == (1, [])
+    assert (sorted(each.reverse for each in heard(lab, ReadStream)), heard(lab, ReadAll)) == ([False, True], [])
     assert has_reached(watcher.buffer.checkpoint, live.token)
 
 

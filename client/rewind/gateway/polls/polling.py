@@ -24,7 +24,7 @@ from rewind.gateway.polls.membership import LEASE_MAX_S, Membership
 from rewind.gateway.polls.receipts import PAGE_EVENTS_MAX, Answers
 from rewind.gateway.queries import Query
 from rewind.gateway.stores import Caller, Stores
-from rewind.gateway.subscribing import Subscribers, _disconnected, _until_first_ends
+from rewind.gateway.subscribing import Subscribers, disconnected, until_first_ends
 from rewind_cluster.protocol.group_messages import ATTEMPTS_MAX
 
 PATH = "/v1/poll"
@@ -125,9 +125,9 @@ class Polls:
             return
         with self._waiting.share() as take:
             take(1)
-            await _until_first_ends(
+            await until_first_ends(
                 filling := asyncio.create_task(membership.wait(fill, max(poll.wait_s, WAIT_MIN_S))),
-                hanging_up := asyncio.create_task(_disconnected(request.receive)),
+                hanging_up := asyncio.create_task(disconnected(request.receive)),
                 asyncio.create_task(self._stopping.wait()),
             )
         if not filling.cancelled():

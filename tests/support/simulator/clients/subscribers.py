@@ -20,6 +20,7 @@ from histories.recording import scanned_event
 from rewind.calls.calls import Calls
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import NOW, Batch, Now, StartPosition, SubscriptionState
+from rewind.core.request_types import StreamChunk
 from rewind.core.requests import Call
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -167,13 +168,16 @@ class StreamSubscriber(Subscriber):
         options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
         return calls.subscribe_stream(arguments["stream"], self.kept, **options)
 
-    def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
-        """Record which version NOW is: that is a linearizable read of the stream."""
+    def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: int | StreamChunk) -> None:
+        """Record which version NOW is, or what the lookup of a version found: both are linearizable reads."""
+        if isinstance(newest, StreamChunk):
+            newest = newest.version
         application, arguments = self._application, self._operation.arguments
         context = application.calls[arguments["context"]].origin.context
         who = *tag, context, partition, begun_us, application.world.now_us
         application.recorder.was_read(ReadDone(*who, arguments["stream"], version=newest))
-        self.kept = newest
+        if self.kept is NOW:
+            self.kept = newest
 
     def _keep(self, life: "Life") -> None:
         self.kept = life.version

@@ -8,6 +8,7 @@ A *ceiling* is the partition's commit index when a consumer saw something. No la
   it has expired and the subscription got `EventsDeleted` or skips expired events. It gets that error only then.
 * That includes a subscription to one stream that resumes from a checkpoint or a version. But if the stream has begun
   again and has reached that version, the version names the new event, and the subscription continues after that.
+  Its first checkpoint has the version's position, unless that event was deleted or may have expired.
 * An ordered subscription gets the events of all partitions in the order of their timestamps.
 * Pages of `read_all` are checked as one subscription.
 * A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.
@@ -54,7 +55,8 @@ class Step(NamedTuple):
 class SubscriptionHistory:
     """The record of a subscription. `errors` has the number of steps before each `EventsDeleted`, and its text.
 
-    `resumed_after` has the event whose version it resumed from, by the number of steps before that.
+    `resumed_after` has the event whose version it resumed from, by the number of steps before that. `unplaced` has
+    those of them after which its first checkpoint was position 0.
     """
 
     name: str
@@ -64,6 +66,7 @@ class SubscriptionHistory:
     steps: list[Step] = field(default_factory=list)
     errors: list[tuple[int, str]] = field(default_factory=list)
     resumed_after: dict[int, Event] = field(default_factory=dict)
+    unplaced: list[Event] = field(default_factory=list)
 
     def reach(self, checkpoint: str, ceiling: Callable[[int], int], *, is_told: bool = False) -> None:
         """Record a checkpoint. `ceiling` returns a partition's."""
@@ -124,9 +127,7 @@ def _check_event(name: str, event: Event, floor: int, ceiling: int, lifetimes: L
 def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, has_policy: bool) -> Iterator[Finding]:
     """Check a subscription. `has_policy`: whether its context has had a retention policy in this cluster."""
     name, arguments, positions = history.name, history.arguments, dict(history.starts)
-    skipped = [lifetimes[partition][position] for partition, position in positions.items() if position]
-    if arguments["after"] == "oldest" and not has_policy and any(each.expired == each.NEVER for each in skipped):
-        yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, although no event is due")
+    yield from _check_start(history, lifetimes, has_policy=has_policy)
     # A subscription to one stream starts at that stream's oldest event, so it skips what has expired before that.
     may_skip = arguments["skip_expired"] or bool(arguments["stream"])
     for number, step in enumerate(history.steps):
@@ -150,6 +151,21 @@ def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, ha
                 yield Finding(WRONG_DELIVERY, f"{name} got {step.event}, which its filter excludes")
     yield from _check_order(history)
     yield from _check_errors(history, lifetimes)
+
+
+def _check_start(history: SubscriptionHistory, lifetimes: Lifetimes, *, has_policy: bool) -> Iterator[Finding]:
+    name, arguments, positions = history.name, history.arguments, history.starts
+    skipped = [lifetimes[partition][position] for partition, position in positions.items() if position]
+    if arguments["stream"]:  # It may start beyond the events of other streams, and beyond its own deleted ones.
+        before = (lifetimes[partition][each + 1] for partition, start in positions.items() for each in range(start))
+        skipped = [each for each in before if history.wants(each.event) and not each.removed_by]
+    for event in history.unplaced:
+        own = lifetimes[event.partition]
+        if not own[event.position].removed_by and not _is_unverifiable(event, own):
+            yield Finding(WRONG_DELIVERY, f"{name} resumes after {event}, and its checkpoint is position 0")
+    is_exact = not has_policy or bool(arguments["stream"])
+    if arguments["after"] == "oldest" and is_exact and any(each.expired == each.NEVER for each in skipped):
+        yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, although no event is due")
 
 
 def _check_order(history: SubscriptionHistory) -> Iterator[Finding]:
@@ -179,7 +195,9 @@ def _check_errors(history: SubscriptionHistory, lifetimes: Lifetimes) -> Iterato
         positions = history.starts | {step.partition: step.position for step in history.steps[:count]}
         following = (lifetimes[partition].get(position + 1) for partition, position in positions.items())
         is_justified = any(each and each.expired < each.NEVER for each in following)
-        if resumed := history.resumed_after.get(count):
+        # The checkpoint that has the version's position may be one step between the resumption and the error.
+        is_placed = count and not history.steps[count - 1].event
+        if resumed := history.resumed_after.get(count) or (is_placed and history.resumed_after.get(count - 1)):
             is_justified |= _is_unverifiable(resumed, lifetimes[resumed.partition])
         if history.arguments["skip_expired"] or not is_justified:
             yield Finding(FALSELY_OVERTAKEN, f"{history.name} at {positions} was told that {text}")

@@ -192,6 +192,7 @@ class Follower(Consumer):
         self._state: SubscriptionState | None = None
         self._buffer: BaseBuffer | None = None
         self._is_visit_due = False
+        self._is_unplaced = False  # It has resumed from a version whose position was not found.
 
     def _prepare(self, calls: Calls) -> tuple[StartPosition, Callable[[], None]]:
         arguments = self._arguments
@@ -200,8 +201,6 @@ class Follower(Consumer):
             if self._last_event is not None and arguments.get("by_version"):
                 self.history.resumed_after[len(self.history.steps)] = self._last_event
                 after = self._last_event.version
-            elif self._checkpoint is not None and not self.history.steps and not any(self.history.starts.values()):
-                after = None  # It has not found the stream's oldest event yet.
             start = calls.subscribe_stream(arguments["stream"], after, None, skip_expired=arguments["skip_expired"])
         else:
             start = calls.subscribe(after, timeout=None, **_options(arguments))
@@ -213,6 +212,9 @@ class Follower(Consumer):
         state.consumer, feeds = self, self._machine.core.subscriptions
         self._buffer = LeasedBuffer(state, feeds, self._machine.tell, lambda: self._machine.monotonic_us)
         self._machine.tell(partial(feeds.add, state))
+        self._is_unplaced = bool(state.version) and state.starts_at_version and not any(state.positions.values())
+        if self._is_unplaced:
+            self.history.unplaced.append(self._last_event)
         if self._checkpoint is None:
             self.history.starts = dict(state.positions)
             self._checkpoint = make_token(state.origin, state.positions)
@@ -249,8 +251,8 @@ class Follower(Consumer):
         self._save(self._buffer.checkpoint)
 
     def _save(self, checkpoint: str, *, is_told: bool = False) -> None:
-        if self.history.resumed_after and not any(parse_token("checkpoint", checkpoint)[1].values()):
-            return  # It has resumed from a version, and does not know its position yet.
+        if self._is_unplaced and not any(parse_token("checkpoint", checkpoint)[1].values()):
+            return
         if checkpoint != self._checkpoint or is_told:
             self._checkpoint = checkpoint
             self.history.reach(checkpoint, self._commits.ceiling, is_told=is_told)

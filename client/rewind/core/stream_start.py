@@ -1,0 +1,123 @@
+"""The start of a subscription to one stream: at a checkpoint, now, or after a version.
+
+A subscription that starts after a version selects its events by version. But its checkpoint is a position, and a
+program may save that before any event has come. So the version's position is looked up first.
+"""
+
+import logging
+from collections.abc import Sequence
+
+from rewind.core.feed import StartPosition, SubscriptionState
+from rewind.core.request_types import ReadConsistency, StreamChunk, get_version, read_chunk
+from rewind.core.requests import Request
+from rewind.core.rows import Filter
+from rewind.core.seek import SeekResult
+from rewind.errors import Closed, DeadlineExceeded, RewindError
+from rewind.tokens import Origin
+from rewind_cluster.protocol.client_messages import VersionIs
+from rewind_cluster.wire import Frame
+
+LOOKUP_TIMEOUT_US = 3_000_000  # This outlasts an election. A longer outage must not keep a program from subscribing.
+FRESH = ReadConsistency(fresh=True, at_least=0)
+
+logger = logging.getLogger("rewind.client")
+
+
+class StreamStartPosition(StartPosition):
+    """The start position of a subscription to one stream: after `version`, or with None after its current version.
+
+    `starts_at_oldest`: it starts at the first event that is left, although earlier ones may have expired.
+    `checkpoint`: it starts after this position instead. `may_expire`: the context has retention.
+    """
+
+    def __init__(
+        self,
+        origin: Origin,
+        partition: int,
+        stream: str,
+        version: int | None,
+        timeout_us: int,
+        *,
+        from_leaders: bool,
+        starts_at_oldest: bool = False,
+        checkpoint: int | None = None,
+        skip_expired: bool = False,
+        may_expire: bool = False,
+    ) -> None:
+        super().__init__(
+            origin,
+            {partition: checkpoint or 0},
+            Filter(None, stream),
+            timeout_us,
+            from_leaders=from_leaders,
+            skip_expired=skip_expired,
+        )
+        self._starts_at_oldest = starts_at_oldest
+        self._starts_at_checkpoint = checkpoint is not None
+        self._partition = partition
+        self._stream = stream
+        self._version = version
+        self._position_of_version = 0
+        self._starts_at_version = version is not None and checkpoint is None
+        self._may_expire = may_expire
+
+    def requests(self) -> list[tuple[int, Request]]:
+        """Return the request that validates the checkpoint or finds the position, if one is needed."""
+        if self._starts_at_checkpoint:
+            return super().requests()
+        where = self._origin, self._partition, self._stream, FRESH
+        if self._version is None:
+            request = get_version(*where, self.timeout_us)
+            request.accept = self._accept_version
+            return [(self._partition, request)]
+        if not self._version and not self._may_expire:
+            return []
+        timeout_us = min(self.timeout_us, LOOKUP_TIMEOUT_US)
+        lookup = read_chunk(*where, timeout_us, after=self._version, count_max=1, bytes_max=1, reverse=True)
+        return [(self._partition, lookup)]
+
+    def _accept_version(self, message: VersionIs, _: Sequence[Frame]) -> int:
+        """Keep the position too, because the stream may expire and reuse this version before it is read."""
+        self._position_of_version = message.position
+        return message.version
+
+    def accept(self, partition: int, newest: int | SeekResult | StreamChunk) -> None:
+        """Record the stream's version or the position of the given one, or validate the checkpoint."""
+        assert partition == self._partition
+        if isinstance(newest, StreamChunk):
+            self._positions[partition] = self._position_in(newest)
+        elif self._starts_at_checkpoint:
+            super().accept(partition, newest)
+        else:
+            assert isinstance(newest, int)
+            self._version, self._positions[partition] = newest, self._position_of_version
+
+    def _position_in(self, chunk: StreamChunk) -> int:
+        """Return a position that no wanted event is at or below. It is 0 if some of them may have expired."""
+        assert self._version is not None
+        if self._version == chunk.version or (self._version > chunk.version and not chunk.expired):
+            return chunk.position
+        for event in chunk.events:
+            if event.version == self._version:
+                return event.position
+        is_left = self._version < chunk.version and chunk.first_version <= max(self._version + 1, chunk.truncated)
+        return chunk.expired if is_left or self._starts_at_oldest else 0
+
+    def failed(self, error: RewindError) -> None:
+        """Go on without the position of a version. The subscription itself retries, or reports a lasting error."""
+        if not self._starts_at_version or isinstance(error, Closed):
+            raise error
+        if isinstance(error, DeadlineExceeded):
+            logger.warning(
+                "a checkpoint that is saved before the subscription has an event may repeat earlier ones: %s", error
+            )
+
+    def subscription(self) -> SubscriptionState:
+        """Return the subscription."""
+        assert self._version is not None
+        subscription = super().subscription()
+        subscription.stream, subscription.version = self._stream, self._version
+        subscription.starts_at_oldest = self._starts_at_oldest
+        subscription.starts_at_checkpoint = self._starts_at_checkpoint
+        subscription.starts_at_version = self._starts_at_version
+        return subscription

@@ -1,6 +1,6 @@
 """The way to an S3 server: the certificate authorities that are trusted, and proxy settings that do not apply."""
 
-import os  # noqa: TID251 - backups are stored with real I/O
+import os
 import re
 import ssl
 import sys

@@ -13,6 +13,7 @@ import rewind
 from rewind import NewEvent
 from rewind.gateway import subscribing
 from rewind.gateway.limits import Limits
+from rewind.gateway.polls import polling
 from rewind.gateway.routes import json_routes
 from rewind.packing import PackedMetadata
 
@@ -351,6 +352,7 @@ def test_without_credentials_only_localhost_and_addresses_are_served_unless_inse
 def test_the_description_has_exactly_the_routes_and_parameters_that_are_served(caller):
     served = {path: (each.method, each.parameters) for path, each in json_routes(Limits(), 1).items()}
     served[subscribing.PATH] = ("GET", subscribing.PARAMETERS)
+    served[polling.PATH] = ("POST", polling.PARAMETERS)
     parameters = {
         f"#/components/parameters/{key}": each for key, each in DESCRIPTION["components"]["parameters"].items()
     }
@@ -358,7 +360,7 @@ def test_the_description_has_exactly_the_routes_and_parameters_that_are_served(c
     described = {
         path: (
             method.upper(),
-            {parameters[each["$ref"]]["name"] for each in operation["parameters"]} - {"Last-Event-ID"},
+            {parameters.get(each.get("$ref"), each)["name"] for each in operation["parameters"]} - {"Last-Event-ID"},
         )
         for path, methods in DESCRIPTION["paths"].items()
         for method, operation in methods.items()

@@ -21,11 +21,10 @@
     ├── ProtocolError          a node violated the protocol
     └── Closed                 the store has been closed, or belongs to another process
 
-`retriable` says whether it is always safe to repeat the same call. `OutcomeUnknown` documents which thread or task can
-safely retry the append, and for how long.
+`retriable` says whether it is always safe to repeat the same call. After `OutcomeUnknown` that depends on the call.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 from uuid import UUID
 
@@ -179,7 +178,7 @@ class AccessDenied(RewindError):  # noqa: N818
 
 
 class Unavailable(RewindError):  # noqa: N818
-    """The call missed its deadline and, unlike with `OutcomeUnknown`, nothing was written. Try again."""
+    """The call missed its deadline and wrote nothing, though an earlier call may have. Try again."""
 
     retriable = True
 
@@ -197,26 +196,31 @@ class StorageFull(RewindError):  # noqa: N818
 
 
 class OutcomeUnknown(RewindError):  # noqa: N818
-    """The append was sent and no answer came in time: it may have been written, or may yet be.
+    """A write was sent and no answer came in time: it may have taken effect, or may yet.
 
-    A retry is deduplicated if the same thread or task appends the same event objects within a minute, to the same
-    streams with the same `expected`. It then takes effect once and returns the original result. To append a different
-    event, create a new `NewEvent`.
+    Repeat the whole call, unchanged; the message says whether that is safe. It is safe from any process if the call
+    identifies its write: with a command's `id`, with marks, or with your own event IDs and either expected versions,
+    `idempotent=True` or a condition that its own events match. Any other append is recognized only if the same thread
+    or task gives the same store the same event objects, within a minute.
 
-    From another thread or task, or later, retry with `store.append_many(error.parts)`. Pass the same `marks`, if the
-    append had any.
+    Where that call is out of reach, as in a future's callback, use `store.append_many(error.parts, marks=error.marks)`.
     """
 
-    def __init__(self, text: str, parts: Sequence[tuple[str, int, Events]] = ()) -> None:
+    def __init__(
+        self, text: str, parts: Sequence[tuple[str, int, Events]] = (), marks: Mapping[str, int] | None = None
+    ) -> None:
         super().__init__(text)
         self._parts = parts
+        self.marks = dict(marks or {})
+        """The marks that belong to `parts`. Without them a retry would write the events, and leave the marks behind."""
 
     @property
     def parts(self) -> list[tuple[str, list[NewEvent], int]]:
         """The append's parts in the form that `append_many` takes, with the IDs that its events were sent with.
 
-        If each stream had an expected version, a retry is deduplicated at any time and from any process. With `ANY` it
-        is deduplicated for a minute, in the same store. Empty if the error is not about an append.
+        With marks, or an expected version for each stream, any process can append them again. With `ANY` alone only the
+        same store can, for a minute; after that they may be written twice. Like `marks`, they are empty after an append
+        with a condition, which they would bypass, and after a deletion or any other call that is no append.
         """
         return [(stream, named_events(events), expected) for stream, expected, events in self._parts]
 

@@ -3,10 +3,8 @@
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, call
 from uuid import uuid5
 
 import pytest
@@ -15,7 +13,7 @@ import rewind
 from rewind import NewEvent
 from rewind_node.testing import MemoryCluster
 
-PAGES = ("append-and-read", "deletion", "idempotency", "order", "recipes")
+PAGES = ("append-and-read", "deletion", "order", "recipes")
 GUIDE = "".join((Path(__file__).parents[2] / f"docs/develop/{page}.md").read_text("utf-8") for page in PAGES)
 
 
@@ -44,25 +42,12 @@ def test_the_examples_of_reads_and_contexts_run(names: dict[str, Any]) -> None:
     assert [context.name for context in names["store"].contexts()] == ["default"]
 
 
-def test_the_recipes_for_ids_write_each_event_once(names: dict[str, Any]) -> None:
-    run("Deduplication by event ID", names)
+def test_the_recipe_for_correlation_names_the_cause(names: dict[str, Any]) -> None:
+    names["uuid5"] = uuid5
     run("Correlation and causation IDs", names)
 
     [invoice] = names["store"].read("invoices-2")
     assert invoice.metadata == {"correlation_id": "request-81", "causation_id": str(names["cause"].id)}
-
-
-def test_the_consumer_that_appends_gives_its_event_back_when_the_append_fails() -> None:
-    with MemoryCluster(partitions=1) as cluster, rewind.connect(cluster.url) as store:
-        store.append("order-1", NewEvent("OrderPlaced", b""))
-        delivery = Mock(event=next(store.read("order-1")))
-        impatient = Mock(append=partial(store.append, timeout=0.1))
-        names = {"rewind": rewind, "NewEvent": NewEvent, "uuid5": uuid5, "invoice_for": lambda _: b""}
-
-        with cluster.unavailable():
-            run("Appending from a consumer", names | {"store": impatient, "group": [delivery]})
-
-    assert delivery.method_calls == [call.nack(retry_after=5.0)]
 
 
 def test_the_past_and_the_subscription_after_it_fit_together(names: dict[str, Any]) -> None:

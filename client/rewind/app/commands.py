@@ -180,7 +180,7 @@ async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -
         return await command
     except OutcomeUnknown as error:
         advice = (
-            "repeat the command with the same id, at any time and from anywhere, and it takes effect once"
+            "repeat the command with the same id, from any process; while its events are kept, it takes effect once"
             if command_id
             else "the command has no id, so a repetition may write its events twice: give commands an `id`"
         )

@@ -29,6 +29,7 @@ REMEMBER_US = 60_000_000  # as long as the same event objects are deduplicated, 
 WRITTEN_MAX = 16_384  # as many as a store can have in flight
 NO_VERSION = VERSION_MAX  # no stream has it
 PART_BYTES = 64  # approximate size of one part of a probe
+ONCE_WHILE_KEPT = "while its events are kept, it takes effect once"
 
 
 def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> OutcomeUnknown:
@@ -36,11 +37,16 @@ def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> 
     if append.submitter is not None:
         deduplicator, caller = append.submitter
         deduplicator.record_unknown(append, caller)
-    return OutcomeUnknown(
-        f"{append.describe()} (partition {append.partition}): sent, and no answer within {append.timeout_us / 1e6:g} s "
-        f"({reason}); it may have been written: {_retry_advice(append, is_probed=is_probed)}",
-        () if append.deletion or append.condition else append.parts,
-    )
+    waited = f"sent, and no answer within {append.timeout_us / 1e6:g} s ({reason})"
+    return with_advice(append, f"{append.describe()} (partition {append.partition}): {waited}", is_probed=is_probed)
+
+
+def with_advice(append: Append, text: str, *, is_probed: bool) -> OutcomeUnknown:
+    """Return an error that says `text` and how to retry the append, with the parts and marks that a retry may use."""
+    text = f"{text}; it may have been written: {_retry_advice(append, is_probed=is_probed)}"
+    if append.deletion or append.condition:
+        return OutcomeUnknown(text)
+    return OutcomeUnknown(text, append.parts, append.marks)
 
 
 def _retry_advice(append: Append, *, is_probed: bool) -> str:
@@ -51,14 +57,16 @@ def _retry_advice(append: Append, *, is_probed: bool) -> str:
         advice = f"{again}, and it takes effect once" if is_probed or append.expects_versions else "read again first"
         return f"{advice}; this error has no parts, because they would be appended without the condition"
     if append.idempotent:
-        return "append it again with idempotent=True, at any time and from anywhere, and it takes effect once"
+        return f"append it again with idempotent=True, from any process; {ONCE_WHILE_KEPT}"
     if append.marks:
-        return "append it again with the same marks, and it takes effect once: StaleMark says that they are set"
-    again = "append the same event objects again within a minute, in this thread or task, or this error's parts"
+        again = "append it again with the same marks, or this error's parts with its marks"
+        return f"{again}, and it takes effect once: StaleMark says that they are set"
+    objects = "the same event objects to this store, in this thread or task, within a minute"
     if append.expects_versions:
-        return f"{again} at any time and from anywhere, and it takes effect once"
+        return f"append this error's parts from any process, or {objects}; {ONCE_WHILE_KEPT}"
     return (
-        f"{again}, and it takes effect once; later read the stream first, as with ANY they could be written twice"
+        f"append {objects}, or this error's parts in any thread, and it takes effect once; later or with another store "
+        "read the stream first, as with ANY they could be written twice"
         if is_probed
         else "read the stream first, because appended again with ANY they could be written twice"
     )

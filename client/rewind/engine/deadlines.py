@@ -12,6 +12,7 @@ from os import getpid
 from typing import Any
 
 from rewind.core.append import Append
+from rewind.core.in_doubt import with_advice
 from rewind.core.requests import Call, Request, RequestKind, Result
 from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
@@ -54,12 +55,8 @@ class Watchdog:
 
 def _timeout_error(call: Call) -> RewindError:
     text = f"{call.describe()}: no answer within {call.timeout_us / 1e6:g} s ({STUCK})"
-    if isinstance(call, Append) and call.deletion is not None:
-        return OutcomeUnknown(f"{text}; it may have taken effect: call again")
-    if isinstance(call, Append) and call.condition is not None:
-        return OutcomeUnknown(f"{text}; it may have been written: repeat the call with the same events and condition")
     if isinstance(call, Append):
-        return OutcomeUnknown(f"{text}; it may have been written: append the same event objects again", call.parts)
+        return with_advice(call, text, is_probed=True)
     assert isinstance(call, Request)
     if call.kind is RequestKind.WRITE:
         return OutcomeUnknown(f"{text}; it may have taken effect: check, then try again")

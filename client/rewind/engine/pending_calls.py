@@ -15,6 +15,7 @@ from typing import Protocol
 from weakref import WeakSet
 
 from rewind.core.append import Append
+from rewind.core.in_doubt import with_advice
 from rewind.core.requests import Call, Request, RequestKind
 from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
@@ -142,7 +143,9 @@ def _complete_future(call: Call) -> None:
 
 def _unanswered(call: Call, reason: str) -> RewindError:
     """Return the error of a call that the core has not completed. An append's error has its events, for a retry."""
-    if isinstance(call, Append) or (isinstance(call, Request) and call.kind is RequestKind.WRITE):
-        parts = call.parts if isinstance(call, Append) and not (call.deletion or call.condition) else ()
-        return OutcomeUnknown(f"{call.describe()}: {reason}; it may have taken effect: check, then try again", parts)
-    return Closed(f"{call.describe()}: {reason}")
+    text = f"{call.describe()}: {reason}"
+    if isinstance(call, Append):
+        return with_advice(call, text, is_probed=False)
+    if isinstance(call, Request) and call.kind is RequestKind.WRITE:
+        return OutcomeUnknown(f"{text}; it may have taken effect: check, then try again")
+    return Closed(text)

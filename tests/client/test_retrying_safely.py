@@ -1,0 +1,301 @@
+"""The manual's page on retries: each row of its table does what its cells say, and its examples write once.
+
+The row for TypeScript is tested in `client/typescript/test/`.
+"""
+
+import pickle
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock, call
+from uuid import UUID, uuid4, uuid5
+
+import pytest
+
+import rewind
+from rewind import ANY, NO_STREAM, Condition, Match, NewEvent, OutcomeUnknown
+from rewind.app import Codec, Commands, Erased, Reactor
+from rewind_node.testing import MemoryCluster
+
+PAGE = (Path(__file__).parents[2] / "docs/develop/idempotency.md").read_text("utf-8")
+EXAMPLES = dict(re.findall(r'```python title="(\w+)"\n(.*?)```', PAGE, re.DOTALL))
+ROWS = [line.strip("| ").split(" | ") for line in PAGE.splitlines() if line.startswith("| ")][1:]
+ID = UUID(int=7)
+SHORT_S, WAIT_S = 0.3, 30
+
+
+@dataclass
+class Paid:
+    pass
+
+
+CODEC = Codec(Paid | Erased)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with MemoryCluster(partitions=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def connect(cluster):
+    """Return a function that opens another store on the test's context. It knows as little as another process."""
+    with ExitStack() as stack:
+        context = stack.enter_context(rewind.connect(cluster.url)).create_context(uuid4().hex, ordered=True).name
+
+        def connect():
+            store = stack.enter_context(rewind.connect(cluster.url, context=context, timeout=WAIT_S))
+            store.append("warm-up", NewEvent("T", b""))  # so that a short timeout is not spent on opening a session
+            return store
+
+        yield connect
+
+
+def payments(store):
+    return sum(event.type == "Paid" and not event.erased for event in store.read("order", after=None))
+
+
+def commands(store):
+    return Commands(store, CODEC, int, lambda count, _: count + 1, partial=True)
+
+
+def with_command_id(store, **options):
+    return commands(store).execute("order", lambda _: [Paid()], id="key", **options).version
+
+
+def with_mark(store, **timeout):
+    return store.append_many([("order", NewEvent("Paid", b""), ANY)], marks={"input": 1}, **timeout)[0].version
+
+
+def with_expected(store, **timeout):
+    return store.append("order", NewEvent("Paid", b"", ID), NO_STREAM, **timeout).version
+
+
+def with_idempotent(store, **timeout):
+    return store.append("order", NewEvent("Paid", b"", ID), idempotent=True, **timeout).version
+
+
+def with_condition(store, **timeout):
+    event = NewEvent("Paid", b"", ID, tags=["key"])
+    return store.append("order", event, condition=Condition(Match(tags=["key"])), **timeout).version
+
+
+def with_same_objects(store, event=NewEvent("Paid", b""), **timeout):  # noqa: B008 - each call has the same object
+    return store.append("order", event, **timeout).version
+
+
+WRITES = {
+    "`id=`": with_command_id,
+    "`marks=`": with_mark,
+    "`expected`": with_expected,
+    "`idempotent=True`": with_idempotent,
+    "condition on its own tag": with_condition,
+    "the same event objects": with_same_objects,
+}
+each_write = pytest.mark.parametrize("way", WRITES, ids=[write.__name__ for write in WRITES.values()])
+each_deletion = pytest.mark.parametrize(
+    "delete",
+    [
+        pytest.param(lambda store: store.erase("order", rewind.ALL), id="erased"),
+        pytest.param(lambda store: store.delete_stream("order", ANY, force=True), id="deleted", marks=pytest.mark.slow),
+    ],
+)
+# What a cell of the table means: the repetition's version or error, and how many payments the stream then has.
+CELLS = {
+    "the first outcome": (1, 1),
+    "the first result": (1, 1),
+    "`StaleMark`, or the first result": (rewind.StaleMark, 1),
+    "it is still refused": (rewind.StaleMark, 0),
+    "`EventsDeleted`": (rewind.EventsDeleted, 0),
+    "**it runs again**": (3, 1),
+    "**it is written again**": (3, 1),
+}
+
+
+def row_of(way):
+    [row] = [row for row in ROWS if way in row[1]]
+    return row
+
+
+def unknown_outcome(cluster, write, *, written=True):
+    with cluster.outcome_unknown(written=written), pytest.raises(OutcomeUnknown) as raised:
+        write(timeout=SHORT_S)
+    return raised.value
+
+
+def repeat(way, store, connect):
+    store = connect() if row_of(way)[2] == "any process" else store
+    try:
+        result = WRITES[way](store)
+    except rewind.RewindError as error:
+        result = type(error)
+    return result, payments(store)
+
+
+def until(condition):
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def test_no_row_of_the_table_is_without_a_test():
+    assert sorted(map(row_of, [*WRITES, "reactor", "`id:`"])) == sorted(ROWS)
+    assert row_of("`id:`")[2:] == row_of("`id=`")[2:]
+
+
+@each_write
+def test_a_repetition_gets_what_its_row_says(cluster, connect, way):
+    store = connect()
+    unknown_outcome(cluster, partial(WRITES[way], store))
+    until(lambda: payments(store))
+
+    assert repeat(way, store, connect) == CELLS[row_of(way)[3]]
+
+
+@pytest.mark.slow
+@each_write
+def test_a_repetition_writes_what_the_first_attempt_did_not(cluster, connect, way):
+    store = connect()
+    unknown_outcome(cluster, partial(WRITES[way], store), written=False)
+
+    assert repeat(way, store, connect) == (1, 1)
+
+
+@each_write
+@each_deletion
+def test_a_repetition_after_a_deletion_gets_what_its_row_says(cluster, connect, way, delete):
+    store = connect()
+    unknown_outcome(cluster, partial(WRITES[way], store))
+    until(lambda: payments(store))
+    delete(connect())
+
+    assert repeat(way, store, connect) == CELLS[row_of(way)[4]]
+
+
+@each_deletion
+def test_a_reactor_acts_once_on_an_event_that_comes_again_until_its_effect_is_deleted(connect, delete):
+    def deliver():
+        store, react = connect(), Mock(return_value={"order": lambda _: [Paid()]})
+        store.reset_group("pay", None)
+        with Reactor(commands(store), "pay", CODEC, react, prefix="cause", after=None):
+            until(lambda: react.called and not store.group_status("pay").lag)
+        return store.version("order"), payments(store)
+
+    connect().append("cause", CODEC.encode(Paid()))
+
+    assert [deliver(), deliver()] == [(1, 1), (1, 1)]
+    delete(connect())
+    assert deliver() == CELLS[row_of("reactor")[4]]
+
+
+def test_a_command_with_an_expected_version_does_not_store_erased_data_again(connect):
+    store = connect()
+    with_command_id(store, expected=NO_STREAM)
+    store.erase("order", rewind.ALL)
+
+    with pytest.raises(rewind.WrongExpectedVersion):
+        with_command_id(connect(), expected=NO_STREAM)
+
+
+def test_the_same_id_with_a_newer_expected_version_is_a_new_append(connect):
+    store = connect()
+
+    for _ in range(2):
+        store.append("order", NewEvent("Paid", b"", ID), store.version("order"))
+
+    assert payments(store) == 2
+
+
+@pytest.mark.parametrize("written", [True, False])
+def test_the_parts_and_marks_of_a_pickled_error_are_written_once_and_together(cluster, connect, written):
+    error = unknown_outcome(cluster, partial(with_mark, connect()), written=written)
+    copy, other = pickle.loads(pickle.dumps(error)), connect()  # noqa: S301 - our own bytes
+
+    try:
+        other.append_many(copy.parts, marks=copy.marks)
+    except rewind.StaleMark:
+        assert written
+
+    assert (payments(other), other.mark("input")) == (1, 1)
+
+
+def test_another_thread_of_the_same_store_can_append_the_parts_of_an_append_with_any(cluster, connect):
+    store = connect()
+    error = unknown_outcome(cluster, partial(with_same_objects, store))
+
+    with ThreadPoolExecutor() as pool:
+        [result] = pool.submit(store.append_many, error.parts, marks=error.marks).result()
+
+    assert (result.version, payments(store)) == (1, 1)
+
+
+def test_the_error_of_an_append_with_a_condition_offers_no_marks_without_their_events(cluster, connect):
+    store, parts = connect(), [("order", NewEvent("Paid", b""), ANY)]
+    write = partial(store.append_many, parts, marks={"input": 1}, condition=Condition(Match(tags=["key"])))
+
+    error = unknown_outcome(cluster, write, written=False)
+
+    with pytest.raises(rewind.InvalidArgument):
+        store.append_many(error.parts, marks=error.marks)
+
+
+def test_an_error_that_was_made_or_pickled_without_marks_has_none():
+    pickled_by_0_4_0 = b"crewind.errors\nOutcomeUnknown\n(Vlost\ntR(dV_parts\n(tsb."
+
+    for error in (pickle.loads(pickled_by_0_4_0), OutcomeUnknown("lost"), OutcomeUnknown("lost", ())):  # noqa: S301
+        assert (str(error), error.parts, error.marks) == ("lost", [], {})
+
+
+def run(title, **names):
+    names |= {"rewind": rewind, "NewEvent": NewEvent, "uuid5": uuid5, "NAMESPACE_URL": ID}
+    exec(EXAMPLES[title], names)  # noqa: S102 - our own guide
+    return names
+
+
+def test_the_examples_of_the_rule_and_of_a_command_write_once(connect):
+    store = connect()
+
+    run("rule", store=store)
+    pay_order = run("command", orders=commands(store), pay=lambda *_: [Paid()])["pay_order"]
+
+    assert [store.version("order-1"), pay_order("order", "key", 5), pay_order("order", "key", 5)] == [1, 1, 1]
+
+
+def test_the_web_request_asks_for_a_repetition_which_writes_once(cluster, connect):
+    impatient, other = Mock(append=partial(connect().append, timeout=SHORT_S)), connect()
+
+    with cluster.outcome_unknown(written=True):
+        first = run("request", store=impatient)["add_note"]("order", "key", "Ring twice")
+    second = run("request", store=other)["add_note"]("order", "key", "Ring twice")
+
+    assert (first, second, other.version("order")) == (503, 201, 1)
+
+
+def test_the_consumer_gives_its_event_back_when_the_append_fails_and_then_writes_once(cluster, connect):
+    store = connect()
+    delivery = Mock(event=next(store.read("warm-up")))
+    consume = partial(run, "consumer", group=[delivery], invoice_for=lambda _: b"")
+
+    with cluster.outcome_unknown(written=True):
+        consume(store=Mock(append=partial(store.append, timeout=SHORT_S)))
+    consume(store=connect())
+
+    assert delivery.method_calls == [call.nack(retry_after=5.0), call.ack()]
+    assert store.version("invoices-warm-up") == 1
+
+
+def test_the_process_with_marks_passes_over_what_another_one_has_handled(connect):
+    store = connect()
+    inputs = list(connect().read_all())
+    process = partial(run, "marks", billing=store, invoices_for=lambda _: [("order", NewEvent("Paid", b""), ANY)])
+
+    process(orders=Mock(subscribe=lambda **_: inputs[:1]))
+    process(orders=Mock(subscribe=lambda **_: inputs))
+
+    assert (payments(store), store.mark("orders")) == (2, inputs[1].position)

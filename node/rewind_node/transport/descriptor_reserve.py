@@ -14,13 +14,14 @@ from collections.abc import Callable
 
 from rewind_node.exits import UsageError
 from rewind_node.transport.listening import QUEUE_MAX
+from rewind_node.transport.send_queues import start_tracking
 
 # Twice the maximum number of clients, because they can reconnect before their old connections close.
 DESCRIPTORS_WANTED = 8192
 RESERVE_MAX = 256  # A cluster of nine needs 40 for its links, and the admin process a handful. See also `queue_max`.
 RESERVE_SHARE = 4  # If the process may have only few descriptors, a quarter of them are reserved.
 FREE_MIN = 8  # New clients are blocked when fewer descriptors than this are free.
-DESCRIPTORS_MIN = 64  # A single node needs 21, and five more for each other node.
+DESCRIPTORS_MIN = 64  # A single node needs 28, and five more for each other node.
 
 
 class DescriptorReserve:
@@ -36,6 +37,7 @@ class DescriptorReserve:
         if self._total < DESCRIPTORS_MIN:
             raise UsageError(f"{self._total} file descriptors are too few for a node; raise LimitNOFILE, or ulimit -n")
         self._set_limit()
+        start_tracking()
 
     @property
     def _total(self) -> int:

@@ -20,6 +20,11 @@ CONGESTED_BYTES = 1024 * 1024  # Less than this is a burst of small messages, wh
 HEADERS_BYTES_MAX = 8 * 1024 * 1024  # These are the answers to some hundred thousand appends.
 
 
+def start_tracking() -> None:
+    """Let pyzmq open the file descriptors that it needs to track messages. Without any, it would abort the process."""
+    zmq.Frame(bytes(TRACKED_BYTES), track=True, copy=False)
+
+
 class SendQueue:
     """The messages for one client that ZeroMQ has not accepted, in order, and the tracked ones that it still holds."""
 
@@ -63,12 +68,16 @@ class SendQueues:
     def send(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
         """Send or queue messages. Call `on_gone` for each client that has vanished, or lets headers pile up."""
         queues = self.by_route
+        given_up = set()  # Their further messages would follow a gap.
         for route, frames in messages:
+            if route in given_up:
+                continue
             queue = queues.get(route)
             if queue is not None and queue.messages:
                 queue.add(frames)
                 if queue.header_bytes > HEADERS_BYTES_MAX:
                     del queues[route]
+                    given_up.add(route)
                     on_gone(route)
             elif len(frames[-1]) > TRACKED_BYTES:
                 queues.setdefault(route, SendQueue()).add(frames)

@@ -106,14 +106,16 @@ class Controller:
         """Return the feature level increase, once the cluster has been healthy for a while after the last upgrade.
 
         The increase is announced first, and waits until all nodes know of it. Otherwise a node that is the last to
-        receive it would refuse a new feature that the others already accept.
+        receive it would refuse a new feature that the others already accept. A node whose reports do not arrive is not
+        waited for, because clients are told to retry meanwhile.
         """
         state = self._state
         possible = state.cluster_map.possible_level()
         if possible <= state.cluster_map.level or state.cluster_map.settings.hold_level or not self._is_healthy():
             self._healthy_since_us = state.now_us
         state.level_is_due = state.now_us - self._healthy_since_us >= LEVEL_INCREASE_DELAY_US
-        reports = [report.status for node, report in state.peers.reports.items() if node in state.cluster_map.nodes]
+        current = state.peers.current_reports(state.now_us)
+        reports = [report.status for node, report in current.items() if node in state.cluster_map.nodes]
         if not state.level_is_due or (is_level_due(state) and any(each.level_is_due is False for each in reports)):
             return []
         return [FeatureLevelChange(possible)]

@@ -164,6 +164,24 @@ def test_no_node_refuses_a_query_once_the_level_has_risen(cluster, monkeypatch):
     cluster.until(lambda: codes() == {Code.OK})
 
 
+@pytest.mark.parametrize("level", [V0_3])
+def test_the_level_does_not_wait_for_a_node_whose_reports_are_lost(cluster, monkeypatch):
+    monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 2_000_000)
+    for host in cluster.hosts:
+        host.crash()
+        host.level = V0_4
+        host.start()
+    cluster.until(lambda: (leader := cluster.leader(CONTROL)) and leader.state.map.possible_level() == V0_4)
+    cluster.turns(1000)
+    leader, send = cluster.leader(CONTROL), cluster.send_link
+    unheard = next(host for host in cluster.hosts if host is not leader)
+    assert leader.state.peers.reports[unheard.state.me.id].status.level_is_due is False
+
+    monkeypatch.setattr(cluster, "send_link", lambda host, *message: host is unheard or send(host, *message))
+
+    cluster.until(lambda: leader.state.map.level == V0_4)
+
+
 def test_level_6_raises_the_data_format(cluster):
     cluster.until(lambda: all(host.state.store.format == layout.TAGGED_ENTRIES for host in cluster.hosts))
 

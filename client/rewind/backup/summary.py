@@ -33,15 +33,13 @@ class Summary(NamedTuple):
 
 
 def summarize(repository: Repository, chain: Chain) -> Summary:
-    """Return a chain's summary."""
+    """Return a chain's summary. Raises `RepositoryError`, because a failing service says nothing about the chain."""
     first_error = None
     for name in islice(_candidates(chain), HEADERS_MAX):
         try:
             header = read_header(repository, name, chain.sizes[name])
         except (DamagedFileError, NewerFormatError) as error:
             first_error = first_error or error
-        except ReadsRefusedError as error:
-            return Summary(chain, None, ok=False, error=error)
         else:
             has_its_sizes = header.sizes_checksum in (None, chain.sizes_checksum(chain.parent(name)))
             ok = has_its_sizes and not first_error and not is_known_damaged(chain)

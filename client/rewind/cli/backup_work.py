@@ -34,6 +34,7 @@ from rewind.cli.options import Options, print_json
 from rewind.cli.output import format_time, result_console, text_table
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
+from rewind_cluster.backups.chains import Chain
 from rewind_cluster.backups.errors import (
     BackupError,
     NewerFormatError,
@@ -283,7 +284,7 @@ def show_chains(options: Options, repository: Repository) -> None:
     printer = Printer(options)
     unreadable: list[UnreadableFolderError] = []
     chains = drive(list_chains(ThreadedRuntime(), repository, "", unreadable.append))
-    summaries = [summarize(repository, chain) for chain in chains if chain.sizes]
+    summaries = [_summary_to_list(repository, chain) for chain in chains if chain.sizes]
     if unreadable and not summaries:
         raise unreadable[0]
     for error in (*unreadable, *(summary.error for summary in summaries if summary.error)):
@@ -298,6 +299,14 @@ def show_chains(options: Options, repository: Repository) -> None:
             click.echo(escape_text(line))
     if not summaries:
         click.echo(escape_text(f"There is no backup in {repository.url}."), err=True)
+
+
+def _summary_to_list(repository: Repository, chain: Chain) -> Summary:
+    """Return a chain's summary, or only what its listing shows if the service returns no file."""
+    try:
+        return summarize(repository, chain)
+    except ReadsRefusedError as error:
+        return Summary(chain, None, ok=False, error=error)
 
 
 def _chain_fields(summary: Summary) -> dict[str, Any]:

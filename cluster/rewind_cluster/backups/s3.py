@@ -12,7 +12,7 @@ from http import HTTPStatus
 from threading import Lock
 from typing import Any, NamedTuple, TypeVar
 
-from botocore.exceptions import BotoCoreError, ClientError
+from botocore.exceptions import BotoCoreError, ClientError, IncompleteReadError
 
 from rewind_cluster.backups.errors import (
     DamagedFileError,
@@ -234,10 +234,10 @@ class S3Repository:
                 return b""
             raise
         with closing(answer["Body"]) as body:
-            if found := re.match(r"bytes (\d+)-", answer.get("ContentRange", "")):
-                first = int(found[1])
+            if found := re.match(r"bytes (\d+)-(\d*)/?(\d*)", answer.get("ContentRange", "")):
+                first, size_min = int(found[1]), int(found[3] or 0) or int(found[2] or -1) + 1
             elif "ETag" in answer and answer["ResponseMetadata"]["HTTPStatusCode"] == HTTPStatus.OK:
-                first = 0  # HTTP allows a server to ignore the range.
+                first = size_min = 0  # HTTP allows a server to ignore the range.
             else:
                 raise ValueError("the server's answer is not a file: check AWS_ENDPOINT_URL and any proxy")
             if first > start:
@@ -245,6 +245,8 @@ class S3Repository:
             data = b""
             while len(data) < end - first and (more := body.read(end - first - len(data))):
                 data += more
+            if len(data) < (promised := min(end, size_min) - first):  # It would be taken for a truncated file.
+                raise IncompleteReadError(actual_bytes=len(data), expected_bytes=promised)
             return data[start - first :]
 
     def _check_answer(self, operation_model: Any, response_dict: dict[str, Any], **_: Any) -> None:

@@ -8,6 +8,7 @@ import pytest
 from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
 from fake_s3 import DATA, PATH, URL, refusal
 
+from rewind.backup.purging import Purge
 from rewind.cli import program
 from rewind_cluster.backups.errors import (
     MissingFileError,
@@ -73,8 +74,17 @@ def test_retries_end_and_a_busy_service_is_no_damage(server, pauses):
     assert sum(pauses[:-1]) < 60 <= sum(pauses)
 
 
-def test_a_download_that_breaks_off_is_repeated(server, pauses):
-    cut = (206, DATA[:4], {"Content-Length": "10", "Content-Range": "bytes 0-9/10"})
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Content-Length": "10", "Content-Range": "bytes 0-9/10"},
+        {"Content-Range": "bytes 0-9/10"},  # A proxy has buffered what it got, and given it a length of its own.
+        {"Content-Range": "bytes 0-9/*"},
+        {"Content-Range": "bytes 0-3/10"},
+    ],
+)
+def test_a_download_that_breaks_off_is_repeated(server, pauses, headers):
+    cut = (206, DATA[:4], headers)
     server.override = lambda _: None if pauses else cut
 
     assert read() == DATA
@@ -147,6 +157,22 @@ def test_verify_gives_no_verdict_and_leaves_no_marker_while_all_reads_are_refuse
 
     assert (codes, server.objects) == ([1, 1, 0], before)
     assert "damaged" not in capsys.readouterr().out
+
+
+def test_a_purge_whose_reads_are_refused_does_not_advise_to_remove_its_new_backup(server, capsys, monkeypatch):
+    def refuse_reads_and_find(purge, point, find=Purge._find_remains):
+        with monkeypatch.context() as patch:
+            patch.setattr(server, "override", lambda request: request.command == "GET" and request.key and DENIED)
+            return find(purge, point)
+
+    monkeypatch.setattr(Purge, "_find_remains", refuse_reads_and_find)
+    server.objects.clear()
+
+    with MemoryCluster(partitions=1) as cluster:
+        assert program.run(["--servers", cluster.url, "backup", "purge", URL]) == 1
+
+    assert "nor any other file" in (errors := capsys.readouterr().err)
+    assert "is an older chain" not in errors
 
 
 @pytest.mark.parametrize(

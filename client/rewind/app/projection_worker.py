@@ -13,10 +13,9 @@ from rewind.app.checkpoints.drivers import first_line, is_outage
 from rewind.app.checkpoints.time_limits import TimeLimits
 from rewind.app.codec import Codec, Tombstone
 from rewind.app.deadline import REQUEST_MIN_S
-from rewind.app.runner import Apply, ProjectionFailed, Runner, log, origin_of, positions_of
+from rewind.app.runner import Apply, ProjectionFailed, Runner, log, origin_of
 from rewind.app.runtimes import Blocking, Runtime, now_s, resolve
 from rewind.arguments import check_flag, check_timeout
-from rewind.core.feed import NOW
 from rewind.core.order.cuts import CutRequest
 from rewind.errors import DeadlineExceeded, EventsDeleted, InvalidArgument, RewindError, Unavailable
 from rewind.events import Event, time_of
@@ -97,7 +96,7 @@ class ProjectionWorker(Runner):
             ) from None
 
     async def _when_starting(self, start: str) -> None:
-        if not start and not self._has_checked_start and any(positions_of(await self._checkpoint_at(None)).values()):
+        if not start and not self._has_checked_start and any((await self._expired_positions()).values()):
             log.warning(
                 "projection %r starts from the oldest event that is left. Earlier ones have expired, so its read model "
                 "may be incomplete",
@@ -167,7 +166,7 @@ class ProjectionWorker(Runner):
         """Return a token that includes this one. The read refuses what is foreign, or was lost in a restore."""
         reader = self._runtime.store.read_all(after=stored, at_least=token, limit=0, timeout=timeout_s)
         await self._runtime.consume(reader, bool)
-        return await self._checkpoint_at(NOW)
+        return await self._present_checkpoint()
 
     async def lag(self, timeout_s: float) -> timedelta:
         """Return the age of the oldest event that the stored checkpoint lacks, or zero."""

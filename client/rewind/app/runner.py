@@ -29,7 +29,7 @@ from rewind.app.checkpoints.drivers import first_line
 from rewind.app.checkpoints.sql import SqlCheckpoint, SqliteCheckpoint
 from rewind.app.databases import BUSY_PAUSE_S, Memory, SqliteFile
 from rewind.app.runtimes import Runtime, now_s, resolve
-from rewind.core.feed import Now
+from rewind.core.feed import NOW
 from rewind.errors import Closed, InvalidArgument, RewindError, Unavailable
 from rewind.events import Event
 from rewind.tokens import Origin, has_reached, make_token, parse_token
@@ -354,9 +354,15 @@ class Runner(ABC):
         self._forget_failure_before(end)
         return True
 
-    async def _checkpoint_at(self, after: Now | None) -> str:
-        """Return the checkpoint of the present, or for None the one before the oldest event that has not expired."""
-        subscription: Any = await resolve(self._runtime.store.subscribe(after=after, types=["$deleted"]))
+    async def _expired_positions(self) -> dict[int, int]:
+        """Return the position up to which each partition has expired."""
+        reader = self._runtime.store.read_all(limit=0)  # A subscription's checkpoint would move on before it is read.
+        await self._runtime.consume(reader, bool)
+        return positions_of(reader.checkpoint)
+
+    async def _present_checkpoint(self) -> str:
+        """Return a checkpoint that includes all events so far."""
+        subscription: Any = await resolve(self._runtime.store.subscribe(after=NOW, types=["$deleted"]))
         checkpoint: str = subscription.checkpoint
         await resolve(subscription.close())
         return checkpoint

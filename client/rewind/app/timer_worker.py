@@ -19,14 +19,13 @@ from typing import Any, NamedTuple
 
 from rewind.app.cache import Folded
 from rewind.app.deadline import retry_pause_s
-from rewind.app.runner import Apply, Runner, describe, origin_of, positions_of
+from rewind.app.runner import Apply, Runner, describe, origin_of
 from rewind.app.runtimes import now_s
 from rewind.app.stream_commands import TIMEOUT_S, Executor, check_list
 from rewind.app.timer_events import TIMERS_TYPE, Fired, Timer, timers_to_write
 from rewind.app.timer_index import AT_ONCE_US, Row, TimerIndex, from_us, to_us
 from rewind.app.timer_losses import TimerLosses
 from rewind.arguments import check_limit, check_prefix, check_stream
-from rewind.core.feed import NOW
 from rewind.errors import (
     AccessDenied,
     Closed,
@@ -118,7 +117,7 @@ class TimerWorker(Runner):
         with suppress(InvalidArgument):
             if not (stored := await super().prepare()):
                 return stored
-            present = await self._checkpoint_at(NOW)
+            present = await self._present_checkpoint()
             if origin_of(stored) == origin_of(present) and has_reached(present, stored):
                 return stored
         log.warning("the index of %r is from another context or from before a restore, so it is rebuilt", self.name)
@@ -175,7 +174,7 @@ class TimerWorker(Runner):
         if check_limit(limit) is None:
             raise InvalidArgument("limit must be a number of timers")
         await self.catch_up()
-        expired, partition_of = positions_of(await self._checkpoint_at(None)), self._runtime.store.partition_of
+        expired, partition_of = await self._expired_positions(), self._runtime.store.partition_of
         checked: set[Row] = set()
         while True:
             rows = await self._runtime.offload(self._index.first, stream, limit)

@@ -68,14 +68,16 @@ def test_a_running_projection_ends_when_its_checkpoint_vanishes(store, database,
     assert logged(database) == [("s", 1)]
 
 
-def test_only_a_checkpoint_table_that_is_created_beside_data_draws_a_warning(store, database, make, caplog):
+@pytest.mark.parametrize("loss", ["DROP TABLE rewind_checkpoints", "DELETE FROM rewind_checkpoints"])
+def test_only_a_start_without_any_checkpoint_beside_data_draws_a_warning(store, database, make, caplog, loss):
     append(store, "s", 1)
     view = make()
     view.catch_up()
     view.catch_up()
+    Projection(store, "another", CODEC, database, record).catch_up()
     assert warnings(caplog) == []
 
-    execute(database, "DROP TABLE rewind_checkpoints")
+    execute(database, loss)
     view.catch_up()
 
     [warning] = warnings(caplog)
@@ -337,3 +339,20 @@ def test_a_projection_behind_expired_events_says_so(store, url, database, make, 
     make().catch_up()
 
     assert ["may be incomplete" in each for each in warnings(caplog)] == [True]
+
+
+def test_a_new_projection_does_not_take_events_for_expired_that_a_subscription_has_passed(
+    store, make, caplog, monkeypatch
+):
+    append(store, "s", 1)
+    subscribe = store.subscribe
+
+    def subscribe_and_advance(**selection):
+        subscription = subscribe(**selection)
+        until(lambda: subscription.poll(1, 0) or subscription.caught_up)
+        return subscription
+
+    monkeypatch.setattr(store, "subscribe", subscribe_and_advance)
+    make().catch_up()
+
+    assert warnings(caplog) == []

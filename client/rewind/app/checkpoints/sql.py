@@ -33,6 +33,7 @@ _CREATE = """CREATE TABLE IF NOT EXISTS rewind_checkpoints (
     name TEXT PRIMARY KEY, checkpoint TEXT NOT NULL, selection TEXT NOT NULL, applying INTEGER NOT NULL)"""
 _INSERT = "INSERT INTO rewind_checkpoints VALUES (:name, '', :selection, 0) ON CONFLICT DO NOTHING"
 _SELECT = "SELECT checkpoint, selection, applying FROM rewind_checkpoints WHERE name = :name"
+_SELECT_ANY = "SELECT 1 FROM rewind_checkpoints LIMIT 1"
 _LOCK = "UPDATE rewind_checkpoints SET applying = applying + 1 WHERE name = :name"
 _SAVE = (
     "UPDATE rewind_checkpoints SET checkpoint = :checkpoint, selection = :selection, applying = 0 WHERE name = :name"
@@ -95,7 +96,9 @@ class SqlCheckpoint(Checkpoint):
         if (rows := await self._rows()) is None:
             is_harmless = is_loss_safe or await self._is_empty()
             await self._commit(_CREATE)
-            self._report_creation(is_harmless=is_harmless)
+            self._report_start("has created the table rewind_checkpoints", is_harmless=is_harmless)
+        elif not rows and not is_loss_safe and not await self._commit(_SELECT_ANY):
+            self._report_start("has found the table rewind_checkpoints empty", is_harmless=await self._is_empty())
         if rows and self._is_probed:
             return
         probe = uuid4().hex
@@ -122,11 +125,11 @@ class SqlCheckpoint(Checkpoint):
             return True
         return False
 
-    def _report_creation(self, *, is_harmless: bool) -> None:
-        text = "%r has created the table rewind_checkpoints"
+    def _report_start(self, what: str, *, is_harmless: bool) -> None:
+        text = f"%r {what}"
         if not is_harmless:
             text += (
-                " in a database that has data. Ignore this at the first start. If a migration has dropped the table, "
+                " in a database that has data. Ignore this at the first start. If the table was dropped or emptied, "
                 "the projections in this database now apply their events a second time: rebuild all of them"
             )
         log.log(logging.INFO if is_harmless else logging.WARNING, text, self.name)

@@ -210,6 +210,15 @@ def test_the_first_outcome_of_a_repetition_keeps_the_deadline_too(make, store, c
     assert with_retries(clock, partial(make(int, clock.slow_sum).execute, "s", refuse, id="a"))[0] == first
 
 
+def test_the_fold_of_a_query_ends_at_the_deadline_and_is_not_decided_on(make, store, clock):
+    append(store, "{k}s", *[1] * 25)
+
+    with pytest.raises(Unavailable, match="reading and deciding"):
+        make(int, clock.slow_sum).execute_query(Match(types=["Added"]), "{k}t", refuse, prefix="{k}", timeout=10)
+
+    assert clock.now_s == 10
+
+
 @pytest.mark.parametrize("cache_bytes", [0, 100])
 def test_a_fold_that_cannot_be_continued_is_not_interrupted(make, store, clock, cache_bytes):
     append(store, "s", *[1] * 25)

@@ -76,11 +76,12 @@ class QueryCommand(Generic[S, E]):
                 state = self._model.step(state, event)
                 if len(self._streams) < STREAMS_MAX:
                     self._streams.add(event.stream)
-            return bool(own)
+            return bool(own) or self._deadline.has_passed
 
         query = (*self._query, Match(tags=self._own_tags)) if self._own_tags else self._query
         reader = self._runtime.store.read_all(query=query, prefix=self._prefix, timeout=self._deadline.request_s())
         await self._runtime.consume(reader, take)
+        self._deadline.left_s()  # The state may lack events. Even with all of them, no further request could be made.
         if own:
             return await self._first_outcome(own[0], state)
         if decision := check_list("the decision", decide(Frozen(state).copy())):

@@ -28,6 +28,7 @@ from rewind_cluster.util.terminal import escape_error
 CHECKED_STREAMS_MAX = 100_000  # An export by prefix checks this many streams for missing events, in some 15 MB.
 EVENTS_MISSING = (
     "events were deleted or have expired, or partitions were split, so a copy may get other versions and positions;\n"
+    "a stream whose first events have expired looks complete in the copy, and gives a state without them;\n"
     "marks and checkpoints that refer to this context would skip work: to move it, use a backup"
 )
 TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; an ISO date without dashes has eight.

@@ -135,6 +135,7 @@ def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, 
             code, output, errors = run("export", *what, *how)
 
             assert (code, output, errors.count("would skip work")) == (0, "", 1), (what, how)
+            assert "looks complete in the copy" in errors
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ class Cache(Generic[S]):
         self._runtime = runtime
         self.capacity = capacity
         self._size = 0.0
-        self._entries: OrderedDict[str, Folded[S]] = OrderedDict()
+        self._entries: OrderedDict[str, tuple[Folded[S], float]] = OrderedDict()  # each with its size
         self._locks: dict[str, _StreamLock] = {}
         self._mutex = threading.Lock()
 
@@ -163,18 +163,18 @@ class Cache(Generic[S]):
                     del self._locks[stream]
 
     def _pop(self, stream: str) -> Folded[S]:
-        entry = self._entries.pop(stream)
-        self._size -= entry.size
+        entry, size = self._entries.pop(stream)
+        self._size -= size
         return entry
 
     def _put(self, entries: dict[str, Folded[S]]) -> None:
         with self._mutex:
             for stream, entry in entries.items():
                 if (size := entry.size) <= self.capacity:
-                    self._entries[stream] = entry
+                    self._entries[stream] = entry, size
                     self._size += size
             while self._entries:
-                stream, oldest = next(iter(self._entries.items()))
+                stream, (oldest, _) = next(iter(self._entries.items()))
                 if self._size <= self.capacity and now_s() < oldest.leased_until_s - LEASE_S + IDLE_S:
                     break
                 self._pop(stream)

@@ -185,7 +185,7 @@ class Loader(Generic[S, E]):
         if entry.version >= versions.stop and not entry.has_gap:
             earlier, entry.earlier = entry.earlier, None
             if not earlier or earlier.version >= versions.stop:
-                earlier = Folded(last_tombstone=entry.last_tombstone)
+                earlier = _emptied(entry)
             loader = Loader(self._runtime, self._model, self._deadline, self._room - entry.size)
             then = await loader.load(stream, earlier, versions.stop)
             entry.earlier = None if then.is_complete else then
@@ -204,6 +204,7 @@ class Loader(Generic[S, E]):
 
 
 def _emptied(entry: Folded[S]) -> Folded[S]:
+    """Return an entry without events, whose fold need not start over at the tombstones that this one has seen."""
     return Folded(known_tombstone=max(entry.known_tombstone, entry.last_tombstone))
 
 

@@ -151,22 +151,23 @@ class _Command(Generic[S, E]):
     async def run(self, decide: Decide[S]) -> list[Outcome[S, E]]:
         entries, expected = self._entries, self._request.expected
         # An expected version is compared only with a confirmed entry, because the cache may be behind the caller.
-        trusted = {stream for stream, entry in entries.items() if entry.is_trusted and expected == ANY}
-        await self._read([stream for stream in self._keys if stream not in trusted])
+        usable = entries if expected == ANY else {}
+        if unread := [stream for stream in self._keys if stream not in usable or not usable[stream].is_trusted]:
+            await self._read(unread)
         while True:
             if any(key in entries[stream].commands for stream, key in self._keys.items()):
                 outcomes = await self._repeat()
             else:
-                self._check_expected()
+                if expected != ANY:
+                    self._check_expected(expected)
                 outcomes = await self._attempt(decide)
             if outcomes is not None:
                 return outcomes
 
-    def _check_expected(self) -> None:
-        if (expected := self._request.expected) != ANY:
-            [(stream, entry)] = self._entries.items()
-            if not entry.is_unchanged_since(expected):
-                raise WrongExpectedVersion(stream, expected, entry.version)
+    def _check_expected(self, expected: int) -> None:
+        [(stream, entry)] = self._entries.items()
+        if not entry.is_unchanged_since(expected):
+            raise WrongExpectedVersion(stream, expected, entry.version)
 
     async def _read(self, streams: Iterable[str]) -> None:
         for stream in streams:

@@ -207,8 +207,8 @@ class AsyncStore:
     ) -> AppendResult:
         """Append one event, or several atomically, to a stream, and return the last one's version and position.
 
-        Arguments, including `idempotent` and `condition`, and errors are those of `Store.append`. A retry after
-        `OutcomeUnknown` must come from the same task. From another task, append the error's `parts`.
+        Arguments, including `idempotent` and `condition`, and errors are those of `Store.append`. `OutcomeUnknown`
+        says how to retry safely.
 
         Limit an append's time with `timeout`. On Python 3.11 `asyncio.wait_for` runs each call in a new task, so a
         retry is not deduplicated. Nor is any retry after `wait_for` or `asyncio.timeout` has raised `TimeoutError`.

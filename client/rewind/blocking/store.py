@@ -179,16 +179,14 @@ class Store:
         majority of the partition's replicas has the events on disk.
 
         `idempotent`: write the events only if the stream does not have their IDs; otherwise return the original result,
-        whichever client wrote them and when. Each event needs an `id`. The same ID with a different type or data raises
-        `DuplicateEventId`. The client reads the stream first: all of it once, later only the new events.
+        whichever client wrote them, while they are kept. Each event needs an `id`. The same ID with other content
+        raises `DuplicateEventId`. The client reads the stream first: all of it once, later only the new events.
 
         `condition`: write the events only if no event matches this `Condition`, and otherwise raise `ConditionFailed`.
         Like an idempotent append, this one may be overtaken by the store's concurrent calls.
 
-        Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded` or `StorageFull` if certainly nothing was written;
-        `OutcomeUnknown` if the outcome was not known in time; `InvalidArgument`, `TooLarge`, `Closed`. After
-        `OutcomeUnknown`, append the same event objects again, in the same thread and within a minute: the retry is
-        deduplicated, whatever `expected` is.
+        Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded` or `StorageFull` if this call wrote nothing;
+        `InvalidArgument`, `TooLarge`, `Closed`; and `OutcomeUnknown`, which says how to retry safely.
 
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"), expected=NO_STREAM)
         >>> store.append("order-1", [NewEvent("OrderPaid", b""), NewEvent("OrderSent", b"")], placed.version).version

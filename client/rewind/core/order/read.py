@@ -180,9 +180,9 @@ class OrderedRead:
         """Record a partition's start position. Once all are known, take the cut."""
         self._sought[number] = start
         if len(self._sought) == len(self._starts):
-            self._starts, watermarks = positions_and_watermarks(self._sought)
+            self._starts, low_watermarks = positions_and_watermarks(self._sought)
             if not (self._skip_expired or self._reverse):
-                check_overtaken(self._origin, self._starts, watermarks, skip_expired=False)
+                check_overtaken(self._origin, self._starts, low_watermarks, skip_expired=False)
             self._round.append(CONTROL)
 
     def _start(self, cut: CutResult) -> None:

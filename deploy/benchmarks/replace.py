@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import click
-from maintenance.catching_up import BYTES_ON_DISK
 from maintenance.replacing import Replaced, Sizes, fill, replace_beside, replace_idle
 from own_cluster import MEGABYTE, check_disk_space, running
 from programs import exit_on_error, say
@@ -22,6 +21,7 @@ from rewind.bench.machine import sample_machine_load
 from rewind.bench.report import format_figure
 from rewind_cluster.names import PARTITIONS_MAX
 
+BYTES_ON_DISK = 2.0  # for each byte of events on each node: IDs, types, indexes and what LMDB leaves free
 EVENT_BYTES = 256
 GIGABYTE = 1000 * MEGABYTE
 RATE_MAX = 100_000

@@ -1,1 +1,1 @@
-"""The maintenance scenarios of `catch_up.py` and `replace.py`, and their measurements under a steady load."""
+"""The maintenance scenarios of `replace.py` and `retention.py`, and their measurements under a steady load."""

@@ -14,12 +14,12 @@ from own_cluster import status_of
 from programs import say
 from workloads import BATCHES, clients_of, tasks_of
 
-from maintenance.catching_up import CONTEXT
 from maintenance.steady_load import SteadyLoad, figures_between
 from rewind.bench.fleet import BenchError
 from rewind.bench.plan import ENDLESS_S, Target
 from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
+CONTEXT = "default"
 POLL_S = 0.1
 SETTLE_S = 2.0  # for the nodes' background work after the last appends
 STALL_S = 120.0  # After this long without progress, the benchmark gives up.

@@ -41,18 +41,6 @@ def test_scale_out_starts_nothing_without_a_cgroup(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_node_that_was_away_is_seen_to_catch_up() -> None:
-    result = run("catch_up.py", "--bytes", "300000", "--rate", "50", "--around", "2", "--json")
-
-    assert result.returncode == 0, result.stderr
-    told = json.loads(result.stdout)
-    caught_up, phases = told["catching up"], told["steady appends"]
-    assert caught_up["events missed"] >= 300_000 // 256
-    assert caught_up["seconds until the node told of itself"] <= caught_up["seconds until it had caught up"]
-    assert set(phases) == {"before", "meanwhile", "after"}
-    assert all(phases[name]["append p50, ms"] <= phases[name]["append p99, ms"] for name in ("before", "after"))
-
-
 def test_backup_restore_and_recovery_are_measured() -> None:
     result = run("backup.py", "--megabytes", "1", "--seconds", "0.2", "--json")
 
@@ -94,17 +82,19 @@ def test_a_defragmentation_is_timed_with_the_turns_of_its_node() -> None:
     assert "elections" in figures
 
 
-def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started() -> None:
-    result = run("catch_up.py", "--bytes", str(1 << 60))
+def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started(monkeypatch) -> None:
+    monkeypatch.setenv("TMPDIR", "/dev/shm")  # noqa: S108 - it has less room than the largest size, unlike some disks
+
+    result = run("replace.py", "--gigabytes", "1000")
 
     assert result.returncode == 1
-    assert "lower --bytes" in result.stderr
+    assert "lower --gigabytes" in result.stderr
     assert "Traceback" not in result.stderr
 
 
 def test_an_interrupted_measurement_leaves_nothing_behind(tmp_path: Path) -> None:
     environment = os.environ | {"TMPDIR": str(tmp_path)}
-    words = [sys.executable, str(FOLDER / "catch_up.py"), "--bytes", "300000", "--rate", "50", "--around", "600"]
+    words = [sys.executable, str(FOLDER / "replace.py"), "--gigabytes", "0.001", "--rate", "50", "--around", "600"]
     with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         parent = psutil.Process(process.pid)
         eventually(lambda: len(parent.children()) >= 4, "nodes and clients run", WAIT_MAX_S)

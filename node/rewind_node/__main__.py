@@ -7,8 +7,8 @@ anything that needs them.
 import gc
 import sys
 from importlib import import_module
-from importlib.util import find_spec
 
+from rewind_cluster.util.extras import missing_extra
 from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
@@ -24,12 +24,8 @@ def main() -> None:
             "machine (deploy/container/compose.yaml starts three). The client library and `rewind` work here\n"
         )
         sys.exit(UsageError.code)
-    missing = [name for name in EXTRA_MODULES if find_spec(name) is None]
-    if missing:
-        sys.stderr.write(
-            f"rewind-node: a node needs {', '.join(missing)}, which the bare client leaves out; "
-            "pip install '.[node]' in a clone of Rewind\n"
-        )
+    if text := missing_extra("a node", "node", EXTRA_MODULES):
+        sys.stderr.write(f"rewind-node: {text}\n")
         sys.exit(UsageError.code)
     gc.set_threshold(GC_ALLOCATIONS)
     _import_structlog_alone()

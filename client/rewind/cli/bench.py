@@ -4,17 +4,17 @@ The import is deferred because the benchmarks need libraries that are installed 
 """
 
 from importlib import import_module
-from importlib.util import find_spec
 
 import click
 
 from rewind.errors import RewindError
+from rewind_cluster.util.extras import missing_extra
 
 EXTRA_MODULES = ("hdrh", "matplotlib", "psutil")
 
 
 class ExtraMissingError(RewindError):
-    """The extra `bench` is not installed."""
+    """An extra that the command needs is not installed."""
 
 
 class BenchGroup(click.Group):
@@ -30,12 +30,8 @@ class BenchGroup(click.Group):
 
 
 def _commands() -> dict[str, click.Command]:
-    missing = [name for name in EXTRA_MODULES if find_spec(name) is None]
-    if missing:
-        raise ExtraMissingError(
-            f"bench needs {', '.join(missing)}, which the bare client leaves out; "
-            "pip install '.[bench]' in a clone of Rewind"
-        )
+    if text := missing_extra("bench", "bench", EXTRA_MODULES):
+        raise ExtraMissingError(text)
     commands: dict[str, click.Command] = import_module("rewind.bench.commands").COMMANDS
     return commands
 

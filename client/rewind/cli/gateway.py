@@ -8,7 +8,6 @@ import os
 import socket
 from functools import partial
 from importlib import import_module
-from importlib.util import find_spec
 from ipaddress import ip_address
 from typing import Any
 
@@ -22,6 +21,7 @@ from rewind.urls import PORT_MAX
 from rewind_cluster.access.tls import Certificate, read_certificate
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import shown
+from rewind_cluster.util.extras import missing_extra
 
 EXTRA_MODULES = ("starlette", "uvicorn")
 BACKLOG = 1024
@@ -67,11 +67,8 @@ def gateway(
     With --credentials, which should be those of a user without grants, each request brings the secret-key of its own
     user as "Authorization: Bearer KEY". Without them, everybody who reaches the gateway may do everything.
     """
-    if missing := [name for name in EXTRA_MODULES if find_spec(name) is None]:
-        raise ExtraMissingError(
-            f"gateway needs {', '.join(missing)}, which the bare client leaves out; "
-            "pip install '.[gateway]' in a clone of Rewind"
-        )
+    if text := missing_extra("gateway", "gateway", EXTRA_MODULES):
+        raise ExtraMissingError(text)
     credentials = options.target.credentials
     if credentials is not None and credentials.cluster:
         raise click.UsageError(

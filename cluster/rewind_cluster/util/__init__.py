@@ -1,1 +1,1 @@
-"""General helpers that nodes and clients share: formatting, escaping for terminals, file checks, and DNS resolution."""
+"""General helpers of nodes and clients: formatting, escaping for terminals, checks of files and extras, and DNS."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import cache
 
 import pytest
+from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind.backup.purging import Purge
 from rewind.backup.run import Backup, Policy
@@ -21,7 +22,7 @@ from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import RepositoryError
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import BackupFile
-from rewind_cluster.backups.repository import HiddenFile, MemoryRepository
+from rewind_cluster.backups.repository import HiddenFile
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import COUNTER_BITS, microseconds
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 from planted.plant import Change, Plant, planted
+from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind.backup.audit import Audit
 from rewind.backup.purging import Purge
@@ -25,7 +26,7 @@ from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import BackupError
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import BackupFile
-from rewind_cluster.backups.repository import MemoryRepository, StoredFile
+from rewind_cluster.backups.repository import StoredFile
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.records import RecordBatch, RecordKind, pack_record, pack_run, pack_session
 from rewind_node.exits import UsageError

@@ -12,7 +12,7 @@ import pytest
 import rewind
 from rewind.cli import backup_work
 from rewind.cli.program import run
-from rewind_cluster.backups import extra
+from rewind_cluster.util import extras
 from rewind_node.cli import execute
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.testing import MemoryCluster
@@ -184,7 +184,7 @@ def test_a_repository_inside_a_data_directory_is_a_warning(backup, repository, t
 
 
 def test_without_the_extra_the_error_says_what_to_install(backup, repository, monkeypatch):
-    monkeypatch.setattr(extra, "find_spec", lambda _: None)
+    monkeypatch.setattr(extras, "find_spec", lambda _: None)
 
     code, _, [error] = backup("list", repository)
 

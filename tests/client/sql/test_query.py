@@ -13,9 +13,9 @@ import rewind
 from rewind import NewEvent, packing
 from rewind.arrow import EventTable
 from rewind.cli import program
-from rewind.cli.sql import extra
 from rewind.cli.sql.database import Database
 from rewind.cli.sql.spreadsheets import without_formulas
+from rewind_cluster.util import extras
 
 COUNT = "select count(*) as n from events"
 
@@ -273,7 +273,7 @@ def test_an_erasure_after_the_cut_gets_a_warning_if_tags_select_the_events(run, 
 
 
 def test_a_missing_extra_is_named(run, monkeypatch, tmp_path):
-    monkeypatch.setattr(extra, "find_spec", lambda _: None)
+    monkeypatch.setattr(extras, "find_spec", lambda _: None)
 
     for words in (("sql", COUNT), ("export", "--parquet", tmp_path)):
         code, _, errors = run(*words)

@@ -9,9 +9,10 @@ import msgpack
 import pytest
 import zstandard
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from simulator.disasters.memory_repository import MemoryRepository
 from xxhash import xxh3_128_digest
 
-from rewind_cluster.backups import extra, writer
+from rewind_cluster.backups import writer
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import (
     DamagedFileError,
@@ -23,13 +24,13 @@ from rewind_cluster.backups.errors import (
 from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.names import new_chain
 from rewind_cluster.backups.reader import BackupFile, read_header, renamed_files
-from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.backups.writer import ChainWriter
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, InvalidArgumentError
 from rewind_cluster.protocol.nodes import NodeInfo
+from rewind_cluster.util import extras
 from rewind_node.keys import key_file
 
 CLUSTER = "c" * 32
@@ -263,7 +264,7 @@ def test_a_key_file_of_the_node_is_a_backup_key(tmp_path: Path):
 
 
 def test_a_missing_library_is_named_with_the_extra(monkeypatch, tmp_path: Path):
-    monkeypatch.setattr(extra, "find_spec", lambda name: None if name == "zstandard" else name)
+    monkeypatch.setattr(extras, "find_spec", lambda name: None if name == "zstandard" else name)
 
-    with pytest.raises(MissingExtraError, match=r"need zstandard: pip install '\.\[backup\]'"):
+    with pytest.raises(MissingExtraError, match=r"needs zstandard, .* pip install '\.\[backup\]'"):
         open_repository(str(tmp_path))

@@ -5,10 +5,10 @@ import stat
 from pathlib import Path
 
 import pytest
+from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind_cluster.backups.directory import TEMPORARY_PREFIX
 from rewind_cluster.backups.errors import MissingFileError, RepositoryError
-from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
 

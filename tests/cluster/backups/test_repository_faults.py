@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
+from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind_cluster.backups.directory import TEMPORARY_PREFIX
 from rewind_cluster.backups.errors import (
@@ -18,7 +19,6 @@ from rewind_cluster.backups.errors import (
 )
 from rewind_cluster.backups.layout import MAGIC, Table, unpack
 from rewind_cluster.backups.names import new_chain
-from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.backups.urls import open_repository
 
 OLD, NEW = (f"a/{new_chain(time_us, bytes)}/" for time_us in (1, 2))

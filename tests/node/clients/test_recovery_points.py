@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest
+from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind.backup.run import Backup, Policy
 from rewind.backup.source import Source
@@ -14,7 +15,6 @@ from rewind.errors import DeadlineExceeded, InvalidArgument
 from rewind_cluster import feature_levels
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
-from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL

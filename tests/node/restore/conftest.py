@@ -4,9 +4,9 @@ import random
 from collections import Counter
 
 import pytest
+from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind_cluster.backups.names import FileName, new_chain
-from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.backups.writer import ChainWriter
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import COUNTER_BITS

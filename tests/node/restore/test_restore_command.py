@@ -13,10 +13,10 @@ import pytest
 import structlog
 
 from rewind_cluster.access.users import AuditEntry, ClientFile, User, UserChange, UserKey
-from rewind_cluster.backups import extra
 from rewind_cluster.backups.keys import read_backup_keys
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange, Retention
+from rewind_cluster.util import extras
 from rewind_cluster.util.formatting import shown_time
 from rewind_node import cli
 from rewind_node.keys import key_file
@@ -170,7 +170,7 @@ def test_a_mistake_exits_with_2(site, flags, text):
 
 
 def test_a_missing_extra_and_another_users_directory_exit_with_2(site, monkeypatch):
-    monkeypatch.setattr(extra, "find_spec", lambda _: None)
+    monkeypatch.setattr(extras, "find_spec", lambda _: None)
     code, line = site.error()
     assert (code, ".[backup]" in line) == (2, True)
 

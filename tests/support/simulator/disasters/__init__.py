@@ -9,7 +9,7 @@ for all that the disaster has destroyed.
 |---|---|
 | `plans` | drawing a plan, and splitting it into generations |
 | `generations` | running the generations one after the other |
-| `backups` | the machines that run `rewind backup`, and their repository |
+| `backups`, `memory_repository` | the machines that run `rewind backup`, and their repository |
 | `remains` | the copies that a disaster leaves |
 | `procedures` | the operator, who recovers or restores a cluster from those |
 | `splits`, `split_checks` | the past of a split cluster in its own partitions; a split restore beside an ordinary one |

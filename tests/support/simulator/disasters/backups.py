@@ -17,9 +17,9 @@ from rewind.backup.source import Source
 from rewind.core.requests import Call, Request
 from rewind.errors import RewindError
 from rewind_cluster.backups.errors import BackupError, RepositoryError
-from rewind_cluster.backups.repository import MemoryRepository
 from simulator.clients.client_machine import ClientMachine
 from simulator.disasters.logs import KEYS
+from simulator.disasters.memory_repository import MemoryRepository
 from simulator.disasters.plans import BACKUP_MACHINES, PAUSE_US
 from simulator.plan import Operation
 from simulator.world import World

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from rewind_cluster.backups.keys import BackupKey
-from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
@@ -17,6 +16,7 @@ from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
+from simulator.disasters.memory_repository import MemoryRepository
 from simulator.world import World
 
 Logs = dict[int, list[Entry]]  # by partition

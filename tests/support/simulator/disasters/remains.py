@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from rewind_cluster.backups.repository import MemoryRepository
+from simulator.disasters.memory_repository import MemoryRepository
 from simulator.disasters.plans import CLEAN_STOP, LATE_RECOVERY, LOST_MAJORITY, ROLLBACK
 from simulator.disk import FaultyEngine, Stopwatch
 from simulator.faults.fault_actions import ActiveFault, cut_apart

@@ -1,8 +1,8 @@
 """Messages and log records as the released versions encode them.
 
 Each line in `released/` has a protocol or `record`, a name, and bytes in hex. They were recorded from the nodes and
-clients of 0.1.0 (commit 41c5a41), 0.2.0 (d529d19) and 0.3.0 (7625bc7) in those commits' own tests and simulations, one
-sample for each shape. Never change a line: add a file for a new release.
+clients of 0.1.0 (commit 41c5a41), 0.2.0 (d529d19), 0.3.0 (7625bc7) and 0.4.0 (d81bf0d) in those commits' own tests and
+simulations, one sample for each shape. Never change a line: add a file for a new release.
 """
 
 from pathlib import Path
@@ -39,7 +39,7 @@ PAYLOAD_READERS = {
 }
 
 
-@pytest.fixture(params=["0.1.0", "0.2.0", "0.3.0"])
+@pytest.fixture(params=["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
 def samples(request):
     lines = (Path(__file__).parent / "released" / f"{request.param}.txt").read_text("ascii").splitlines()
     return [(kind, name, bytes.fromhex(digits)) for kind, name, digits in map(str.split, lines)]

@@ -7,7 +7,7 @@ import griffe
 
 EXAMPLE = re.compile(r"^>>> .*(?:\n.+)*", re.MULTILINE)  # Markdown takes `>>>` for a quotation.
 # Users get these from `connect` and from a store's methods.
-MADE_BY_THE_LIBRARY = re.compile(r"(Async)?(Store|EventReader|ContextReader|Subscription|Group|Delivery)|Tombstone")
+MADE_BY_THE_LIBRARY = re.compile(r"(Async)?(Store|EventReader|ContextReader|Subscription|Group|Delivery)")
 
 
 class ApiReference(griffe.Extension):

@@ -63,6 +63,7 @@ export class Execution<State> {
   async #load(): Promise<{ outcome: Outcome<State>; isRepetition: boolean } | undefined> {
     const outcome: Outcome<State> = { events: [], state: this.command.initial(), version: 0 };
     let ownLastVersion = 0;
+    let isOutdated = false;
     const pages = streamPages(this.gateways, this.stream, { after: "start", signal: this.command.signal }, () =>
       this.#timeLeft(),
     );
@@ -71,12 +72,12 @@ export class Execution<State> {
         if (!(error instanceof EventsDeleted && outcome.version)) throw error;
       });
       if (!page) return undefined;
-      if (page.done) return { outcome, isRepetition: ownLastVersion > 0 };
+      if (page.done) return isOutdated ? undefined : { outcome, isRepetition: ownLastVersion > 0 };
       // A new tombstone may cover events of earlier pages, which are folded already.
       const tombstone = page.value.events.filter((event) => event.is_tombstone).at(-1)?.position ?? 0;
-      const isOutdated = outcome.version > 0 && tombstone > this.#knownTombstone;
+      isOutdated ||= outcome.version > 0 && tombstone > this.#knownTombstone;
       this.#knownTombstone = Math.max(this.#knownTombstone, tombstone);
-      if (isOutdated) return undefined;
+      if (isOutdated) continue; // Learn of all tombstones, so that one restart is enough.
       for (const event of page.value.events) {
         const isOwn = this.#key !== undefined && event.id.startsWith(this.#key);
         if (isOwn) ownLastVersion = event.version + eventsAfter(event.id);

@@ -41,7 +41,7 @@ export interface ConsumeOptions extends Pick<Filter, "types" | "prefix" | "skipE
 }
 
 type Delivered = RecordedEvent & { receipt: string; attempt: number };
-type Answers = Partial<Record<"ack" | "nack" | "park" | "extend", unknown[]>>;
+type Answers = Partial<Record<"ack" | "nack" | "park" | "release" | "extend", unknown[]>>;
 
 interface Polled {
   events: Delivered[];
@@ -49,6 +49,8 @@ interface Polled {
 }
 
 const WAIT_S = 20;
+// After an abort, a poll stays open this long. A page that is on its way would otherwise wait for its leases to end.
+const HANG_UP_AFTER = 250;
 const PAGE_EVENTS_MAX = 1000;
 const BACKOFF_MAX = 60_000;
 const REASON_CHARACTERS_MAX = 200;
@@ -58,6 +60,8 @@ export class Consumer {
   readonly #query: object;
   readonly #settings;
   readonly #running = new Set<Promise<void>>();
+  readonly #hangUp = new AbortController();
+  #onFreeSlot = () => {};
 
   constructor(
     private readonly gateways: Gateways,
@@ -78,27 +82,39 @@ export class Consumer {
 
   async run(): Promise<void> {
     const { concurrency, maxAttempts, signal } = this.#settings;
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    const hangUpSoon = () => {
+      timer = setTimeout(() => this.#hangUp.abort(), HANG_UP_AFTER);
+    };
+    signal?.addEventListener("abort", hangUpSoon);
     try {
       while (!signal?.aborted) {
         const { url, events } = await this.#poll(Math.min(concurrency - this.#running.size, PAGE_EVENTS_MAX));
         const leases = new Leases((answers) => this.#send(url, answers), this.#settings.lease, this.gateways.onError);
+        if (signal?.aborted) {
+          if (events.length) await leases.answer({ release: events.map((event) => event.receipt) });
+          break;
+        }
         const started = events.map((event) => this.#start(event, leases));
         // If a new event crashed the process, the one on its last attempt would be parked for it.
         if (events.some((event) => event.attempt >= maxAttempts)) await Promise.all(started);
-        while (this.#running.size >= concurrency) await Promise.race(this.#running);
+        // With `Promise.race`, a slow handler's promise would keep memory for each event that passes it.
+        if (this.#running.size >= concurrency) await new Promise<void>((resolve) => (this.#onFreeSlot = resolve));
       }
     } finally {
+      signal?.removeEventListener("abort", hangUpSoon);
+      clearTimeout(timer);
       await Promise.all(this.#running);
     }
   }
 
-  /** Returns the next page, which is empty after an abort. It outlasts any outage. */
+  /** Returns the next page, which may be empty. It outlasts any outage, until an abort. */
   async #poll(limit: number): Promise<{ url: string; events: Delivered[] }> {
     const { gateways } = this;
     const { signal } = this.#settings;
     for (let failures = 0; !signal?.aborted; failures++) {
       const query = { ...this.#query, limit, wait: WAIT_S };
-      const exchange = gateways.exchange({ path: "poll", query, body: "{}" }, signal);
+      const exchange = gateways.exchange({ path: "poll", query, body: "{}" }, this.#hangUp.signal);
       try {
         const { events } = await exchange.json<Polled>(WAIT_S * 1000 + gateways.timeout);
         const isBase64 = "base64" in query && query.base64;
@@ -132,7 +148,10 @@ export class Consumer {
   }
 
   #start(event: Delivered, leases: Leases): Promise<void> {
-    const task = this.#process(event, leases).finally(() => this.#running.delete(task));
+    const task = this.#process(event, leases).finally(() => {
+      this.#running.delete(task);
+      this.#onFreeSlot();
+    });
     this.#running.add(task);
     return task;
   }
@@ -195,23 +214,30 @@ class Leases {
   /** Sends an answer, together with the others that come while a request is in flight. */
   answer(answer: Answers): Promise<void> {
     const answers = this.#unsent ?? {};
-    for (const kind of ["ack", "nack", "park"] as const)
+    for (const kind of Object.keys(answer) as (keyof Answers)[]) {
       answers[kind] = [...(answers[kind] ?? []), ...(answer[kind] ?? [])];
+    }
     if (!this.#unsent) {
       this.#unsent = answers;
       this.#sent = this.#sent.then(async () => {
         this.#unsent = undefined;
-        await this.send(answers).catch(this.onError); // Their events come again.
+        await this.send(answers).then((stale) => this.#reportStale(stale), this.onError); // Their events come again.
       });
     }
     return this.#sent;
   }
 
+  #reportStale({ length }: string[]): void {
+    const advice = "if a handler blocks the event loop, which stops the extension of leases, give a longer lease";
+    if (length)
+      this.onError(new Error(`${length} answered events had no lease any more, and may come again; ${advice}`));
+  }
+
   #renewed(since: number): void {
-    const left = since + this.duration - performance.now();
+    const timeUntil = (share: number) => Math.max(0, since + share * this.duration - performance.now());
     this.#clearTimers();
-    this.#extension = setTimeout(() => this.#extend(), left - (this.duration * 2) / 3);
-    this.#expiry = setTimeout(() => this.#lose([...this.#held.keys()]), left);
+    this.#extension = setTimeout(() => this.#extend(), timeUntil(1 / 3));
+    this.#expiry = setTimeout(() => this.#lose([...this.#held.keys()]), timeUntil(1));
   }
 
   async #extend(): Promise<void> {

@@ -56,11 +56,9 @@ export class Exchange {
 
   /** Sends the request, and returns its response if that has status 200 and this media type. */
   async send(mediaType: string): Promise<Response> {
-    const { body = null } = this.request;
+    const { body } = this.request;
     const response = await fetch(this.#target, {
-      method: body === null ? "GET" : "POST",
-      headers: body === null ? this.headers : { ...this.headers, "content-type": "application/json" },
-      body,
+      ...(body === undefined ? { headers: this.headers } : post(body, this.headers)),
       redirect: "manual", // A redirection could turn a POST into a GET.
       signal: this.#controller.signal,
     });
@@ -98,6 +96,12 @@ export class Exchange {
   }
 }
 
+function post(json: string, headers: Record<string, string>): RequestInit {
+  // If a reused connection breaks, Deno silently sends the request again, unless its body is a stream.
+  const body = "Deno" in globalThis ? { body: new Blob([json]).stream(), duplex: "half" } : { body: json };
+  return { method: "POST", headers: { ...headers, "content-type": "application/json" }, ...body };
+}
+
 /** The gateways of a store. Requests go to one of them until it fails. */
 export class Gateways {
   readonly timeout: number;
@@ -106,7 +110,7 @@ export class Gateways {
   readonly #headers: Record<string, string> = {};
   readonly #context: string | undefined;
 
-  constructor({ urls, key, context, timeout = TIMEOUT, onError, ...unknown }: ConnectOptions) {
+  constructor({ urls, key, context, timeout = TIMEOUT, onError = warn, ...unknown }: ConnectOptions) {
     refuseUnknown(unknown);
     this.#urls = [...new Set([urls].flat().map(checkUrl))];
     if (!this.#urls.length) throw new InvalidArgument("urls is empty; give the URL of a gateway");
@@ -118,7 +122,8 @@ export class Gateways {
     }
     this.#context = context;
     this.timeout = checkDuration("timeout", timeout);
-    this.onError = onError ?? ((error) => console.warn("rewind:", error));
+    // A failing logger must neither stop a worker, nor end the process as an unhandled rejection.
+    this.onError = (error) => void new Promise((resolve) => resolve(onError(error))).catch(warn);
   }
 
   exchange(request: Request, signal?: AbortSignal, url = this.#urls[0] as string): Exchange {
@@ -173,6 +178,10 @@ function outcomeUnknown(cause: RewindError, isRepeatable: boolean): OutcomeUnkno
   return new OutcomeUnknown(`the write may have taken effect, or may yet: ${advice} (${cause.message})`, { cause });
 }
 
+function warn(error: unknown): void {
+  console.warn("rewind:", error);
+}
+
 function checkUrl(text: string): string {
   const url = URL.canParse(text) ? new URL(text) : undefined;
   if (!url || !/^https?:$/.test(url.protocol) || url.username || url.password || url.search || url.hash) {
@@ -189,7 +198,7 @@ export function refuseUnknown(options: object): void {
 function queryText(query: object = {}): string {
   const parameters = new URLSearchParams();
   for (const [name, given] of Object.entries(query)) {
-    for (const value of given === undefined ? [] : [given].flat()) {
+    for (const value of [given ?? []].flat()) {
       const text = value instanceof Date ? String(value.toJSON()) : String(value);
       // `URLSearchParams` would replace it, and so ask for another name.
       if (LONE_SURROGATE.test(text)) throw new InvalidArgument(`${name} has half of a character, a lone surrogate`);

@@ -22,14 +22,20 @@ export class NoAnswer extends errors.Unavailable {
   wasSent = true;
 }
 
-// The errors of Node, Bun and Deno from before a request is sent. Browsers do not tell, so there it counts as sent.
-const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$|CERT|_VERIFY_/;
+// The errors from before a request is sent. Browsers do not tell, so there it counts as sent.
+const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|_VERIFY_/;
 const NOT_CONNECTED_IN_DENO = "client error (Connect)";
 
+type SystemError = Error & { code?: string; syscall?: string };
+
 export function connectionError(url: string, thrown: unknown): NoAnswer {
-  const { code = "", message } = ((thrown as Error).cause ?? thrown) as { code?: string; message: string };
+  const { code = "", syscall, message } = ((thrown as Error).cause ?? thrown) as SystemError;
   const error = new NoAnswer(`${url} did not answer: ${message || code}`, { cause: thrown });
-  error.wasSent = !(NOT_CONNECTED.test(code) || String(message).includes(NOT_CONNECTED_IN_DENO));
+  error.wasSent = !(
+    syscall === "connect" ||
+    NOT_CONNECTED.test(code) ||
+    String(message).includes(NOT_CONNECTED_IN_DENO)
+  );
   return error;
 }
 
@@ -44,7 +50,8 @@ export async function responseError(url: string, response: Response): Promise<er
 }
 
 /** Whether the same request may succeed later, or at another gateway. */
-export function isTransient({ status }: errors.RewindError): boolean {
+export function isTransient({ code, status }: errors.RewindError): boolean {
+  if (code === errors.BadRequest.code) return false; // Its status is 421 if the gateway does not serve the host name.
   return status === undefined || status >= 500 || [408, 421, 429].includes(status);
 }
 

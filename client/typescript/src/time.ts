@@ -14,7 +14,7 @@ export function checkDuration(name: string, milliseconds: number): number {
 
 /** Waits after `failures` failures in a row, for longer each time. An abort ends the wait. */
 export function pause(failures: number, signal?: AbortSignal, limit = PAUSE_MAX): Promise<void> {
-  const longest = Math.min(PAUSE_MIN * 2 ** failures, PAUSE_MAX, limit);
+  const longest = Math.min(PAUSE_MIN * 2 ** failures, PAUSE_MAX, Math.max(0, limit));
   return new Promise((resolve) => {
     const end = () => {
       clearTimeout(timer);

@@ -6,7 +6,7 @@ import { connect, InvalidArgument, Park } from "rewind-eventstore";
 import { deferred, event, gateways, proxy, rejects, seeded, store, unique } from "./support.js";
 
 /** Fills streams, and returns a function that consumes them through a proxy, which records the answers. */
-async function groupOf(t, streams, length, choose = () => {}) {
+async function groupOf(t, streams, length, choose = () => {}, onError = () => {}) {
   const [prefix, group, stop] = [`${randomUUID()}-`, randomUUID(), new AbortController()];
   for (let number = 0; number < streams; number++) {
     await store.append(
@@ -15,12 +15,12 @@ async function groupOf(t, streams, length, choose = () => {}) {
       { expected: 0 },
     );
   }
-  const [answers, errors] = [{ ack: [], nack: [], park: [], extend: [] }, []];
+  const [answers, errors] = [{ ack: [], nack: [], park: [], release: [], extend: [] }, []];
   const urls = await proxy(t, (url, body) => {
     for (const [kind, list] of Object.entries(JSON.parse(body))) answers[kind].push(...list);
     return choose(url, body, answers);
   });
-  const worker = connect({ urls, onError: (error) => errors.push(error) });
+  const worker = connect({ urls, onError: (error) => onError(errors.push(error)) });
   t.after(() => stop.abort());
   const consume = (handler, options) => worker.consume(group, handler, { prefix, signal: stop.signal, ...options });
   return { consume, stop, answers, errors };
@@ -113,6 +113,52 @@ test("a handler that never ends does not stop its worker", async (t) => {
   await consume(() => (++calls === 1 ? new Promise(() => {}) : stop.abort()), { handlerTimeout: 50 });
 
   assert.equal(calls, 2);
+});
+
+test("an answer that is late, because its handler has blocked the event loop, is reported", async (t) => {
+  const { consume, stop, errors } = await groupOf(t, 1, 1);
+  const block = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000);
+
+  await consume((_, { attempt }) => (attempt === 1 ? block() : stop.abort()), { lease: 1000 });
+
+  assert.match(errors[0].message, /1 answered events had no lease/);
+});
+
+test("an onError that throws stops neither the worker nor its answers", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const { consume, stop, answers } = await groupOf(t, 1, 1, undefined, assert.fail);
+
+  await consume((_, { attempt }) => (attempt === 1 ? assert.fail() : stop.abort()), { retryAfter: 1 });
+
+  assert.deepEqual([answers.nack.length, answers.ack.length, warn.mock.callCount()], [1, 1, 1]);
+});
+
+test("a slow handler keeps no memory for the events that pass it", async (t) => {
+  const { consume, stop } = await groupOf(t, 2, 10);
+  const [racers, passed, race] = [[], deferred(), Promise.race.bind(Promise)];
+  t.mock.method(Promise, "race", (promises) => racers.push(...promises) && race(promises));
+  const handler = ({ data, version }) => (data ? version === 10 && passed.resolve(stop.abort()) : passed.promise);
+
+  await consume(handler, { concurrency: 2 });
+
+  const raced = racers.filter((each) => each instanceof Promise);
+  assert.equal(new Set(raced).size, raced.length, "each race leaves a reaction on a promise that stays pending");
+});
+
+test("a page that is on its way at an abort is released", async (t) => {
+  const { consume, stop, answers } = await groupOf(t, 1, 1);
+  const realFetch = fetch;
+  t.mock.method(globalThis, "fetch", async (url, options) => {
+    const response = await realFetch(url, options);
+    const page = await response.clone().json();
+    if (page.events?.length) stop.abort();
+    options.signal.throwIfAborted();
+    return response;
+  });
+
+  await consume(assert.fail);
+
+  assert.deepEqual([answers.release.length, answers.nack], [1, []]);
 });
 
 test("nothing new is taken during a last attempt", async (t) => {

@@ -42,6 +42,12 @@ test("reads go over pages in both directions", async () => {
   assert.deepEqual(await versions(store.readAll({ prefix: stream, until: new Date(0) })), []);
 });
 
+test("an option that is null counts as absent, and not as the text null", async () => {
+  const prefix = await streamOf(2);
+
+  assert.equal((await all(store.readAll({ prefix, after: null, types: null }))).length, 2);
+});
+
 test("a read continues at its checkpoint, and has a condition only at its end", async () => {
   const stream = await streamOf(3, { tags: ["seat:1"] });
   const filter = { prefix: stream, query: [{ tags: ["seat:1"] }] };
@@ -202,6 +208,19 @@ test("an erasure between two pages starts the command's read again", async (t) =
   const outcome = await connect({ urls, timeout: 60_000 }).handle(stream, { ...sum, erased: true });
 
   assert.deepEqual([outcome.state, outcome.version], [(1001 * 1002) / 2 - 1, 1002]);
+});
+
+test("old tombstones on many pages start the command's read again only once", async (t) => {
+  const stream = await streamOf(1000);
+  await store.erase(stream, [1], { expected: 1000 });
+  await store.append(stream, Array(1000).fill(event(0)), { expected: 1001 });
+  await store.erase(stream, [2], { expected: 2001 });
+  let starts = 0;
+  const urls = await proxy(t, (url) => void (url.includes("after=start") && starts++));
+
+  const outcome = await connect({ urls, timeout: 60_000 }).handle(stream, { ...sum, erased: true });
+
+  assert.deepEqual([outcome.state, outcome.version, starts], [(1000 * 1001) / 2 - 3, 2002, 2]);
 });
 
 test("a command whose time is over writes nothing", async () => {

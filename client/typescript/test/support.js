@@ -62,16 +62,16 @@ export async function deadUrl() {
 
 /**
  * Starts a proxy. `choose(url, body)` returns what happens to a request: its `fault`, which is "lose request",
- * "lose answer", "cut answer" or "bad gateway", and the `gateway` that gets it.
+ * "lose answer", "cut answer" or "bad gateway", the `gateway` that gets it, and `headers` to replace.
  */
 export function proxy(test, choose) {
   return serve(test, async (request, response) => {
     const body = Buffer.concat(await all(request).catch(() => []));
-    const { fault, gateway = gateways[0] } = (await choose(request.url, body.toString())) ?? {};
+    const { fault, gateway = gateways[0], headers } = (await choose(request.url, body.toString())) ?? {};
     if (fault === "lose request") return response.destroy();
     const onward = http.request(
       gateway + request.url,
-      { method: request.method, headers: request.headers },
+      { method: request.method, headers: { ...request.headers, ...headers } },
       (answer) => {
         answer.on("error", () => response.destroy());
         if (fault) answer.resume();

@@ -176,6 +176,45 @@ test("a refused connection has written nothing, so any write goes on to the next
   assert.deepEqual(await stored(stream), [1]);
 });
 
+test("a host that cannot be reached has written nothing", async (t) => {
+  const cause = Object.assign(new Error("connect EHOSTUNREACH"), { code: "EHOSTUNREACH", syscall: "connect" });
+  t.mock.method(globalThis, "fetch", () => Promise.reject(new TypeError("fetch failed", { cause })));
+
+  await rejects(store.append("s", [event()], { expected: "any", timeout: 500 }), Unavailable);
+});
+
+test("a host name that the gateway does not serve is refused at once", async (t) => {
+  const misnamed = connect({ urls: await proxy(t, () => ({ headers: { host: "gateway.test" } })) });
+  const signal = AbortSignal.timeout(20_000);
+
+  await rejects(misnamed.append("s", [event()], { expected: "any" }), rewind.BadRequest, /--credentials/);
+  await rejects(all(misnamed.subscribe({ signal })), rewind.BadRequest);
+  await rejects(misnamed.consume("group", assert.fail, { signal }), rewind.BadRequest);
+});
+
+test("in Deno a body is a stream, which its fetch cannot send again by itself", async (t) => {
+  const [stream, fetched] = [unique(), t.mock.method(globalThis, "fetch")];
+  globalThis.Deno = {};
+  t.after(() => delete globalThis.Deno);
+
+  await store.append(stream, [event("ü😀")], { expected: "any" });
+
+  assert.ok(fetched.mock.calls[0].arguments[1].body instanceof ReadableStream);
+  assert.deepEqual(await stored(stream), ["ü😀"]);
+});
+
+test("a call whose time is over sets no negative timer, of which newer versions of Node warn", async (t) => {
+  const silent = connect({ urls: await serve(t, () => {}), timeout: 50 });
+  const realTimeout = setTimeout;
+  const timers = t.mock.method(globalThis, "setTimeout", (action, time, ...rest) =>
+    realTimeout(action, time + 5, ...rest),
+  );
+
+  await rejects(silent.version("s"), Unavailable);
+
+  assert.equal(Math.min(...timers.mock.calls.map((call) => call.arguments[1])), 0);
+});
+
 test("a silent gateway is left, and later calls stay with the next", async (t) => {
   let requests = 0;
   const twoWays = connect({ urls: [await serve(t, () => requests++), gateways[0]], timeout: 6000 });

@@ -11,10 +11,12 @@ from workers import Worker, places, receipts
 
 import rewind
 from rewind import NewEvent
+from rewind.core.groups.window import Window
 from rewind.gateway import server
 from rewind.gateway.polls import membership, polling
 from rewind.gateway.polls.receipts import Answers, Receipts
 from rewind.gateway.problems import ProblemError
+from rewind_node.core import retention
 
 pytestmark = pytest.mark.usefixtures("not_waiting_for_answers")
 
@@ -322,6 +324,31 @@ def test_a_group_whose_context_is_deleted_gets_404(memory, store, context, worke
         admin.delete_context(context)
 
     assert worker.poll(wait=50).problem == (404, "ContextNotFound")
+
+
+@pytest.mark.parametrize("was_delivered", [False, True])
+def test_a_group_that_retention_has_overtaken_gets_410_unless_it_skips(
+    store, context, worker, monkeypatch, was_delivered
+):
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    monkeypatch.setattr(Window, "is_at_byte_limit", True)  # The gateway keeps no copy of a delivered event.
+    fill(store, ["a"])
+    first = worker.page()
+    if not was_delivered:
+        worker.answer(ack=receipts(first))
+        monkeypatch.setattr(polling, "IDLE_S", 0)
+        eventually(lambda: not store.group_status("g").members, "the gateway has left")
+        monkeypatch.setattr(polling, "IDLE_S", 5)
+    for _ in range(3):
+        fill(store, ["a"])
+    store.set_retention(context, max_age=None, max_events=1)
+    eventually(lambda: worker.caller.get("/v1/read", stream="a").json.get("first_version") == 4, "events have expired")
+
+    answers = [worker.poll({"nack": [{"receipt": first[0]["receipt"], "retry_after": 0}]}), worker.poll()]
+
+    assert [each.problem for each in answers] == [(410, "EventsDeleted")] * 2
+    assert "skip_expired=true" in answers[0].json["detail"]
+    assert [each["version"] for each in worker.page(skip_expired=True)] == [4]
 
 
 def test_memberships_and_waiting_polls_are_limited_and_answers_still_count(store, make_caller):

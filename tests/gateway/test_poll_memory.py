@@ -5,6 +5,7 @@ import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from gateways import Caller
@@ -13,6 +14,7 @@ from workers import Worker, places, receipts
 
 from rewind import NewEvent
 from rewind.gateway.limits import MB
+from rewind.gateway.polls import membership
 
 GROUPS = int(os.environ.get("POLL_GROUPS", "8"))
 WAITING = 512
@@ -79,3 +81,29 @@ def test_a_group_whose_next_append_cannot_fit_gets_an_error_that_names_the_optio
 
     assert answers[-1].problem == (503, "Overloaded")
     assert "--subscriber-memory" in answers[-1].json["detail"]
+
+
+@pytest.mark.usefixtures("not_waiting_for_answers")
+def test_a_membership_whose_leases_alone_fill_the_memory_gives_way_and_loses_nothing(
+    store, make_caller, monkeypatch, caplog
+):
+    streams = [f"{{key}}{number}" for number in range(10)]
+    store.append_many([(stream, [NewEvent("T", b"1")], 0) for stream in streams])
+    caller = make_caller(subscribers_bytes=2 * MB)
+    busy = Worker(caller, "busy")
+    held = busy.take(len(streams))
+
+    def has_left():
+        return not store.group_status("busy").members
+
+    with monkeypatch.context() as patch:
+        patch.setattr(membership, "OPEN_EVENT_BYTES", MB // 4)
+        eventually(lambda: Worker(caller, f"new-{uuid4()}").page(limit=1) and has_left(), "the gateway has left")
+
+    assert "leaving group 'busy'" in caplog.text
+    assert busy.answer(ack=receipts(held)) == receipts(held)
+    again = []
+    while len(again) < len(streams):
+        again += busy.page(limit=1)
+        assert busy.answer(ack=receipts(again[-1:])) == []
+    assert places(again) == places(held)

@@ -52,6 +52,7 @@ export async function responseError(url: string, response: Response): Promise<er
 /** Whether the same request may succeed later, or at another gateway. */
 export function isTransient({ code, status }: errors.RewindError): boolean {
   if (code === errors.BadRequest.code) return false; // Its status is 421 if the gateway does not serve the host name.
+  if (code === errors.GroupBehind.code) return false; // The gateway has waited for the groups already.
   return status === undefined || status >= 500 || [408, 421, 429].includes(status);
 }
 

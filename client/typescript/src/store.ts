@@ -17,6 +17,9 @@ import {
   type WriteOptions,
 } from "./writing.js";
 
+// A gateway waits 10 s for consumer groups before it answers `GroupBehind`, and a try may get half of this time.
+const DELETION_TIMEOUT = 30_000;
+
 /** The events that a read gives, depending on its option `bytes`. */
 type Read<E extends AnyEvent, Bytes extends boolean> = Bytes extends true ? BinaryEvent : E;
 type WithBytes<Options, Bytes extends boolean> = Options & { bytes?: Bytes | undefined };
@@ -126,18 +129,31 @@ export class Store<E extends AnyEvent = AnyEvent> {
     return Object.fromEntries(Object.entries(marks).map(([name, value]) => [name, BigInt(value)]));
   }
 
-  /** Deletes all events of a stream, and appends a tombstone. */
+  /**
+   * Deletes all events of a stream, and appends a tombstone. By default it tries for at least 30 s.
+   *
+   * @throws `GroupBehind` if a consumer group does not process the events in time, unless `force` is set.
+   */
   async deleteStream(stream: string, options: DeleteOptions): Promise<DeleteResult> {
-    return this.#gateways.call(deletionCall("delete-stream", { stream }, options));
+    return this.#delete("delete-stream", { stream }, options);
   }
 
-  /** Deletes a stream's events before a version, and appends a tombstone. */
+  /** Deletes a stream's events before a version, otherwise like `deleteStream`. */
   async truncateStream(stream: string, before: number, options: DeleteOptions): Promise<DeleteResult> {
-    return this.#gateways.call(deletionCall("truncate-stream", { stream, before }, options));
+    return this.#delete("truncate-stream", { stream, before }, options);
   }
 
   /** Erases the data, metadata, tags and IDs of events, and appends a tombstone. Their types and versions stay. */
   async erase(stream: string, versions: readonly number[] | "all", options: WriteOptions): Promise<DeleteResult> {
     return this.#gateways.call(deletionCall("erase", { stream, versions }, options));
+  }
+
+  #delete(path: string, target: object, options: DeleteOptions): Promise<DeleteResult> {
+    const { timeout = Math.max(this.#gateways.timeout, DELETION_TIMEOUT), ...call } = deletionCall(
+      path,
+      target,
+      options,
+    );
+    return this.#gateways.call({ ...call, timeout });
   }
 }

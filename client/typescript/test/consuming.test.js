@@ -106,6 +106,19 @@ for (const [cause, options, choose] of [
   });
 }
 
+test("a handler is aborted when the gateway refuses to extend its lease", async (t) => {
+  const { consume, stop, answers, errors } = await groupOf(t, 1, 1, async (url, body) => {
+    const { extend: release } = JSON.parse(body);
+    const headers = { "content-type": "application/json" };
+    if (release) await fetch(gateways[0] + url, { method: "POST", headers, body: JSON.stringify({ release }) });
+  });
+
+  const handler = (_, { signal }) => once(signal, "abort").then(() => stop.abort());
+  await consume(handler, { lease: 3000, handlerTimeout: 20_000 });
+
+  assert.deepEqual([errors[0].cause.message, answers.ack], ["its lease was not extended", []]);
+});
+
 test("a handler that never ends does not stop its worker", async (t) => {
   const { consume, stop } = await groupOf(t, 2, 1);
   let calls = 0;

@@ -94,6 +94,19 @@ for (const by of ["stream", "prefix"]) {
   });
 }
 
+test("a stream's checkpoint is its token, because retention lets versions begin again", async () => {
+  const stream = await streamOf(2);
+  const firstPage = async (after) => {
+    for await (const page of store.subscribe({ stream, after })) if (page.events.length) return page;
+  };
+
+  const { checkpoint } = await firstPage(1);
+  await store.append(stream, [event()], { expected: 2 });
+
+  assert.match(checkpoint, /\//);
+  assert.equal((await firstPage(checkpoint)).events[0].version, 3);
+});
+
 test("messages may be cut anywhere, and one that is cut off is not yielded", async (t) => {
   const afters = [];
   const message = (number) => `id: ${number}\r\ndata: {"events":[{"data":"ü😀"}],"checkpoint":"${number}"}\r\n\r\n`;

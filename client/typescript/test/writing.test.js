@@ -167,6 +167,25 @@ for (const [name, write] of Object.entries(unrepeatable)) {
   });
 }
 
+test("a deletion is sent again only with an expected version", async (t) => {
+  const stream = unique();
+  await store.append(stream, [event()], { expected: 0 });
+  const deleteStream = async (expected) =>
+    (await withFirstWrite(t, "bad gateway")).faulty.deleteStream(stream, { expected, force: true });
+
+  assert.equal((await deleteStream(1)).version, 2);
+  await rejects(deleteStream("any"), OutcomeUnknown, /could write twice/);
+});
+
+test("a deletion outlasts the gateway's wait for groups, and names those that are behind", async (t) => {
+  let requests = 0;
+  const behind = (_, response) =>
+    setTimeout(problem, 200, response, 503, "GroupBehind", { groups: [`g${++requests}`] });
+  const hasty = connect({ urls: [await serve(t, behind), await serve(t, behind)], timeout: 100 });
+
+  await assert.rejects(hasty.deleteStream("s", { expected: 1 }), { name: "GroupBehind", groups: ["g1"] });
+});
+
 test("a refused connection has written nothing, so any write goes on to the next gateway", async () => {
   const [stream, dead] = [unique(), await deadUrl()];
 

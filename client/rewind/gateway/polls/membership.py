@@ -8,6 +8,7 @@ The member runs on a thread of the client, and everything here on the event loop
 """
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -28,6 +29,8 @@ JOIN_S = 3.0  # Polls wait this long for a new membership's first event, or else
 OPEN_EVENT_BYTES = 1000  # Python's objects take this much for an open event and its lease, beside its content.
 # A suspended partition that holds less is not counted, because ending its membership would free next to nothing.
 COUNTED_BYTES_MIN = 32 * KIB
+
+logger = logging.getLogger("rewind.gateway")
 
 
 class Membership:
@@ -198,4 +201,7 @@ class _Partition:
 
     def _end(self, cause: str) -> None:
         limit = f"the gateway's {self._subscribers.limits.subscribers_bytes // MB} MB"
-        self._membership.control.deliveries.end(Overloaded(f"{cause} into {limit}; raise its --subscriber-memory"))
+        error = Overloaded(f"{cause} into {limit}; raise its --subscriber-memory")
+        if not self._membership.has_ended:  # Busy workers do not poll, and would see only that their answers are stale.
+            logger.warning("leaving group %r: %s", self._membership.source.scope.group, error)
+        self._membership.control.deliveries.end(error)

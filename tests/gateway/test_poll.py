@@ -326,6 +326,7 @@ def test_a_group_whose_context_is_deleted_gets_404(memory, store, context, worke
     assert worker.poll(wait=50).problem == (404, "ContextNotFound")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_delivered", [False, True])
 def test_a_group_that_retention_has_overtaken_gets_410_unless_it_skips(
     store, context, worker, monkeypatch, was_delivered

@@ -8,6 +8,8 @@ from types import ModuleType
 import pytest
 import structlog
 
+import rewind_cluster
+import rewind_node
 from rewind_cluster import fast
 from rewind_cluster.errors import DamagedError
 from rewind_node import cli
@@ -184,7 +186,8 @@ def test_a_closed_output_pipe_ends_the_program_quietly() -> None:
 
 
 def test_a_client_only_installation_names_what_a_node_needs(tmp_path: Path) -> None:
-    (tmp_path / "rewind_node").symlink_to(Path(cli.__file__).parent)  # and nothing beside it: no other library
+    for package in (rewind_node, rewind_cluster):  # and nothing beside them: no other library
+        (tmp_path / package.__name__).symlink_to(package.__path__[0])
 
     ended = subprocess.run(
         [sys.executable, "-S", "-m", "rewind_node", "dev"],

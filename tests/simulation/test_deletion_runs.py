@@ -22,7 +22,9 @@ from rewind.backup.source import Source
 from rewind.calls.deleting import StreamDeletion
 from rewind.core import expiry
 from rewind.core.fanout import SharedFeed
+from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
+from rewind_node.partition import large_parts
 from rewind_node.partition.append_validation import AppendValidator
 from rewind_node.partition.compaction import Compaction
 from rewind_node.partition.deletion_table import DeletionTable
@@ -268,6 +270,43 @@ def test_a_planted_bug_of_resuming_or_repeating_is_found(name: str) -> None:
         outcome = run(resuming_plan())
 
     assert kind in {finding.kind for finding in outcome.findings}
+
+
+def large_plan() -> Plan:
+    """Return a plan in which a stream is followed, and read in three pieces or more."""
+    timing = {"work_ms": 0, "open_ms": 10_000, "rest_ms": 0, "skip_expired": False}
+    follow = timing | {"ordered": False, "stream": "", "types": None, "after": "oldest", "window_bytes": 0}
+    append = {"streams": {"cart-1": 12}, "expected": "any"}
+    scheduled = [
+        (0.9, "follow", follow),
+        (1.2, "write", append),
+        (1.4, "query", {"stream": "cart-1", "what": "stream", "fresh": True, "node": None}),
+        *((1.6 + number / 200, "write", append) for number in range(5)),
+    ]
+    shape = replace(made_plan().shape, large=True, duration_us=2_000_000)
+    operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
+    return Plan(6, shape, (), tuple(operations))
+
+
+LARGE_MUTATIONS = {
+    "a later piece repeats an event": Change(
+        large_parts.trim_chunk,
+        "- boundary = max(0, after + 1 - part.first_version)\n+ boundary = max(0, after - part.first_version)",
+    ),
+    "paused subscriptions are forgotten": Change(
+        Subscriptions.resume, "- self._catching_up.extend(self._paused.pop(route, ()))\n+ self._paused.pop(route, ())"
+    ),
+}
+
+
+def test_the_plan_with_large_appends_is_clean() -> None:
+    assert not run(large_plan()).findings
+
+
+@pytest.mark.parametrize("name", LARGE_MUTATIONS)
+def test_a_planted_bug_about_large_appends_is_found(name: str) -> None:
+    with planted(Plant(name, "", "", 0, (), (LARGE_MUTATIONS[name],))):
+        assert run(large_plan()).findings
 
 
 @pytest.mark.parametrize("part", ["id", "data", "metadata"])

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import count, pairwise
 from typing import Any
 from unittest.mock import patch
 
@@ -290,13 +290,15 @@ class Caller:
         host = None if node is None else self.world.hosts[node]
         self.read(calls, partition, arguments["what"], arguments["stream"], host, fresh=arguments["fresh"])
 
-    def read(self, calls: Calls, partition: int, what: str, stream: str, host: Host | None, *, fresh: bool) -> None:
-        """Read through the client core, or directly from a host."""
+    def read(
+        self, calls: Calls, partition: int, what: str, stream: str, host: Host | None, *, fresh: bool, after: int = 0
+    ) -> None:
+        """Read through the client core, or directly from a host. A stream that comes in pieces is read to its end."""
         observe, consistency = self._observer(calls, partition, fresh=fresh), ReadConsistency(fresh, 0)
         where, limits = (calls.origin, partition), {"count_max": LARGE, "bytes_max": LARGE}
         if what == "stream":
             request = request_types.read_chunk(
-                *where, stream, consistency, TIMEOUT_US, after=0, reverse=False, **limits
+                *where, stream, consistency, TIMEOUT_US, after=after, reverse=False, **limits
             )
         elif what == "range":
             request = request_types.read_range(
@@ -307,9 +309,14 @@ class Caller:
 
         def answered(_: Call) -> None:
             self.check_error(f"a read of partition {partition}", calls.origin.context, request.error)
-            if request.result is not None:
-                is_piece = what == "stream" and self.world.shape.large and request.result.more
-                observe(*(_of_piece if is_piece else _EXPECTATIONS[what])(request.result, stream))
+            if (result := request.result) is None:
+                return
+            if what != "stream":
+                observe(*(_of_range if what == "range" else _of_names)(result))
+                return
+            observe(*_of_stream(result, stream, after, may_be_piece=self.world.shape.large))
+            if result.more and result.events:
+                self.read(calls, partition, what, stream, host, fresh=fresh, after=result.events[-1].version)
 
         if host is None:
             self.start(request, answered)
@@ -345,24 +352,24 @@ def _is_behind(group: GroupState, stream: str, request: DeletionRequest, view: V
 Expectation = tuple[str, Callable[[View], bool]]  # A description of an answer, and whether a view explains it.
 
 
-def _of_stream(chunk: Any, stream: str) -> Expectation:
-    events, first = visible(chunk.events), chunk.events[0].version if chunk.events else 1
-    is_whole = (chunk.first_version, chunk.more) == (first, False)
-    return f"{stream} has {chunk}", lambda view: is_whole and view.stream(stream) == events
-
-
-def _of_piece(chunk: Any, stream: str) -> Expectation:
-    """Expect the beginning of a longer stream, as a node sends it where an append is large."""
+def _of_stream(chunk: Any, stream: str, after: int, *, may_be_piece: bool) -> Expectation:
+    """Expect all events after a version. A piece has one at least, and lacks only some of the last append."""
     events = visible(chunk.events)
 
     def fits(view: View) -> bool:
-        all_but_last = view.stream(stream)[:-1]
-        return bool(events) and chunk.first_version == chunk.events[0].version and all_but_last[: len(events)] == events
+        left = view.stream(stream)
+        wanted = [each for each in left if each.version > after]
+        sent, rest = wanted[: len(events)], wanted[len(events) :]
+        is_one_append = all(second.position == first.position + 1 for first, second in pairwise(rest))
+        if rest and not (may_be_piece and events and is_one_append):
+            return False
+        expected = sent, bool(rest), left[0].version if left else 1, view.version(stream)
+        return (events, chunk.more, chunk.first_version, chunk.version) == expected
 
-    return f"{stream} begins with {chunk}", fits
+    return f"{stream} has {chunk} after version {after}", fits
 
 
-def _of_range(found: Any, _stream: str) -> Expectation:
+def _of_range(found: Any) -> Expectation:
     events = visible(found.rows.events())[::-1]
 
     def fits(view: View) -> bool:
@@ -374,8 +381,5 @@ def _of_range(found: Any, _stream: str) -> Expectation:
     return f"{events} follow {found.through}, and {found.expired} has expired", fits
 
 
-def _of_names(listing: Any, _stream: str) -> Expectation:
+def _of_names(listing: Any) -> Expectation:
     return f"the streams are {listing.names}", lambda view: view.names() == listing.names
-
-
-_EXPECTATIONS = {"stream": _of_stream, "range": _of_range, "names": _of_names}

@@ -55,8 +55,9 @@ class Step(NamedTuple):
 class SubscriptionHistory:
     """The record of a subscription. `errors` has the number of steps before each `EventsDeleted`, and its text.
 
-    `resumed_after` has the event whose version it resumed from, by the number of steps before that. `unplaced` has
-    those of them after which its first checkpoint was position 0.
+    `resumed_after` has the event whose version it resumed from, by the number of steps before that, and `resumed_at`
+    the position that was found for it. `unplaced` has the events for which that was 0, each with the ceiling then.
+    `start_ceilings` are the ceilings when `starts` were found.
     """
 
     name: str
@@ -66,7 +67,14 @@ class SubscriptionHistory:
     steps: list[Step] = field(default_factory=list)
     errors: list[tuple[int, str]] = field(default_factory=list)
     resumed_after: dict[int, Event] = field(default_factory=dict)
-    unplaced: list[Event] = field(default_factory=list)
+    resumed_at: dict[int, int] = field(default_factory=dict)
+    unplaced: list[tuple[Event, int]] = field(default_factory=list)
+    start_ceilings: dict[int, int] = field(default_factory=dict)
+
+    def is_placement(self, number: int) -> bool:
+        """Return whether a step is the first checkpoint after resuming from a version, with the position found."""
+        position = self.resumed_at.get(number)
+        return bool(position) and not self.steps[number].event and self.steps[number].position == position
 
     def reach(self, checkpoint: str, ceiling: Callable[[int], int], *, is_told: bool = False) -> None:
         """Record a checkpoint. `ceiling` returns a partition's."""
@@ -132,6 +140,9 @@ def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, ha
     may_skip = arguments["skip_expired"] or bool(arguments["stream"])
     for number, step in enumerate(history.steps):
         own, last = lifetimes[step.partition], step.position - bool(step.event)
+        if history.is_placement(number) and last < positions[step.partition]:
+            # The subscription before this one had passed events of other streams. This one begins at its version.
+            positions[step.partition] = history.resumed_after[number].position
         if last < positions[step.partition] or (last and last not in own):
             yield Finding(WRONG_DELIVERY, f"{name} goes from position {positions[step.partition]} to {step}")
             return
@@ -156,16 +167,16 @@ def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, ha
 def _check_start(history: SubscriptionHistory, lifetimes: Lifetimes, *, has_policy: bool) -> Iterator[Finding]:
     name, arguments, positions = history.name, history.arguments, history.starts
     skipped = [lifetimes[partition][position] for partition, position in positions.items() if position]
-    if arguments["stream"]:  # It may start beyond the events of other streams, and beyond its own deleted ones.
-        before = (lifetimes[partition][each + 1] for partition, start in positions.items() for each in range(start))
-        skipped = [each for each in before if history.wants(each.event) and not each.removed_by]
-    for event in history.unplaced:
-        own = lifetimes[event.partition]
-        if not own[event.position].removed_by and not _is_unverifiable(event, own):
-            yield Finding(WRONG_DELIVERY, f"{name} resumes after {event}, and its checkpoint is position 0")
-    is_exact = not has_policy or bool(arguments["stream"])
-    if arguments["after"] == "oldest" and is_exact and any(each.expired == each.NEVER for each in skipped):
+    if arguments["after"] == "oldest" and not has_policy and any(each.expired == each.NEVER for each in skipped):
         yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, although no event is due")
+    for partition, ceiling in history.start_ceilings.items() if arguments["after"] == "oldest" else ():
+        for each in (lifetimes[partition][position + 1] for position in range(positions[partition])):
+            if arguments["stream"] and history.wants(each.event) and not each.is_missing(ceiling, or_expired=True):
+                yield Finding(SUBSCRIPTION_MISSES, f"{name} starts at {positions}, beyond {each}")
+    for event, ceiling in history.unplaced:
+        own = lifetimes[event.partition]
+        if own[event.position].removed > ceiling and not _is_unverifiable(event, own):
+            yield Finding(WRONG_DELIVERY, f"{name} resumes after {event}, and its checkpoint is position 0")
 
 
 def _check_order(history: SubscriptionHistory) -> Iterator[Finding]:
@@ -195,8 +206,7 @@ def _check_errors(history: SubscriptionHistory, lifetimes: Lifetimes) -> Iterato
         positions = history.starts | {step.partition: step.position for step in history.steps[:count]}
         following = (lifetimes[partition].get(position + 1) for partition, position in positions.items())
         is_justified = any(each and each.expired < each.NEVER for each in following)
-        # The checkpoint that has the version's position may be one step between the resumption and the error.
-        is_placed = count and not history.steps[count - 1].event
+        is_placed = history.is_placement(count - 1)  # That step may lie between the resumption and the error.
         if resumed := history.resumed_after.get(count) or (is_placed and history.resumed_after.get(count - 1)):
             is_justified |= _is_unverifiable(resumed, lifetimes[resumed.partition])
         if history.arguments["skip_expired"] or not is_justified:

@@ -214,9 +214,12 @@ class Follower(Consumer):
         self._machine.tell(partial(feeds.add, state))
         self._is_unplaced = bool(state.version) and state.starts_at_version and not any(state.positions.values())
         if self._is_unplaced:
-            self.history.unplaced.append(self._last_event)
+            self.history.unplaced.append((self._last_event, self._commits.ceiling(self._last_event.partition)))
+        if state.version and state.starts_at_version:
+            self.history.resumed_at[len(self.history.steps)] = max(state.positions.values())
         if self._checkpoint is None:
             self.history.starts = dict(state.positions)
+            self.history.start_ceilings = {each: self._commits.ceiling(each) for each in state.positions}
             self._checkpoint = make_token(state.origin, state.positions)
         self._close_in_time(lambda: self._state is state)
 

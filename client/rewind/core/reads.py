@@ -390,7 +390,10 @@ class ContextRead:
 
     def pop(self) -> Event | None:
         """Return the next event, or None if the current chunk is exhausted."""
-        return next(self._events, None)
+        event = next(self._events, None)
+        if event is None and not self._cursor.at_end:  # An exception such as Ctrl-C's has ended the chunk's iterator.
+            raise InvalidArgument("the read was interrupted while it decoded events: read again after its checkpoint")
+        return event
 
 
 CHUNK_NAMES_MAX = 1000  # per request, and so per partition

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, compress, filterfalse, islice, repeat
+from itertools import chain, compress, filterfalse, islice, repeat, starmap
 from operator import length_hint
 
 import msgpack
@@ -89,7 +89,7 @@ class Rows:
 
     def events(self) -> Iterator[Event]:
         """Return the events in order."""
-        pieces = (_make_events(self.partition, row, events) for row, events in self.rows)
+        pieces = starmap(partial(_make_events, self.partition), self.rows)
         return chain.from_iterable(map(reversed, pieces) if self.reverse else pieces)
 
     def events_of_row(self, number: int) -> list[Event]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -177,6 +178,21 @@ def test_nothing_is_asked_for_beyond_the_limit(ordered: Any, reverse: bool) -> N
 
     assert read.next_request() is None
     assert len(list(iter(read.pop, None))) == 3
+
+
+def test_a_read_that_was_interrupted_while_it_decoded_does_not_look_complete(ordered: Any) -> None:
+    fill(ordered, "large", size=100)
+    read = begin(ordered, after="cluster-1/1/1:10")
+    chunk = ordered.ask(read.next_request()[1]).result
+
+    with patch("rewind.core.rows._make_events", side_effect=KeyboardInterrupt):
+        read.accept(1, chunk)
+        with pytest.raises(KeyboardInterrupt):
+            read.pop()
+
+    with pytest.raises(InvalidArgument, match="interrupted"):
+        read.pop()
+    assert read.checkpoint == "cluster-1/1/1:10"
 
 
 def test_in_reverse_the_checkpoint_is_that_of_the_newest_event(ordered: Any, finish: Finish) -> None:

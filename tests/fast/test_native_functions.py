@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
+from itertools import count
 from types import ModuleType
 from typing import Any
 
@@ -13,6 +14,7 @@ from fuzzing.native_calls import CALLS, ODD_APPENDS, ODD_ARGUMENTS, STORED_EVENT
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from rewind.engine.clock import now_ns
 from rewind_cluster.fast import PAIRS, Pair
 
 READERS = {"add_entries", "read_parts"}  # These need a store; see `test_native_readers`.
@@ -72,6 +74,19 @@ def test_an_unusual_append_is_packed_identically(native: ModuleType, oddity: dic
     arguments = ([replace(first, **oddity), second],)
 
     assert outcome(pair.replacement(native), arguments) == outcome(pair.reference, arguments)
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+def test_events_are_taken_until_the_clients_clock_says_stop(native: ModuleType, is_native: bool) -> None:
+    pair, events, until_ns = PAIRS["_take_until"], count(), now_ns() + 20_000_000
+    taken, asked_ns = 0, 0
+
+    for _ in (pair.replacement(native) if is_native else pair.reference)(events, now_ns, until_ns):
+        assert asked_ns < until_ns
+        taken, asked_ns = taken + 1, now_ns()
+
+    assert now_ns() >= until_ns
+    assert next(events) == taken
 
 
 @pytest.mark.parametrize("beyond", [0, 1])

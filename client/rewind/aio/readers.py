@@ -108,6 +108,8 @@ class AsyncContextReader(AsyncIterator[Event]):
                 raise
 
     async def __anext__(self) -> Event:
+        if (event := next(self._leased.at_hand, None)) is not None:
+            return event
         while (event := self._leased.pop()) is None:
             if (request := self._leased.reread_request()) is not None:
                 await self._engine.start(request)

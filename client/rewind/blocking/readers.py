@@ -8,7 +8,8 @@ complete.
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from rewind.core.copies.read import LeasedRead, StreamPage
@@ -94,11 +95,14 @@ class ContextReader(Iterator[Event]):
                 self._read.put_back(partition)  # The next call requests this chunk again.
                 raise
 
-    def __iter__(self) -> Iterator[Event]:  # noqa: PYI034 - a generator is faster
-        """Return a generator that continues from the current event; it is faster than calling `next` repeatedly.
+    def __iter__(self) -> Iterator[Event]:  # noqa: PYI034 - built-ins are faster
+        """Return an iterator that continues from the current event; it is faster than calling `next` repeatedly.
 
         After an error, resume with a new loop or with `next`.
         """
+        return chain.from_iterable(self._batches())
+
+    def _batches(self) -> Iterator[Iterable[Event]]:
         yield from self._leased.rest()
         while self._receive_next():
             yield from self._leased.rest()

@@ -91,6 +91,8 @@ def make_events(reference, Event, Py_ssize_t id_bytes, partition, row, events):
             event_id = ids[place * id_bytes : (place + 1) * id_bytes]
             metadata = None if metadatas is None else metadatas[place]
             fields = stream, version, types[place], datas[place], timestamp, position, partition, event_id, metadata
-            made.append(new_tuple(Event, fields))
+            event = new_tuple(Event, fields)
+            untrack(event)  # See `Decoder.add_event`.
+            made.append(event)
             place, version, position, timestamp = place + 1, version + 1, position + 1, timestamp + 1
     return made

@@ -79,6 +79,27 @@ def test_a_paused_reader_gets_no_content_that_was_erased_meanwhile(shell: Any, o
     assert [(each.version, each.data) for each in events] == expected[:: -1 if "reverse" in options else 1]
 
 
+@pytest.mark.parametrize("options", [{}, {"ordered": True}], ids=str)
+def test_a_loop_that_pauses_within_a_chunk_gets_each_event_once_and_no_erased_content(
+    memory: testing.MemoryCluster, outdate: Any, options: Any
+) -> None:
+    with rewind.connect(memory.url, timeout=60) as admin:
+        store = admin.with_context(admin.create_context(f"c{uuid4().hex}").name)
+        store.append("ada", FOUR * 2)
+        reader = store.read_all(**options)
+        loop = iter(reader)
+        events = [next(loop), next(loop), next(reader), next(loop)]
+
+        store.erase("ada", [5, 6, 7])
+        outdate()
+        checkpoint = reader.checkpoint
+        events += [next(loop), next(reader), *loop]
+
+        assert [each.version for each in events] == [1, 2, 3, 4, 5, 6, 7, 8]
+        assert [each.version for each in events if each.data != SECRET] == [5, 6, 7]
+        assert next(store.read_all(after=checkpoint)).version == 5
+
+
 def test_a_slow_read_does_not_chase_the_events_that_its_consumer_appends(shell: Any, outdate: Any) -> None:
     reader = shell.call("read", "ada")
     events = shell.take(reader, 1)

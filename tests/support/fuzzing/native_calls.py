@@ -14,6 +14,7 @@ import rewind_node.core.node  # noqa: F401 - with it all of a node's pairs are k
 from rewind import NewEvent
 from rewind.core import rows
 from rewind.core.append import RUN_BYTES_TARGET, Append, Single
+from rewind.engine.clock import now_ns
 from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
@@ -205,6 +206,7 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
         st.just(ORIGIN),
     ),
     "_make_events": rows_with_events(),
+    "_take_until": st.tuples(some(NAMES), st.sampled_from([now_ns, int]), st.sampled_from([0, 1, 1 << 62])),
     "read_part": stored_parts(),
     "decode": stored_parts().map(lambda drawn: (Entry, drawn[0])),
     "unpack_position": st.builds(PositionRow, NUMBERS, CHECKSUMS, NUMBERS).map(lambda row: pack_position(1, 2, row)),
@@ -243,6 +245,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "runs_of": ([Numbered(number, ("a", number, b"id", "T", b"d", None)) for number in (1, 2)],),
     "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
     "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
+    "_take_until": (["a", "b"], now_ns, 1 << 62),
     "read_part": (*stored(STORED_RUN, STORED_EVENTS), "a", 3, 1),
     "decode": (Entry, stored(STORED_RUN, STORED_EVENTS)[0]),
     "unpack_position": pack_position(1, 2, PositionRow(3, 4, 5)),

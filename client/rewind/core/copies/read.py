@@ -1,7 +1,10 @@
 """Reads of a stream or a context that hand out no event whose lease has ended; see `rewind.core.copies`."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import repeat, starmap, takewhile
+from operator import gt, itemgetter
 
 from rewind.core.copies.rereader import CopyLease, Leases, Missing, checkpoint_before
 from rewind.core.expiry import with_consumer_checkpoint
@@ -13,6 +16,7 @@ from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import Event
 from rewind.queries import Condition
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
+from rewind_cluster.fast import native_fast_path
 
 
 class StreamPage:
@@ -46,15 +50,30 @@ class StreamPage:
         self.events.clear()
 
 
+@native_fast_path()
+def _take_until(events: Iterable[Event], clock_ns: Callable[[], int], until_ns: int) -> Iterator[Event]:
+    """Return an iterator that takes no more events once the clock has reached `until_ns`.
+
+    It reads the clock before each event, because the consumer may have paused after any of them, or its whole process
+    may have, so that no timer could have fired.
+    """
+    in_time = takewhile(partial(gt, until_ns), starmap(clock_ns, repeat(())))
+    return map(itemgetter(1), zip(in_time, events, strict=False))
+
+
 class LeasedRead:
     """The consumer's side of a read. `clock_ns` counts nanoseconds, so that it can be a built-in: each event calls it.
 
     When `pop` returns None, the shell executes `reread_request` if there is one, and only otherwise gets a new chunk.
+
+    `at_hand` has some of the events that `pop` would return next, and a shell may take them from there. It ends with
+    the first lease of their partitions. `pop` goes on only when it has ended, so no event can overtake another.
     """
 
     def __init__(self, read: ContextRead | OrderedRead, clock_ns: Callable[[], int]) -> None:
         self._read = read
         self.has_ended = False  # The shell sets this when it has handed out the last event.
+        self.at_hand: Iterator[Event] = iter(())
         self._clock_ns = clock_ns
         self._rereader = read.rereader()
         self._leases = Leases()  # Its positions are negated in a reverse read.
@@ -106,34 +125,22 @@ class LeasedRead:
 
     def pop(self) -> Event | None:
         """Return the next event, or None if a request is needed."""
+        if (event := next(self.at_hand, None)) is not None:
+            return event
         while (event := self._outdated or self._read.pop()) is not None:
-            if self._clock_ns() < self._until_ns[event.partition]:
-                self._outdated = None  # `rest` may have set it because another partition's lease has ended.
+            if self._clock_ns() < self._until_ns[event.partition] or (event := self._current(event)) is not None:
+                events, partitions = self._read.at_hand()
+                self.at_hand = _take_until(events, self._clock_ns, min(map(self._until_ns.__getitem__, partitions)))
                 return event
-            if (current := self._current(event)) is not None or self._outdated is not None:
-                return current
+            if self._outdated is not None:
+                break
         return None
 
-    def rest(self) -> Iterator[Event]:
-        """Yield the events that `pop` would return until a request is needed.
-
-        Leases are looked up once for many events. Only the clock is read for each, because the consumer may have paused
-        after any of them, or its whole process may have, so that no timer could have fired.
-        """
-        clock_ns = self._clock_ns
+    def rest(self) -> Iterator[Iterable[Event]]:
+        """Yield the events that `pop` would return until a request is needed, in batches that cost no Python call."""
         while (first := self.pop()) is not None:
-            events, partitions = self._read.at_hand()
-            until_ns = min(map(self._until_ns.__getitem__, partitions))
-            yield first
-            if self._outdated is not None:  # Another caller has used `pop` while this generator was suspended.
-                continue
-            for event in events:
-                if clock_ns() >= until_ns:
-                    self._outdated = event
-                    break
-                yield event
-                if self._outdated is not None:
-                    break
+            yield (first,)
+            yield self.at_hand
 
     def _current(self, event: Event) -> Event | None:
         """Return an event as it may be handed out, or None if it is gone or becomes `_outdated`."""

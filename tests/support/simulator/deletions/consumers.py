@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from rewind.calls.calls import Calls
@@ -334,7 +335,7 @@ class Scanner:
 
     def _consume(self, read: ContextRead | OrderedRead, leased: LeasedRead) -> None:
         caller, resume = self._caller, partial(self._continue, read, leased)
-        for event in leased.rest():
+        for event in chain.from_iterable(leased.rest()):
             self.history.steps.append(_step(event, caller.shared.commits))
             if self._stall_us:
                 caller.later(self._stall_us, resume)

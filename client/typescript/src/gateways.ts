@@ -139,6 +139,10 @@ export class Gateways {
   /** Sends a request until it has an answer, its time is over, or a repetition could write twice. */
   async call<T>({ timeout = this.timeout, signal, isRepeatable = true, ...request }: Call): Promise<T> {
     const deadline = performance.now() + checkDuration("timeout", timeout);
+    if (!isRepeatable && isBrowser()) {
+      const way = "give an expected version, or idempotent: true";
+      throw new InvalidArgument(`a browser may send this write twice by itself, and both would take effect; ${way}`);
+    }
     // A silent gateway must leave time for the next one.
     const tryTime = isRepeatable && this.#urls.length > 1 ? timeout / 2 : timeout;
     const isWrite = request.body !== undefined;
@@ -163,6 +167,11 @@ export class Gateways {
       }
     }
   }
+}
+
+/** Whether `fetch` is a browser's, which repeats even a POST after a broken connection. Test tools imitate the rest. */
+function isBrowser(): boolean {
+  return Boolean(globalThis.navigator?.userAgent?.startsWith("Mozilla/")) && !("process" in globalThis);
 }
 
 /** Whether the error is a conflict that an earlier try, which may still be on its way, must meet too. */

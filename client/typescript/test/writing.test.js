@@ -234,6 +234,23 @@ test("a call whose time is over sets no negative timer, of which newer versions 
   assert.equal(Math.min(...timers.mock.calls.map((call) => call.arguments[1])), 0);
 });
 
+test("a browser is refused a write that it could repeat", async (t) => {
+  const stream = unique();
+  const real = ["navigator", "process"].map((name) => [name, Object.getOwnPropertyDescriptor(globalThis, name)]);
+  const restore = () => {
+    for (const [name, was] of real) Object.defineProperty(globalThis, name, was ?? { value: undefined });
+  };
+  t.after(restore);
+  Object.defineProperty(globalThis, "navigator", { value: { userAgent: "Mozilla/5.0" }, configurable: true });
+  delete globalThis.process;
+
+  const appending = store.append(stream, [event()], { expected: "any" });
+  restore();
+
+  await rejects(appending, InvalidArgument, /browser/);
+  assert.equal(await store.version(stream), 0);
+});
+
 test("a silent gateway is left, and later calls stay with the next", async (t) => {
   let requests = 0;
   const twoWays = connect({ urls: [await serve(t, () => requests++), gateways[0]], timeout: 6000 });

@@ -1,6 +1,6 @@
 """The deadline of a command, its pauses between conflicts, and the pauses after failures."""
 
-import random
+from random import SystemRandom
 
 from rewind.app.runtimes import now_s
 from rewind.arguments import check_timeout
@@ -56,6 +56,6 @@ class Deadline:
     def backoff_s(self) -> float:
         """Return the pause after a conflict: none after the first, then random ones that grow."""
         self.cause = "other writers appended first"
-        pause_s = random.uniform(0, min(self._backoff_s, self.left_s()))  # noqa: S311 - no secret
+        pause_s = SystemRandom().uniform(0, min(self._backoff_s, self.left_s()))
         self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_MIN_S), BACKOFF_MAX_S)
         return pause_s

@@ -13,7 +13,6 @@ Consumer groups therefore run on a thread, because nodes would otherwise conside
 
 import asyncio
 import logging
-import random
 import socket
 import threading
 import weakref
@@ -21,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from os import getpid
+from random import SystemRandom
 from uuid import uuid4
 
 from rewind.core.append import Append
@@ -49,7 +49,7 @@ class LoopEngine:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         _check_add_reader(self._loop)
-        self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
+        self.core = Core(addresses, program, uuid4().hex, SystemRandom().random, keychain=keychain)
         self._pid = getpid()
         self._closed_reason = ""  # empty while the engine accepts calls
         self._pending = PendingCalls()

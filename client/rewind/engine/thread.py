@@ -13,7 +13,6 @@ Accepting a call and closing use the same lock, so every accepted call is queued
 """
 
 import logging
-import random
 import re
 import selectors
 import socket
@@ -25,6 +24,7 @@ from concurrent.futures import Future
 from functools import partial
 from os import getpid
 from pathlib import Path
+from random import SystemRandom
 from typing import Any
 from uuid import uuid4
 
@@ -74,7 +74,7 @@ class Engine:
     """
 
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain, cluster_id: str = "") -> None:
-        self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
+        self.core = Core(addresses, program, uuid4().hex, SystemRandom().random, cluster_id, keychain)
         self._queue: deque[Call | Callable[[int], None]] = deque()
         self._is_woken = False  # a wake-up byte was sent, and the iteration that handles it has not ended
         # A copy of `Core.missing` for other threads, made before the last check of the queue. Callers wake the I/O

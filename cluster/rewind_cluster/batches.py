@@ -25,6 +25,7 @@ import msgspec
 from rewind_cluster.columns import COLUMN_ITEMS_MAX, Column, Counts, Events, pack_events, starts
 from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.names import APPEND_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ANY_VERSION
 from rewind_cluster.queries import ConditionRow
 from rewind_cluster.wire import ENCODER, UINT_MAX, Frame
@@ -54,6 +55,20 @@ class _Head(msgspec.Struct, array_like=True):
 
 
 _DECODER = msgspec.msgpack.Decoder(_Head)
+
+# The head of one append to one stream, which is the most common batch. All that fits this type has a valid shape.
+_ONE = msgspec.Meta(min_length=1, max_length=1)
+_SINGLE_DECODER = msgspec.msgpack.Decoder(
+    tuple[
+        Annotated[int, msgspec.Meta(ge=1, le=1 << 62)],
+        Annotated[bytes, msgspec.Meta(max_length=1)],
+        Annotated[list[str], _ONE],
+        Annotated[list[Annotated[int, msgspec.Meta(ge=ANY_VERSION)]], _ONE],
+        Annotated[list[Annotated[int, msgspec.Meta(ge=1, le=BATCH_EVENTS_MAX)]], _ONE] | None,
+        None,
+    ]
+)
+_SINGLE_HEAD_BYTES_MAX = 300  # A stream's name takes up to 255 bytes of it.
 
 
 class AppendRun(msgspec.Struct):
@@ -133,6 +148,11 @@ def pack_runs(runs: Sequence[AppendRun]) -> list[Frame]:
 
 def unpack_runs(frames: Sequence[Frame]) -> list[AppendRun]:
     """Return a batch's runs, their shape verified but not their events, or raise `ProtocolError`."""
+    if len(frames) == FRAMES_PER_RUN and len(frames[0]) < _SINGLE_HEAD_BYTES_MAX and len(frames[1]) < APPEND_BYTES_MAX:
+        try:
+            return [AppendRun(*_SINGLE_DECODER.decode(frames[0]), frames[1])]
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            pass  # It is another kind of run, or an invalid one.
     if not frames or len(frames) % FRAMES_PER_RUN:
         raise ProtocolError(f"a batch came with {len(frames)} frames, not two for each run of appends")
     if len(frames) > FRAMES_PER_RUN * BATCH_APPENDS_MAX or sum(map(len, frames)) > BATCH_BYTES_MAX:

@@ -55,6 +55,7 @@ from rewind_cluster.protocol.peer_messages import (
     PEER_CODEC,
     EntriesAre,
     FetchEntries,
+    InlineRaftBatch,
     PeerHello,
     PeerHelloRequired,
     PeerRefused,
@@ -74,6 +75,7 @@ from rewind_cluster.raft.messages import (
     Vote,
     VoteReply,
     pack_envelope,
+    pack_inline,
 )
 from rewind_node.core.client_protocol import DEADLINE_AHEAD_MAX_US
 from rewind_node.exits import ForeignClusterError, UsageError
@@ -392,16 +394,17 @@ def raft_frames(cluster_id: str) -> st.SearchStrategy[list[bytes]]:
 
     @st.composite
     def batch(draw: st.DrawFn) -> list[bytes]:
-        packed, frames = [], []
-        for _ in range(draw(st.integers(1, 4))):
-            partition = draw(st.one_of(st.integers(0, PARTITIONS), NUMBERS))
-            array, entries = pack_envelope(
-                Envelope(partition, draw(REPLICA_IDS), draw(REPLICA_IDS), draw(forged_messages()))
-            )
-            packed.append(array)
-            frames += entries
-        message = RaftBatch(cluster_id, draw(NUMBERS), draw(st.booleans()), packed)
-        return [PEER_CODEC.encode(message), *frames]
+        partitions = st.one_of(st.integers(0, PARTITIONS), NUMBERS)
+        envelopes = [
+            Envelope(draw(partitions), draw(REPLICA_IDS), draw(REPLICA_IDS), draw(forged_messages()))
+            for _ in range(draw(st.integers(1, 4)))
+        ]
+        head = cluster_id, draw(NUMBERS), draw(st.booleans())
+        if draw(st.booleans()):
+            return [PEER_CODEC.encode(InlineRaftBatch(*head, pack_inline(envelopes)[0], 0))]
+        packed = [*map(pack_envelope, envelopes)]
+        message = RaftBatch(*head, [array for array, _ in packed])
+        return [PEER_CODEC.encode(message), *(entry for _, entries in packed for entry in entries)]
 
     return batch()
 

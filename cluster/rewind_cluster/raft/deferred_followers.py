@@ -10,15 +10,18 @@ chosen one is slow or fails, it delays one entry by `REPLY_TIMEOUT_US`; then the
 only a replica with the newest entries can be elected, so an election after the leader's death may take milliseconds
 longer.
 
+A node's leaders share what they learn, as `FastestNodes`, and their heartbeats are due at the same time. So the first
+entry after a heartbeat decides for all partitions, and the node's entries travel in one message and share one fsync.
+
 A ReadIndex round needs only a majority too, so it skips the deferred followers, with the same timeout.
 """
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeAlias
 
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import FOREVER_US
-from rewind_cluster.raft.progress import Progress
+from rewind_cluster.raft.progress import PROBE, Progress
 from rewind_cluster.raft.read_index import ReadRounds
 
 if TYPE_CHECKING:
@@ -29,6 +32,9 @@ REPLY_TIMEOUT_US = 20_000  # Ten times the latency of an append, and far below a
 # milliseconds, and is far less than the log's cache.
 HELD_BYTES_MAX = 256 * 1024
 
+# The nodes whose followers have been the first to acknowledge an entry since the last heartbeat, each with its rank.
+FastestNodes: TypeAlias = dict[str, int]
+
 
 class DeferredFollowers:
     """One leader's deferred followers, `replicas`. A follower that serves readers (it "listens") is never deferred.
@@ -36,12 +42,13 @@ class DeferredFollowers:
     Deferral only delays entries, by one heartbeat interval at most.
     """
 
-    def __init__(self, log: RaftLog, rounds: ReadRounds) -> None:
+    def __init__(self, log: RaftLog, rounds: ReadRounds, fastest_nodes: FastestNodes) -> None:
         self.replicas: frozenset[ReplicaId] = frozenset()
         self.undecided = True  # All followers get every entry, until the next commit shows the fastest.
         self.deadline_us = FOREVER_US  # The time by which the chosen followers must have replied.
         self._log = log
         self._rounds = rounds
+        self._fastest_nodes = fastest_nodes
         self._awaited_index = self._awaited_round = 0  # The entry and the round that the deadline applies to.
         self._flush_at_bytes = 0  # Deferral ends when `RaftLog.appended_bytes` reaches this.
 
@@ -50,12 +57,35 @@ class DeferredFollowers:
         self.replicas = frozenset()
         self.undecided = True
         self.deadline_us = FOREVER_US
+        self._fastest_nodes.clear()
         self._flush_at_bytes = self._log.appended_bytes + HELD_BYTES_MAX
 
-    def choose(self, committed: int, voters: Iterable[Progress], needed: int) -> None:
-        """Keep `needed` of the voters, preferring those that acknowledged index `committed`, and defer the others."""
-        fastest = sorted(voters, key=lambda progress: progress.match < committed)
-        self.replicas = frozenset(progress.replica for progress in fastest[needed:])
+    def choose(self, committed: int, voters: Sequence[Progress], needed: int) -> None:
+        """Keep `needed` of the voters that have acknowledged index `committed`, and defer the others."""
+        fastest = [progress for progress in voters if progress.match >= committed]
+        for progress in fastest:
+            self._fastest_nodes.setdefault(progress.node, len(self._fastest_nodes))
+        self._keep(fastest, voters, needed)
+
+    def adopt_choice(self, voters: Sequence[Progress], needed: int) -> None:
+        """Keep the voters on the nodes that other partitions have chosen, if they have answered everything here too.
+
+        A node may be fast for the others while its replica of this partition is behind, or under repair.
+        """
+        fastest = [
+            progress
+            for progress in voters
+            if progress.node in self._fastest_nodes
+            and progress.state is not PROBE
+            and progress.match >= self._log.persisted
+            and progress.round >= progress.round_sent
+        ]
+        if fastest and len(fastest) >= needed:
+            self._keep(fastest, voters, needed)
+
+    def _keep(self, fastest: list[Progress], voters: Sequence[Progress], needed: int) -> None:
+        fastest.sort(key=lambda progress: self._fastest_nodes[progress.node])
+        self.replicas = frozenset({each.replica for each in voters} - {each.replica for each in fastest[:needed]})
         self.undecided = False
 
     def check_limits(self, commit: int, now_us: int) -> None:

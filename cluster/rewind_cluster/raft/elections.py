@@ -17,6 +17,7 @@ found corruption in its log, and takes no part in elections until it is repaired
 """
 
 from enum import Enum
+from typing import TYPE_CHECKING
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import NotLeaderError
@@ -29,6 +30,9 @@ from rewind_cluster.raft.messages import NOBODY, AppendReply, ReplicaId, Timeout
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.outbox import HardState, Outbox
 from rewind_cluster.raft.quorum import VoteResult, count_votes
+
+if TYPE_CHECKING:
+    from rewind_cluster.raft.deferred_followers import FastestNodes
 
 
 class Role(Enum):
@@ -70,6 +74,7 @@ class Elector:
         self.commit = commit
         self.quarantined = False  # True from finding corruption until the log is repaired.
         self.storage_full = False
+        self.fastest_nodes: FastestNodes = {}  # The driver gives all replicas of a node the same dictionary.
         self.memberships = history
         self._options = options
         self._now_us = now_us
@@ -162,10 +167,7 @@ class Elector:
             self._campaign(transfer=True)
 
     def _follow(self, sender: ReplicaId, term: int) -> bool:
-        """Record the leader of `term`, and return whether to process and answer its message.
-
-        A leader that we cannot reach does not reset the election timer, because it would not get our replies.
-        """
+        """Record the leader of `term`, and return whether to process and answer its message."""
         if term < self.term:
             if not self.quarantined:
                 self._outbox.send_late(sender, AppendReply(self.term, 0, True, 0, 0, self.storage_full))
@@ -175,9 +177,13 @@ class Elector:
         if term > self.term or self.role is not FOLLOWER:
             self._become_follower(term)
         self.leader = sender
-        if sender not in self._disconnected:
-            self._timer.leader_heard(self._now_us)
+        self._hear_leader(sender)
         return not self.quarantined
+
+    def _hear_leader(self, leader: ReplicaId) -> None:
+        """Restart the election timer, unless we cannot reach the leader, because it would not get our replies."""
+        if leader not in self._disconnected:
+            self._timer.leader_heard(self._now_us)
 
     def _leader_is_live(self) -> bool:
         if self.leader == NOBODY:
@@ -257,6 +263,7 @@ class Elector:
             membership=self.membership,
             options=self._options,
             outbox=self._outbox,
+            fastest_nodes=self.fastest_nodes,
         )
         self._append(EntryKind.NOOP, timestamp=self.log.last_timestamp + 1)
 

@@ -51,9 +51,9 @@ class RaftLog:
         self.appended_bytes = 0  # The total since this process started, including entries truncated later.
         self._cache_bytes_max = cache_bytes_max
         self._commit = 0
-        self._truncated_from: int | None = None  # The driver must delete the stored entries from this index on.
+        self.truncated_from: int | None = None  # The driver must delete the stored entries from this index on.
         # The entries after `_last_taken`, which the driver has not taken for writing yet.
-        self._unwritten: list[Entry] = []
+        self.unwritten: list[Entry] = []
         self.last_index = self.persisted = self._last_taken = store.last_index()
         self.first_cached = self.last_index + 1
         # These lists are parallel: each term that occurs in the log, and its first index.
@@ -135,7 +135,7 @@ class RaftLog:
         if entry.horizon:
             self.horizon = max(self.horizon, entry.horizon)
         self._cache[first] = entry
-        self._unwritten.append(entry)
+        self.unwritten.append(entry)
         self._cache_bytes += size
         self.appended_bytes += size
         self.last_index = entry.index
@@ -160,13 +160,13 @@ class RaftLog:
         self.persisted = min(self.persisted, first - 1)
         if first <= self._last_taken:
             self._last_taken = first - 1
-            self._truncated_from = first
-        self._unwritten = [entry for entry in self._unwritten if entry.index < first]
+            self.truncated_from = first
+        self.unwritten = [entry for entry in self.unwritten if entry.index < first]
 
     def take_unwritten(self) -> tuple[int | None, list[Entry]]:
         """Return the pending writes and forget them: the index to truncate from, if any, and the entries to append."""
-        truncated_from, self._truncated_from = self._truncated_from, None
-        entries, self._unwritten = self._unwritten, []
+        truncated_from, self.truncated_from = self.truncated_from, None
+        entries, self.unwritten = self.unwritten, []
         self._last_taken = self.last_index
         return truncated_from, entries
 

@@ -1,14 +1,19 @@
 """Raft's messages and their wire format.
 
-Messages are immutable. `unpack_envelope` validates everything that arrives, so that the state machine can trust types,
-ranges and the digest chain of a batch of entries.
+Messages are immutable. Unpacking validates everything that arrives, so that the state machine can trust types, ranges
+and the digest chain of a batch of entries.
 
-An envelope travels as one msgpack array `[kind, partition, sender, to, …]`, followed by the message's fields in the
-order of its class; for an `Append` the last field is the number of its entries, each of which follows as a frame of
-its own. Readers accept longer arrays than they know.
+An envelope has two forms on the wire. In both, a message's fields have the order of its class, its `tag` is its kind,
+and readers accept longer arrays than they know.
+
+- `[kind, partition, sender, to, fields…]`. The last field of an `Append` is the number of its entries, each of which
+  follows as a frame of its own, so that large ones are not copied.
+- *Inline*: `[partition, sender, to, [kind, fields…]]`. The last field of an `Append` is the list of its entries. The
+  envelopes of all partitions then fit into one frame, which one call decodes and checks.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from operator import attrgetter
 from typing import Annotated, Any, NewType, TypeAlias
 
@@ -26,10 +31,11 @@ TERM_MAX = 1 << 62  # Elections never reach this term, and a replica that receiv
 # This leaves room above it too, because each entry's timestamp must exceed the previous one.
 TIMESTAMP_MAX = CLOCK_MAX + (1 << 59)
 Term = Annotated[int, Meta(ge=0, le=TERM_MAX)]
+_Replica = Annotated[ReplicaId, Meta(ge=1)]  # Replica 0 is `NOBODY`.
 APPEND_ENTRIES_MAX = 1024  # This bounds the frames of one message. It is about 1 MiB of the smallest usual entries.
 
 
-class Vote(Struct, frozen=True, array_like=True):
+class Vote(Struct, frozen=True, array_like=True, tag=1):
     """RequestVote, or a pre-vote if `pre`. `transfer`: the leader asked the candidate to campaign."""
 
     term: Term
@@ -39,7 +45,7 @@ class Vote(Struct, frozen=True, array_like=True):
     transfer: bool
 
 
-class VoteReply(Struct, frozen=True, array_like=True):
+class VoteReply(Struct, frozen=True, array_like=True, tag=2):
     """A RequestVote reply. `term` is the requested term if a pre-vote is granted, otherwise the voter's own."""
 
     term: Term
@@ -57,7 +63,7 @@ class Append(Struct, frozen=True):
     entries: tuple[Entry, ...]
 
 
-class AppendReply(Struct, frozen=True, array_like=True):
+class AppendReply(Struct, frozen=True, array_like=True, tag=4):
     """A follower's reply. `full`: its storage is full, so it accepts no events for now; that is not a log mismatch.
 
     `index` is the highest index that is known to match and is durable. If `rejected`, it is the `prev_index` that did
@@ -72,7 +78,7 @@ class AppendReply(Struct, frozen=True, array_like=True):
     full: bool
 
 
-class Heartbeat(Struct, frozen=True, array_like=True):
+class Heartbeat(Struct, frozen=True, array_like=True, tag=5):
     """A leader's heartbeat. `commit` is at most the follower's match index; `round` 0 asks for no reply.
 
     Any other `round` is the number of the leader's latest ReadIndex round; see `read_index`.
@@ -83,7 +89,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     round: Number
 
 
-class HeartbeatReply(Struct, frozen=True, array_like=True):
+class HeartbeatReply(Struct, frozen=True, array_like=True, tag=6):
     """A follower's confirmation that it followed the leader of `term` after that leader began `round`.
 
     `listening`: a reader on the follower is waiting for commits, so the leader should send each new commit index at
@@ -95,7 +101,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     listening: bool
 
 
-class TimeoutNow(Struct, frozen=True, array_like=True):
+class TimeoutNow(Struct, frozen=True, array_like=True, tag=7):
     """The leader asks a voter to campaign at once and take over."""
 
     term: Term
@@ -104,7 +110,7 @@ class TimeoutNow(Struct, frozen=True, array_like=True):
 Message: TypeAlias = Vote | VoteReply | Append | AppendReply | Heartbeat | HeartbeatReply | TimeoutNow
 
 
-class Envelope(Struct, frozen=True):
+class Envelope(Struct, frozen=True, array_like=True):
     """One message from one replica of a partition to another."""
 
     partition: int
@@ -118,11 +124,11 @@ class _Address(Struct, frozen=True, array_like=True):
 
     kind: Annotated[int, Meta(ge=1, le=7)]
     partition: Number
-    sender: Annotated[ReplicaId, Meta(ge=1)]  # Replica 0 is `NOBODY`.
-    to: Annotated[ReplicaId, Meta(ge=1)]
+    sender: _Replica
+    to: _Replica
 
 
-class _AppendHead(Struct, frozen=True, array_like=True):
+class _AppendHead(Struct, frozen=True, array_like=True, tag=3):
     """An `Append` whose entries follow as frames."""
 
     term: Term
@@ -131,6 +137,19 @@ class _AppendHead(Struct, frozen=True, array_like=True):
     commit: Number
     count: Number
 
+
+class InlineAppend(Struct, frozen=True, array_like=True, tag=3):
+    """An `Append` with the bytes of its entries, which are not verified yet."""
+
+    term: Term
+    prev_index: Number
+    prev_term: Term
+    commit: Number
+    entries: Annotated[list[bytes], Meta(max_length=APPEND_ENTRIES_MAX)]
+
+
+InlineMessage: TypeAlias = Vote | VoteReply | InlineAppend | AppendReply | Heartbeat | HeartbeatReply | TimeoutNow
+InlineEnvelope: TypeAlias = tuple[Number, _Replica, _Replica, InlineMessage]
 
 _CLASSES: tuple[type[Any], ...] = (Vote, VoteReply, _AppendHead, AppendReply, Heartbeat, HeartbeatReply, TimeoutNow)
 _KINDS = {cls: kind for kind, cls in enumerate(_CLASSES, start=1)}
@@ -152,27 +171,50 @@ def unpack_envelope(packed: Any, frames: Iterator[bytes]) -> Envelope:
     """Return the envelope of an array, taking its entries from `frames`, or raise `ProtocolError`."""
     try:
         address = convert(packed, _Address)
-        message = convert(packed[_ADDRESS_FIELDS:], _CLASSES[address.kind - 1])
+        message = convert([address.kind, *packed[_ADDRESS_FIELDS:]], _CLASSES[address.kind - 1])
     except ValidationError as error:
         raise ProtocolError(f"an envelope is not kind, partition, sender, receiver and fields: {error}") from error
     if type(message) is _AppendHead:
-        entries = _unpack_entries(message, frames)
-        message = Append(message.term, message.prev_index, message.prev_term, message.commit, entries)
+        if message.count > APPEND_ENTRIES_MAX:
+            text = f"an Append message of {message.count} entries is over the limit of {APPEND_ENTRIES_MAX}"
+            raise ProtocolError(text)
+        own_frames = [frame for frame in islice(frames, message.count) if type(frame) is bytes]
+        if len(own_frames) < message.count:
+            raise ProtocolError("an Append message has fewer frames than entries")
+        message = _unpack_append(message, own_frames)
     return Envelope(address.partition, address.sender, address.to, message)
 
 
-def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, ...]:
-    """Return the entries of an `Append`, after verifying their checksums, indexes, terms and digest chain."""
-    if head.count > APPEND_ENTRIES_MAX:
-        raise ProtocolError(f"an Append message of {head.count} entries is over the limit of {APPEND_ENTRIES_MAX}")
-    if head.prev_term > head.term or head.prev_index + head.count > UINT_MAX:
+def pack_inline(envelopes: Iterable[Envelope]) -> tuple[list[Any], int]:
+    """Return the envelopes in their inline form, ready for msgpack, and the size of their entries."""
+    packed: list[Any] = []
+    size = 0
+    for envelope in envelopes:
+        message = envelope.message
+        if type(message) is Append:
+            entries = [*map(_DATA, message.entries)]
+            size += sum(map(len, entries))
+            inline = InlineAppend(message.term, message.prev_index, message.prev_term, message.commit, entries)
+            packed.append((envelope.partition, envelope.sender, envelope.to, inline))
+        else:
+            packed.append(envelope)
+    return packed, size
+
+
+def unpack_inline(packed: InlineEnvelope) -> Envelope:
+    """Return an envelope whose types the decoder has checked, or raise `ProtocolError` for an invalid entry."""
+    partition, sender, to, inline = packed
+    message = _unpack_append(inline, inline.entries) if isinstance(inline, InlineAppend) else inline
+    return Envelope(partition, sender, to, message)
+
+
+def _unpack_append(head: _AppendHead | InlineAppend, frames: Sequence[bytes]) -> Append:
+    """Return an `Append`, after verifying its entries' checksums, indexes, terms and digest chain."""
+    if head.prev_term > head.term or head.prev_index + len(frames) > UINT_MAX:
         raise ProtocolError("an Append message contradicts itself")
     entries: list[Entry] = []
     term, digest, index = head.prev_term, None, head.prev_index + 1
-    for _ in range(head.count):
-        frame = next(frames, None)
-        if type(frame) is not bytes:
-            raise ProtocolError("an Append message has fewer frames than entries")
+    for frame in frames:
         try:
             entry = Entry.decode(frame)
         except DamagedError as error:
@@ -190,4 +232,4 @@ def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, 
             raise ProtocolError(f"entry {index} has timestamp {entry.timestamp}, after which none could follow")
         term, digest, index = entry.term, entry.digest, entry.index + 1
         entries.append(entry)
-    return tuple(entries)
+    return Append(head.term, head.prev_index, head.prev_term, head.commit, tuple(entries))

@@ -35,6 +35,7 @@ class Progress:
     replica: ReplicaId
     voter: bool
     next: int  # The next index to send.
+    node: str = ""
     match: int = 0  # The highest index that is known to be durable on the replica and to match our log.
     state: ProgressState = ProgressState.PROBE
     paused: bool = False  # No append is sent, because a probe is unanswered or the connection is down.

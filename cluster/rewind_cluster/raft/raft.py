@@ -328,11 +328,14 @@ class Raft(Elector):
     def _on_append(self, sender: ReplicaId, append: Append) -> None:
         if not self._follow(sender, append.term):
             return
-        self._leader_commit, self._leader_heard_us = max(self._leader_commit, append.commit), self._now_us
-        reply = accept(self.log, self.memberships, append, full=self.storage_full)
+        self._answer_append(sender, accept(self.log, self.memberships, append, full=self.storage_full), append.commit)
+
+    def _answer_append(self, leader: ReplicaId, reply: AppendReply, leader_commit: int) -> None:
+        """Queue the reply to an append, and adopt its commit index as far as the logs are known to match."""
+        self._leader_commit, self._leader_heard_us = max(self._leader_commit, leader_commit), self._now_us
         if not reply.rejected:
-            self._commit_to(min(append.commit, reply.index))
-        self._outbox.queue_append_reply(sender, reply)
+            self._commit_to(min(leader_commit, reply.index))
+        self._outbox.queue_append_reply(leader, reply)
 
     def _on_heartbeat(self, sender: ReplicaId, heartbeat: Heartbeat) -> None:
         if not self._follow(sender, heartbeat.term):
@@ -366,13 +369,14 @@ class Raft(Elector):
             self._become_follower(term)
         return self._leadership if term == self.term else None
 
-    def _send(self, leadership: Leadership) -> list[tuple[int, int]]:
+    def _send(self, leadership: Leadership, *, is_steady: bool = False) -> list[tuple[int, int]]:
         """Send the leader's messages, and return the reads that can be served."""
         if leadership.rounds.requested:
             leadership.rounds.begin()
         confirmed = leadership.confirmed_round() if leadership.rounds.pending else None
         try:
-            leadership.messages(self.commit, self._now_us)
+            if not (is_steady and leadership.stream(self.commit, self._now_us)):
+                leadership.messages(self.commit, self._now_us)
         except DamagedError as error:
             self._fail(error)
             return []

@@ -96,6 +96,10 @@ class Metrics:
         default=0,
         metadata=_counter("events_appended_total", "Events that this node took as leader and that are committed."),
     )
+    steady_events: int = field(
+        default=0,
+        metadata=_counter("steady_events_total", "Events that this node logged as leader in the steady state."),
+    )
     append_requests: int = field(
         default=0, metadata=_counter("append_requests_total", "Appends received from clients, retries included.")
     )

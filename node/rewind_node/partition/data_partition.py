@@ -356,8 +356,7 @@ class DataPartition(Replica):
 
     def checkpoint(self, now_us: int) -> None:
         """Start a checkpoint when one is due, and write the next slice of the current one."""
-        due = self.index.checkpoint_due or now_us - self._checkpoint_us >= CHECKPOINT_INTERVAL_US
-        if due and not self.index.checkpointing:
+        if self._is_checkpoint_due(now_us) and not self.index.checkpointing:
             self._checkpoint_us = now_us
             self.index.begin_checkpoint()
         self.index.checkpoint_and_compact()
@@ -372,10 +371,14 @@ class DataPartition(Replica):
             self._checkpoint_us = self._now() - CHECKPOINT_INTERVAL_US
         return is_awaited
 
-    @property
-    def needs_merge(self) -> bool:
-        """Whether the stream index has segments to merge."""
-        return self.index.streams.segments.needs_merge
+    def _is_checkpoint_due(self, now_us: int) -> bool:
+        return self.index.checkpoint_due or now_us - self._checkpoint_us >= CHECKPOINT_INTERVAL_US
+
+    def has_checkpoint_work(self, now_us: int) -> bool:
+        """Return whether a checkpoint is due or in progress, or the stream index has segments to merge."""
+        if self.index.checkpointing or self.index.streams.segments.needs_merge:
+            return True
+        return self.checkpointed < self.applied and self._is_checkpoint_due(now_us)
 
     def finish_checkpoint(self) -> None:
         """Write the whole applied state, so that no entry is applied again after a restart."""

@@ -4,8 +4,9 @@ A turn calls, in order: `step`, `tick` and the handlers of client requests; `fol
 committed appends; `flush`, which returns the messages that can be sent before the fsync; `persist`, which writes the
 turn's changes to the store and applies committed entries; after the store has committed, `persisted`, which returns the
 messages that had to wait for that; and `end_turn`. Steps with nothing to do are skipped, because CPU caches are cold
-after each wait, so append latency depends on the number of functions between one message and the next. Subclasses
-implement the state machine.
+after each wait, so append latency depends on the number of functions between one message and the next. For the same
+reason most turns are shorter still: `rewind_node.core.steady` calls `put_entries` and `advance_steady` in place of
+`flush`, `persist` and `persisted`. Subclasses implement the state machine.
 """
 
 from abc import ABC, abstractmethod
@@ -20,7 +21,7 @@ from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
 from rewind_cluster.raft.messages import Envelope, ReplicaId
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
-from rewind_cluster.raft.raft import Raft
+from rewind_cluster.raft.steady import SteadyRaft
 from rewind_node.storage.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
 from rewind_node.storage.store import ReplicaState, Store
 
@@ -29,6 +30,8 @@ from rewind_node.storage.store import ReplicaState, Store
 APPLY_ENTRIES_MIN = 32
 APPLY_BYTES_MIN = 256 * 1024  # a batch of this size is applied even if it has fewer entries
 APPLY_BYTES_MAX = 4 * 1024 * 1024  # applied per turn, because a replica that catches up must not stall the others
+# A steady replica advances its checkpoint whenever it has logged this much, so that it keeps pace in small slices.
+CHECKPOINT_STEP_BYTES = 32 * 1024
 READS_MAX = 10_000  # pending reads per replica; further reads are refused as `OVERLOADED`
 # A new leader with more unapplied entries than this transfers leadership, because applying them takes half a second,
 # much longer than a transfer.
@@ -88,6 +91,7 @@ class Replica(ABC):
         self.logged_bytes = 0  # counted since this replica was loaded
         self.reads_accepted = 0  # counted since this replica was loaded
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied
+        self._checkpoint_step_bytes = 0  # `logged_bytes` when the checkpoint was last advanced
         self._has_transferred = False  # `_transfer_if_behind` has made its one transfer
         self.senders: dict[ReplicaId, str] = {}  # the nodes of senders that the local membership does not list yet
 
@@ -141,10 +145,9 @@ class Replica(ABC):
     def checkpointed(self) -> int:
         """The last index that the stored state reflects, at most `applied`."""
 
-    @property
-    def needs_merge(self) -> bool:
-        """Whether the stored indexes have segments to merge."""
-        return False
+    def has_checkpoint_work(self, now_us: int) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether `checkpoint` would write something."""
+        return self.checkpointed < self.applied
 
     @abstractmethod
     def checkpoint(self, now_us: int) -> None:
@@ -221,7 +224,7 @@ class Replica(ABC):
     def _collect_output(self) -> list[Envelope]:
         output = self.raft.take()
         if output.reads:
-            self._confirm_reads(output.reads)
+            self.confirm_reads(output.reads)
         if output.writes:
             self.awaiting_sync.append(output)
             self._must_commit = True
@@ -251,6 +254,20 @@ class Replica(ABC):
         self._reads_left = bool(self._reads) and self._serve_reads(now_us)
         return must_commit
 
+    def advance_steady(self, now_us: int) -> None:
+        """Apply committed entries and serve reads, as `persist` does, once a steady replica's entries are written.
+
+        A follower without readers leaves the applying to `end_turn`, or to its next full turn.
+        """
+        self._apply_deferred = not self.led_term and not self.raft.listens(now_us)
+        if self._apply_deferred:
+            return
+        self._advance(now_us, with_checkpoint=self.logged_bytes - self._checkpoint_step_bytes >= CHECKPOINT_STEP_BYTES)
+        if self._state_changed:
+            self.guard(self.put_state)
+        if self._reads:
+            self._reads_left = self._serve_reads(now_us)
+
     def end_turn(self, now_us: int) -> int:
         """Apply the entries that a follower deferred in order to acknowledge sooner.
 
@@ -278,7 +295,7 @@ class Replica(ABC):
             return 0
         return min(self.raft.deadline_us, self.held_until_us()) if self.led_term else self.raft.deadline_us
 
-    def _advance(self, now_us: int) -> None:
+    def _advance(self, now_us: int, *, with_checkpoint: bool = True) -> None:
         """Apply committed entries, do the work that waited for them, and advance the checkpoint."""
         self._applied_bytes = self.logged_bytes
         try:
@@ -290,11 +307,12 @@ class Replica(ABC):
             elif self.raft.led_term:
                 self.follow_role()
                 self._transfer_if_behind(now_us)
-            if self.damage is None:
+            if with_checkpoint and self.damage is None:
+                self._checkpoint_step_bytes = self.logged_bytes
                 self.checkpoint(now_us)
         except DamagedError as error:
             self.quarantine(str(error))
-        if self._stored_applied != self.checkpointed:
+        if with_checkpoint and self._stored_applied != self.checkpointed:
             self._state_changed = True
 
     def _drop_unsynced(self) -> None:
@@ -304,25 +322,39 @@ class Replica(ABC):
 
     def _put_log(self) -> None:
         try:
-            if self.raft.log.horizon:
-                # Compacted entries need the newer data format, even if this node's map lacks its feature level yet.
-                # Raising the format commits the store, so it precedes the writes.
-                self.store.raise_format(LEVEL_5_RECORDS)
-            if self.store.format < TAGGED_ENTRIES and any(
-                entry.has_tags for output in self.awaiting_sync for entry in output.entries
-            ):
-                self.store.raise_format(TAGGED_ENTRIES)
+            # Raising the format commits the store, so it precedes the writes.
+            if self.store.format < TAGGED_ENTRIES:
+                self._raise_format([entry for output in self.awaiting_sync for entry in output.entries])
             for output in self.awaiting_sync:
                 if output.truncate_from is not None:
                     assert output.truncate_from > self.applied
                     self.store.truncate(self.partition, output.truncate_from)
                 if output.entries:
-                    self.store.append_entries(self.partition, output.entries)
-                    for entry in output.entries:
-                        self.logged_bytes += len(entry.data)
+                    self._append_to_store(output.entries)
         except DamagedError as error:
             self.quarantine(str(error))
             self._drop_unsynced()
+
+    def put_entries(self, entries: list[Entry]) -> None:
+        """Write a steady replica's new entries to the store, or quarantine it if that finds corruption."""
+        try:
+            if self.store.format < TAGGED_ENTRIES:
+                self._raise_format(entries)
+            self._append_to_store(entries)
+        except DamagedError as error:
+            self.quarantine(str(error))
+
+    def _append_to_store(self, entries: list[Entry]) -> None:
+        self.store.append_entries(self.partition, entries)
+        for entry in entries:
+            self.logged_bytes += len(entry.data)
+
+    def _raise_format(self, entries: list[Entry]) -> None:
+        """Raise the data format for compacted or tagged entries, even if this node's map lacks their feature level."""
+        if self.raft.log.horizon:
+            self.store.raise_format(LEVEL_5_RECORDS)
+        if any(entry.has_tags for entry in entries):
+            self.store.raise_format(TAGGED_ENTRIES)
 
     def persisted(self) -> list[Envelope]:
         """Return the messages that can be sent now that the store has committed."""
@@ -442,7 +474,7 @@ class Replica(ABC):
         """The deadline of the read that has waited longest. There must be one."""
         return self._reads[0].deadline_us
 
-    def _confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
+    def confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
         """Give the reads that waited for these read-index rounds the index to wait for."""
         for number, index in rounds:
             self.reads_ready(number)
@@ -494,8 +526,8 @@ def _load_raft(
     options: RaftOptions,
     pick: Callable[[int, int], int],
     now_us: int,
-) -> Raft:
-    return Raft(
+) -> SteadyRaft:
+    return SteadyRaft(
         partition=partition,
         replica=ReplicaId(state.replica),
         log=RaftLog(store.log_store(partition)),

@@ -15,13 +15,24 @@ import pytest
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Member, Membership
-from rewind_cluster.raft.messages import NOBODY, Envelope, Message, ReplicaId, pack_envelope, unpack_envelope
+from rewind_cluster.raft.messages import (
+    NOBODY,
+    Envelope,
+    Message,
+    ReplicaId,
+    pack_envelope,
+    pack_inline,
+    unpack_envelope,
+    unpack_inline,
+)
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
+from rewind_cluster.raft.steady import SteadyRaft
 
 PARTITION = 3
 
@@ -98,9 +109,9 @@ class Node:
         self.damage: DamagedError | None = None
         self.raft = self._load()
 
-    def _load(self) -> Raft:
+    def _load(self) -> SteadyRaft:
         disk, group = self.disk, self.group
-        return Raft(
+        return SteadyRaft(
             PARTITION,
             self.replica,
             RaftLog(disk, group.cache_bytes_max),
@@ -117,6 +128,8 @@ class Node:
 
     def turn(self) -> None:
         """Run one turn as a driver does, and the turns that follow from it."""
+        if not self.owed and not self.holds_disk and self._steady_turn():
+            return
         while True:
             output = self.raft.take()
             self.reads.extend(output.reads)
@@ -127,6 +140,19 @@ class Node:
             if not self.owed or self.holds_disk:
                 return
             self.sync()
+
+    def _steady_turn(self) -> bool:
+        steady = self.raft.take_steady(self.group.now_us) if self.raft.has_output else None
+        if steady is None:
+            return False
+        early, late, entries, reads = steady
+        self.reads.extend(reads)
+        self.group.send(early)
+        if entries or late:
+            self.disk.write([Output(entries=entries)], self.raft)
+            self.raft.log.mark_persisted(self.raft.log.last_index)
+            self.group.send(late)
+        return True
 
     def sync(self) -> None:
         """Make durable what is owed, and send what waited for it."""
@@ -186,7 +212,7 @@ class Group:
         self.lost: Loss = lambda _: False
         self.sent: list[Envelope] = []
         self.observers: list[Callable[[Node], None]] = []
-        self.timestamp = 0
+        self.timestamp = self.delivered = 0
         members = {
             ReplicaId(number): Member(f"node-{number}", voter=number <= voters)
             for number in range(1, voters + learners + 1)
@@ -221,11 +247,21 @@ class Group:
         return receiver is not None and receiver.up and not cut and not self.lost(envelope)
 
     def deliver(self, envelope: Envelope) -> None:
-        """Hand a message over, through its bytes."""
-        if self.passes(envelope):
+        """Hand a message over, through its bytes. Two of three go inline, and to the steady state first."""
+        if not self.passes(envelope):
+            return
+        raft = self.nodes[envelope.to].raft
+        self.delivered += 1
+        if self.delivered % 3 == 0:
             packed, frames = pack_envelope(envelope)
             copy = unpack_envelope(msgpack.unpackb(msgpack.packb(packed)), iter(frames))
-            self.nodes[envelope.to].raft.step(copy, self.now_us)
+        else:
+            frame = PEER_CODEC.encode(InlineRaftBatch("", 0, False, pack_inline([envelope])[0], 0))
+            (inline,) = PEER_CODEC.decode(frame).envelopes
+            if (raft.step_leader if raft.led_term else raft.step_follower)(envelope.sender, inline[-1], self.now_us):
+                return
+            copy = unpack_inline(inline)
+        raft.step(copy, self.now_us)
 
     def settle(self) -> None:
         """Run all replicas and deliver until nothing is left to do."""

@@ -8,6 +8,7 @@ from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Operate
+from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch
 from rewind_node.health import reports
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.status import status
@@ -202,6 +203,11 @@ def test_a_warning_of_one_node_is_shown_by_all_and_leaves_it_ready(well):
     assert is_ready(well.hosts[2])
 
 
+def has_entries(frames):
+    message = PEER_CODEC.decode(frames[0])
+    return isinstance(message, InlineRaftBatch) and any(getattr(each[-1], "entries", ()) for each in message.envelopes)
+
+
 def test_leaders_of_older_versions_are_judged_by_the_match_indexes_that_they_report(make_cluster, monkeypatch, named):
     own_replicas = reports.own_replicas
     cluster = start(make_cluster, partitions=1)
@@ -218,7 +224,7 @@ def test_leaders_of_older_versions_are_judged_by_the_match_indexes_that_they_rep
     assert all(is_well(observer) for _ in during(cluster, 4000, step=200))
     send_link = cluster.send_link
     cluster.send_link = lambda host, address, frames: (
-        (len(frames) > 1 and cluster.host_at(address) is behind) or send_link(host, address, frames)
+        (has_entries(frames) and cluster.host_at(address) is behind) or send_link(host, address, frames)
     )
 
     cluster.client().append("order", named("a"))

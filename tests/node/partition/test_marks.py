@@ -158,6 +158,7 @@ def test_a_mark_is_set_only_in_the_partition_of_its_name(make_cluster):
 
 def test_no_mark_is_logged_while_a_node_would_stop_at_it(make_cluster):
     client = at_its_level(make_cluster(3, partitions=1, level=feature_levels.PLACES)).client()
+    client.cluster.turns(200)  # Until the controller has reported, a node cannot tell whether the level is final.
 
     reported = append(client, marked(1, {"m": 1}, ("s", 0, ["a"])), run_of(2, [[("s", 0, ["b"])]]))
 

@@ -70,7 +70,7 @@ def test_a_replica_elected_with_much_to_apply_transfers_leadership(cluster, name
     replica = behind.state.replicas[partition]
     leader = old.state.replicas[partition].raft
     cluster.until(lambda: leader.progress(replica.raft.replica).heard_us > started_us)
-    leader.transfer(replica.raft.replica, cluster.now_us)
+    old.state.touch(old.state.replicas[partition]).raft.transfer(replica.raft.replica, cluster.now_us)
 
     cluster.until(lambda: elected(cluster, partition) is replica)
     cluster.until(lambda: (new := elected(cluster, partition)) and new.leading)

@@ -15,6 +15,7 @@ from planted import (
     ordering,
     places,
     reads,
+    steady,
     tags,
 )
 from planted.plant import Plant
@@ -22,6 +23,7 @@ from planted.plant import Plant
 MODULES = (
     durability,
     consensus,
+    steady,
     reads,
     appends,
     indexes,

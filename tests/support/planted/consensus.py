@@ -70,10 +70,10 @@ PLANTS = (
                 """,
             ),
             Change(
-                Raft._on_append,
+                Raft._answer_append,
                 """
-                - self._commit_to(min(append.commit, reply.index))
-                + self._commit_to(min(append.commit, reply.index, self.log.last_index))
+                - self._commit_to(min(leader_commit, reply.index))
+                + self._commit_to(min(leader_commit, reply.index, self.log.last_index))
                 """,
             ),
         ),
@@ -158,10 +158,10 @@ PLANTS = (
                 """,
             ),
             Change(
-                Leadership.messages,
+                Leadership._send_round_or_commit,
                 """
-                - elif is_waiting and not appended and progress.commit_sent < min(commit, progress.match):
-                + elif is_waiting and not appended and progress.commit_sent < commit:
+                - elif is_waiting and progress.commit_sent < min(commit, progress.match):
+                + elif is_waiting and progress.commit_sent < commit:
                 """,
             ),
             Change(

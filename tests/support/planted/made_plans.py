@@ -85,7 +85,24 @@ def contest(kind: str, at_s: float, appends_ms: Iterable[int], reads_ms: Iterabl
     return replace(plan, shape=shape, faults=(fault(at_s, kind, for_s=3),), operations=operations)
 
 
+def power_cut() -> Plan:
+    """Return a plan in which two followers crash in the middle of a commit, and their leader then stays away."""
+    stuck = [fault(2.37, "stuck-disk", host, for_s=1) for host in (0, 2)]
+    crashes = Fault(2_395_000, "crash-majority", (0, 2), 100_000, 0), fault(2.396, "crash", 1, for_s=2)
+    plan = plan_of(*stuck, *crashes, nodes=3, short=True, duration_us=4_500_000)
+    return replace(plan, operations=two_leaders_plan().operations[:44:2])
+
+
+def leaders_at_the_current_level() -> Plan:
+    """Return the beginning of `two_leaders_plan`, for nodes whose followers take the steady state too."""
+    plan = two_leaders_plan()
+    shape = replace(plan.shape, elastic=True, small=True, short=True, duration_us=4_500_000)
+    return replace(plan, shape=shape, faults=plan.faults[:1], operations=plan.operations[40:250:3])
+
+
 PLANS = {
+    "power cut": power_cut(),
+    "forsaken leader": leaders_at_the_current_level(),
     # Without later appends, the first leader has no entry of its new term to send.
     "figure 8": contest("figure-8", 2.5, range(2_000, 2_700, 60), range(5_000, 11_000, 100), "any"),
     "busy figure 8": contest("figure-8", 2.5, range(2_000, 8_000, 60), (), "any"),
@@ -118,6 +135,10 @@ PLANS = {
     **disaster_plans.PLANS,
 }
 SHOWN_BY = {
+    "steady reply before the sync": "power cut",
+    "steady entries without a sync": "power cut",
+    "steady leader commits on its own sync": "forsaken leader",
+    "steady read without its round": "forsaken leader",
     "vote not persisted": "restarted voter",
     "term not persisted": "restarted voter",
     "two votes in a term": "restarted voter",

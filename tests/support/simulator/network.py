@@ -14,7 +14,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from rewind_cluster.protocol.peer_messages import PEER_CODEC, RaftBatch
+from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
 from rewind_node.transport.links import HEARTBEAT_IVL_MS, HEARTBEAT_TIMEOUT_MS, RECONNECT_IVL_MAX_MS, RECONNECT_IVL_MS
 from simulator.connection import DIALLER, LISTENER, Connection, Dial, Frames
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from simulator.machine import Machine
     from simulator.world import World
 
-RAFT_BATCH_CODE = PEER_CODEC.encode(RaftBatch("", 0, False, []))[1:2]
+RAFT_BATCH_CODES = {PEER_CODEC.encode(kind("", 0, False, [], 0))[1:2] for kind in (RaftBatch, InlineRaftBatch)}
 LATE_US_MAX = 400_000  # by how much a reordered batch comes late
 RESEND_US = (200_000, 600_000)  # what TCP needs to notice that something was lost
 STALL_US_MAX = 300_000  # and to try again once a cut has healed
@@ -320,7 +320,7 @@ class Network:
     def send(self, connection: Connection, end: int, frames: Frames, now_us: int) -> None:
         """Send a message from an end of a connection."""
         profile, random = self.profile, self._random
-        if connection.port == "peer" and end == DIALLER and frames[0][1:2] == RAFT_BATCH_CODE:
+        if connection.port == "peer" and end == DIALLER and frames[0][1:2] in RAFT_BATCH_CODES:
             if random.random() < profile.loss:
                 return
             if random.random() < profile.duplication:

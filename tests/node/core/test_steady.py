@@ -1,0 +1,189 @@
+"""The steady state of whole nodes: who takes its short steps, the messages that they send, and failed writes."""
+
+import pytest
+from appends_by_hand import AppendPart, AppendRequest
+
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import V0_4, V0_5
+from rewind_cluster.protocol.client_messages import AppendsDone, Code
+from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
+from rewind_cluster.raft.messages import Append, AppendReply, Envelope, Heartbeat, TimeoutNow, unpack_inline
+from rewind_cluster.tags import EMPTY_MAP, join_tags
+from rewind_node.core.node import MAINTENANCE_INTERVAL_US
+from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
+
+STREAM = "order-1"
+TAGGED = pack_events(Events(bytes(range(16)), ["T"], [b""], [join_tags(["a"], EMPTY_MAP)]))
+
+
+@pytest.fixture
+def start(make_cluster):
+    def start(hosts=3, partitions=1, level=V0_5):
+        cluster = make_cluster(hosts, partitions=partitions, factor=hosts, level=level).start()
+        cluster.until(lambda: all(host.state.map.level == level for host in cluster.hosts))
+        return cluster
+
+    return start
+
+
+def after_heartbeat(cluster):
+    """Let time pass until just after a heartbeat, so that no timer is due for a while."""
+    cluster.turns(1)
+    cluster.until(lambda: cluster.now_us % (2 * MAINTENANCE_INTERVAL_US) == 10_000)
+
+
+def record_batches(cluster):
+    """Return a list that gets the sender, the receiver, the header and the other frames of each Raft batch."""
+    batches, send = [], cluster.send_link
+
+    def record(host, address, frames):
+        if isinstance(message := PEER_CODEC.decode(frames[0]), RaftBatch | InlineRaftBatch):
+            batches.append((host, cluster.host_at(address), message, frames[1:]))
+        send(host, address, frames)
+
+    cluster.send_link = record
+    return batches
+
+
+def envelopes_of(batch, kind):
+    return [each for each in map(unpack_inline, batch.envelopes) if type(each.message) is kind]
+
+
+def send_append(client, events, count=1):
+    """Send appends to the leader of partition 1 in one batch, and return the leader."""
+    leader, first = client.cluster.await_leader(1), client.sequences[1] + 1
+    client.sequences[1] += count
+    requests = [AppendRequest(first + number, False, (AppendPart(STREAM, -1, events),)) for number in range(count)]
+    client.send_append(leader, 1, requests)
+    return leader
+
+
+@pytest.mark.parametrize("situation", ["plain", "five replicas", "a node down", "a follower's reader", "tags", "batch"])
+def test_appends_take_the_steady_state(start, named, situation):
+    cluster = start(5 if situation == "five replicas" else 3)
+    client, leader = cluster.client(), cluster.leader(1)
+    follower = next(host for host in cluster.hosts if host is not leader)
+    client.session(1)
+    if situation == "a node down":
+        follower.crash()
+    if situation == "a follower's reader":
+        client.read(STREAM, host=follower, fresh=False)
+    after_heartbeat(cluster)
+    count = 3 if situation == "batch" else 1
+
+    for _ in range(5):
+        send_append(client, TAGGED if situation == "tags" else named("event"), count)
+        answer, _ = client.await_message(lambda message: isinstance(message, AppendsDone))
+        assert {each[1] for each in answer.answers} == {Code.OK}
+
+    assert leader.state.metrics.steady_events == leader.state.metrics.events_appended == 5 * count
+    if situation == "a follower's reader":
+        cluster.until(lambda: follower.state.replicas[1].index.position(1) == 5, turns=3)
+
+
+def test_a_nodes_partitions_share_their_heartbeats_and_the_follower_that_gets_their_entries(start, named):
+    cluster = start(partitions=12)
+    client, host = cluster.client(), cluster.leader(1)
+    streams = {cluster.partition_of(name): name for name in map(str, range(200))}
+    led = [partition for partition in sorted(streams) if cluster.leader(partition) is host]
+    for partition in led:
+        client.session(partition)
+    cluster.turns(200)
+    batches = record_batches(cluster)
+    cluster.until(lambda: cluster.now_us % (2 * MAINTENANCE_INTERVAL_US) == 190_000)
+    batches.clear()
+    after_heartbeat(cluster)
+
+    for partition in led:
+        assert client.append(streams[partition], named("event"))[0] == Code.OK
+
+    own = [(to, batch) for sender, to, batch, _ in batches if sender is host]
+    assert len(led) > 2
+    assert len([batch for _, batch in own if envelopes_of(batch, Heartbeat)]) == 2
+    receivers = [to for to, batch in own for _ in envelopes_of(batch, Append)]
+    assert len(receivers) == len(led) + 1  # Only the first entry goes to both followers.
+    assert len(set(receivers[2:])) == 1
+
+
+@pytest.mark.parametrize(("level", "kind"), [(V0_4, RaftBatch), (V0_5, InlineRaftBatch)])
+def test_the_feature_level_decides_the_message(start, named, level, kind):
+    cluster = start(level=level)
+    for host in cluster.hosts:  # All run the new program, whatever the cluster's level is.
+        host.crash()
+        host.level = V0_5
+        host.start()
+    cluster.until(lambda: all(host.state.map.level == level for host in cluster.hosts))
+    batches = record_batches(cluster)
+
+    assert cluster.client().append(STREAM, named("event"))[0] == Code.OK
+
+    assert {type(batch) for _, _, batch, _ in batches} == {kind}
+
+
+def test_a_member_that_was_rolled_back_gets_no_inline_batch(start):
+    cluster = start()
+    old = cluster.hosts[2]
+    old.crash()
+    old.level = V0_4
+    batches = record_batches(cluster)
+
+    old.start()
+    cluster.turns(500)
+
+    assert {type(batch) for _, to, batch, _ in batches if to is old} == {RaftBatch}
+
+
+def test_large_entries_travel_in_frames_of_their_own(start, named):
+    cluster = start()
+    batches = record_batches(cluster)
+
+    assert cluster.client().append(STREAM, named("x" * INLINE_BYTES_MAX))[0] == Code.OK
+
+    assert {type(batch) for _, _, batch, frames in batches if frames} == {RaftBatch}
+    assert max(len(PEER_CODEC.encode(batch)) for _, _, batch, _ in batches) < INLINE_BYTES_MAX
+
+
+def test_a_follower_whose_write_fails_acknowledges_nothing(start, named, monkeypatch):
+    cluster = start()
+    client = cluster.client()
+    client.session(1)
+    after_heartbeat(cluster)
+    followers = [host for host in cluster.hosts if host is not cluster.leader(1)]
+    batches = record_batches(cluster)
+
+    def fail(*_):
+        raise DamagedError("a page is corrupt")
+
+    for host in followers:
+        monkeypatch.setattr(host.state.store, "append_entries", fail)
+    send_append(client, named("event"))
+    cluster.turns(3)
+
+    assert [each for _, _, batch, _ in batches for each in envelopes_of(batch, AppendReply)] == []
+    assert [list(host.state.repairs) for host in followers] == [[1], [1]]
+
+
+def test_a_follower_that_hears_of_a_newer_term_acknowledges_nothing_of_that_turn(start, named):
+    cluster = start()
+    client = cluster.client()
+    client.session(1)
+    after_heartbeat(cluster)
+    leader = cluster.leader(1)
+    term = leader.state.replicas[1].raft.term
+    follower, successor = (host for host in cluster.hosts if host is not leader)
+    follower.paused = True
+    cluster.cut(leader, successor)
+    send_append(client, named("never committed"))
+    cluster.turns(2)
+    leader.paused = True
+    raft = successor.state.touch(successor.state.replicas[1]).raft
+    raft.step(Envelope(1, raft.leader, raft.replica, TimeoutNow(term)), cluster.now_us)
+    cluster.turns(2)
+    batches = record_batches(cluster)
+
+    follower.paused = False
+    cluster.turns(1)
+
+    assert follower.state.store.known_state(1).term == term + 1
+    assert [each for _, _, batch, _ in batches for each in envelopes_of(batch, AppendReply)] == []

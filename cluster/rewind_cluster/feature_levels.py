@@ -10,5 +10,5 @@ KEYS = 3  # Adds users, their keys and their permissions.
 MARKS = 4  # Adds tracking marks, context deletion, and finding positions by time.
 V0_3 = 5  # Adds everything that version 0.3.0 adds to the log and to the protocols.
 V0_4 = 6  # Adds tags, queries and append conditions.
-V0_5 = 7  # Adds `InlineRaftBatch`, a message between nodes. It changes nothing that is stored.
+V0_5 = 7  # Adds `InlineRaftBatch`, with which followers take the steady state too.
 PROGRAM = V0_5  # The highest level that this program supports.

@@ -106,7 +106,11 @@ def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
     The required level is the cluster's. It is at least that of 0.3.0 if the bootstrap record uses features of that
     version: the even initial placement of replicas (`is_even`), or the logs of an earlier cluster (`lineage`).
     """
-    if state.map is None or (peer.id in state.map.nodes and not would_miss_tags(state, peer)):
+    if state.map is None:
+        return None
+    # A member that was rolled back below level 7 would stop at that record, and go on serving with an outdated map.
+    is_rolled_back = peer.level < feature_levels.V0_5 <= state.map.level or would_miss_tags(state, peer)
+    if peer.id in state.map.nodes and not is_rolled_back:
         return None
     # An older program would also misread an even placement or a lineage, which apply before any level is logged.
     record = state.map.bootstrap_record

@@ -27,13 +27,13 @@ from rewind_node.storage.defrag import delete_drafts
 from rewind_node.storage.disk_reserve import DiskReserve
 from rewind_node.storage.errors import RESTORE, DataDirectoryInUseError, StorageFailedError, UnknownFormatError
 from rewind_node.storage.journal import JOURNAL_FILE, sync_directory
-from rewind_node.storage.layout import FORMAT_KEY, NODE, TAGGED_ENTRIES, WHOLE_ENTRIES, format_row, unseal
+from rewind_node.storage.layout import FORMAT_KEY, LEVEL_7_REACHED, NODE, WHOLE_ENTRIES, format_row, unseal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
 from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables, TablesReader
 
-FORMAT_VERSION = TAGGED_ENTRIES  # The newest format that this program reads.
+FORMAT_VERSION = LEVEL_7_REACHED  # The newest format that this program reads.
 DIRECTORY_MODE = 0o700  # Only the owner may read events.
 SHARD = "shard-0"
 DRAFT = "shard-0.new"

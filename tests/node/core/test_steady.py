@@ -12,6 +12,7 @@ from rewind_cluster.raft.messages import Append, AppendReply, Envelope, Heartbea
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
 from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
+from rewind_node.storage.layout import LEVEL_7_REACHED
 
 STREAM = "order-1"
 TAGGED = pack_events(Events(bytes(range(16)), ["T"], [b""], [join_tags(["a"], EMPTY_MAP)]))
@@ -121,7 +122,7 @@ def test_the_feature_level_decides_the_message(start, named, level, kind):
     assert {type(batch) for _, _, batch, _ in batches} == {kind}
 
 
-def test_a_member_that_was_rolled_back_gets_no_inline_batch(start):
+def test_a_member_that_was_rolled_back_is_refused_and_gets_no_inline_batch(start):
     cluster = start()
     old = cluster.hosts[2]
     old.crash()
@@ -132,6 +133,13 @@ def test_a_member_that_was_rolled_back_gets_no_inline_batch(start):
     cluster.turns(500)
 
     assert {type(batch) for _, to, batch, _ in batches if to is old} == {RaftBatch}
+    assert all(host.state.metrics.handshakes_refused["version"] for host in cluster.hosts[:2])
+
+
+def test_level_7_raises_the_data_format(start):
+    cluster = start()
+
+    cluster.until(lambda: all(host.state.store.format == LEVEL_7_REACHED for host in cluster.hosts))
 
 
 def test_large_entries_travel_in_frames_of_their_own(start, named):

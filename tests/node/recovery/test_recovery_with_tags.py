@@ -10,7 +10,7 @@ from rewind_node.storage.layout import TAGGED_ENTRIES
 def test_a_survivor_with_data_format_6_waits_until_older_seeds_are_upgraded(site, number):
     survivor = site.hosts[number]
     lost = [host for host in site.hosts if host is not survivor]
-    site.cluster.until(lambda: survivor.state.store.format == TAGGED_ENTRIES)
+    site.cluster.until(lambda: survivor.state.store.format >= TAGGED_ENTRIES)
     site.stop()
     for host in lost:
         host.wipe()

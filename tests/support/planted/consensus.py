@@ -6,6 +6,7 @@ from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
 from rewind_cluster.raft.voter_set import VoterSet
+from rewind_node.core.steady import SteadyReplicas
 
 PLANTS = (
     Plant(
@@ -107,6 +108,14 @@ PLANTS = (
                   indexes.append(persisted)
                 + indexes.append(persisted)
                 + indexes.remove(min(indexes))
+                """,
+            ),
+            Change(  # This alone is harmless. A steady leader leaves it out, because its sync cannot make a majority.
+                SteadyReplicas.committed,
+                """
+                  replica.raft.log.mark_persisted(entries[-1].index)
+                + if replica.raft.led_term:
+                +     replica.raft._advance_commit(replica.raft._leadership)
                 """,
             ),
         ),

@@ -22,7 +22,10 @@ SHOWN_BY_TEST = {
         "cluster/raft/test_steady_output.py",
         "test_a_new_leader_commits_no_entry_of_an_older_term_by_counting",
     ),
-    "inline batch for an old node": (NODE_TESTS, "test_a_member_that_was_rolled_back_gets_no_inline_batch"),
+    "inline batch for an old node": (
+        NODE_TESTS,
+        "test_a_member_that_was_rolled_back_is_refused_and_gets_no_inline_batch",
+    ),
 }
 
 

@@ -15,7 +15,6 @@ from planted import (
     ordering,
     places,
     reads,
-    steady,
     tags,
 )
 from planted.plant import Plant
@@ -23,7 +22,6 @@ from planted.plant import Plant
 MODULES = (
     durability,
     consensus,
-    steady,
     reads,
     appends,
     indexes,

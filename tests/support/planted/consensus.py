@@ -1,11 +1,13 @@
-"""Bugs of consensus: elections, replication, counting, memberships."""
+"""Bugs of consensus: elections, replication, counting, memberships, and the steady state."""
 
 from planted.plant import Change, Plant
 from rewind_cluster.raft.acceptance import _unknown, accept
 from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
+from rewind_cluster.raft.steady import SteadyRaft
 from rewind_cluster.raft.voter_set import VoterSet
+from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.steady import SteadyReplicas
 
 PLANTS = (
@@ -201,5 +203,147 @@ PLANTS = (
                 """,
             ),
         ),
+    ),
+)
+
+# The steady state: what its short steps must not leave out.
+
+NODE_TESTS = "node/core/test_steady.py"
+# These need two events in one turn, or a fault that the simulator does not have.
+SHOWN_BY_TEST = {
+    "steady reply after a newer term": (
+        NODE_TESTS,
+        "test_a_follower_that_hears_of_a_newer_term_acknowledges_nothing_of_that_turn",
+    ),
+    "steady reply after a failed write": (NODE_TESTS, "test_a_follower_whose_write_fails_acknowledges_nothing"),
+    "steady leader counts a reply of an older term": (
+        "cluster/raft/test_steady_output.py",
+        "test_a_leader_leaves_a_reply_of_another_term_to_the_general_step",
+    ),
+    "steady leader commits an older term's entry": (
+        "cluster/raft/test_steady_output.py",
+        "test_a_new_leader_commits_no_entry_of_an_older_term_by_counting",
+    ),
+    "inline batch for an old node": (
+        NODE_TESTS,
+        "test_a_member_that_was_rolled_back_is_refused_and_gets_no_inline_batch",
+    ),
+}
+
+
+def _plant(name, what, why, promise, profiles, where, patch):
+    return Plant(name, what, why, promise, profiles, (Change(where, patch),))
+
+
+PLANTS += (
+    _plant(
+        "steady reply before the sync",
+        "a steady follower sends its acknowledgement with the early messages",
+        "if it crashes then, what was acknowledged stands on fewer replicas than a majority",
+        1,
+        ("crashes", "disks"),
+        SteadyReplicas._take,
+        "- envelopes += early\n+ envelopes += early + late",
+    ),
+    _plant(
+        "steady entries without a sync",
+        "a steady replica's entries do not call for a commit",
+        "a majority that crashes at once has lost what was acknowledged",
+        1,
+        ("crashes", "disks"),
+        SteadyReplicas.persist,
+        "- must_commit = True\n+ pass",
+    ),
+    _plant(
+        "steady reply after a newer term",
+        "an acknowledgement stays queued when a newer term arrives in the same turn",
+        "the newer leader may truncate the entries before they are written",
+        1,
+        ("elections",),
+        Elector._become_follower,
+        "- self._outbox.drop_replies()",
+    ),
+    _plant(
+        "steady reply after a failed write",
+        "a steady replica acknowledges entries that the store has refused",
+        "what was acknowledged stands on fewer replicas than a majority",
+        1,
+        ("disks",),
+        SteadyReplicas.committed,
+        "- if not replica.raft.quarantined:\n+ if True:",
+    ),
+    _plant(
+        "steady leader commits on its own sync",
+        "a steady leader takes its own copy for a majority",
+        "another leader may replace what was acknowledged",
+        1,
+        ("cuts", "crashes"),
+        SteadyReplicas.committed,
+        """
+          replica.raft.log.mark_persisted(entries[-1].index)
+        + if replica.led_term:
+        +     replica.raft._commit_to(entries[-1].index)
+        """,
+    ),
+    _plant(
+        "steady read without its round",
+        "a steady leader confirms a round as soon as it has begun it",
+        "a deposed one that does not know it answers with what was true before",
+        6,
+        ("cuts", "clocks"),
+        SteadyRaft.take_steady,
+        """
+        + if self._leadership is not None and self._leadership.committed_in_term:
+        +     reads = [(self._leadership.rounds.current, self.commit)]
+          self.has_output = False
+        """,
+    ),
+    _plant(
+        "steady leader counts a reply of an older term",
+        "a steady leader takes an acknowledgement of any term",
+        "the follower may since have replaced the entries that it acknowledged",
+        1,
+        ("elections",),
+        SteadyRaft.step_leader,
+        """
+        - if leadership is None or message.term != self.term or sender not in leadership.followers:
+        + if leadership is None or sender not in leadership.followers:
+        """,
+    ),
+    _plant(
+        "steady leader commits an older term's entry",
+        "a steady leader commits whatever a majority has",
+        "another leader's entry of a term in between may still replace it (Raft paper, figure 8)",
+        1,
+        ("elections",),
+        SteadyRaft.step_leader,
+        "  self._advance_commit(leadership)\n+ self._commit_to(leadership.agreed())",
+    ),
+    _plant(
+        "steady follower acknowledges unchecked",
+        "a steady follower acknowledges the end of an append that does not continue its log",
+        "what is counted as held there is not",
+        1,
+        ("lossy", "cuts", "crashes"),
+        SteadyRaft.step_follower,
+        """
+          if message.prev_index != log.last_index or not message.prev_term == log.last_term == self.term:
+        -     return False
+        +     end = message.prev_index + len(message.entries)
+        +     self._outbox.queue_append_reply(sender, AppendReply(self.term, end, False, 0, 0, False))
+        +     return True
+        """,
+    ),
+    _plant(
+        "inline batch for an old node",
+        "only the cluster's level decides the form of a batch, not the receiver's",
+        "a member that was rolled back never learns that it must be upgraded",
+        0,
+        ("calm",),
+        PeerProtocol._pack,
+        """
+        - if peer is not None and peer.level >= V0_5 and state.cluster_map.level >= V0_5:
+        + if state.cluster_map.level >= V0_5:
+        """,
     ),
 )

@@ -67,8 +67,14 @@ class Stage:
     def grown(self) -> "Stage":
         for host in self._late:
             self.join(host)
-        self.world.until(lambda: not any(unsettled(self.world)))
+        self.world.until(lambda: not any(unsettled(self.world)) and self._are_all_reported())
         return self
+
+    def _are_all_reported(self) -> bool:
+        """Return whether the controller has a report of each late node, which says how much room that has."""
+        controller = self.world.leads(CONTROL)
+        known = {controller.node_id, *controller.node.state.peers.reports} if controller else set()
+        return known >= {host.node_id for host in self._late}
 
     def strike(self, kind: str, *hosts: Any, for_us: int = 100_000) -> None:
         """Let a fault happen, which must not be left out."""

@@ -30,6 +30,7 @@ from rewind_cluster.protocol.peer_messages import (
     ReplicaReport,
 )
 from rewind_cluster.protocol.ranges import CutRow
+from rewind_cluster.raft.messages import ReplicaId
 
 LONG = os.environ.get("HYPOTHESIS_PROFILE") == "long"
 LONG_FACTOR = 100
@@ -189,6 +190,7 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     int | None: st.none() | NUMBERS,
     str | None: st.none() | st.text(max_size=20),
     bytes | None: st.none() | st.binary(max_size=20),
+    ReplicaId: NUMBERS.filter(bool),
     list[str]: WORD_LISTS,
     tuple[str, ...]: WORD_LISTS.map(tuple),
     list[str] | None: st.none() | WORD_LISTS,

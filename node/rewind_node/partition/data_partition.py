@@ -376,9 +376,8 @@ class DataPartition(Replica):
 
     def has_checkpoint_work(self, now_us: int) -> bool:
         """Return whether a checkpoint is due or in progress, or the stream index has segments to merge."""
-        if self.index.checkpointing or self.index.streams.segments.needs_merge:
-            return True
-        return self.checkpointed < self.applied and self._is_checkpoint_due(now_us)
+        # One without changes is due too: that keeps the checkpoints of idle followers staggered.
+        return self.index.checkpointing or self.index.streams.segments.needs_merge or self._is_checkpoint_due(now_us)
 
     def finish_checkpoint(self) -> None:
         """Write the whole applied state, so that no entry is applied again after a restart."""

@@ -146,7 +146,7 @@ class Replica(ABC):
         """The last index that the stored state reflects, at most `applied`."""
 
     def has_checkpoint_work(self, now_us: int) -> bool:  # noqa: ARG002 - for subclasses
-        """Return whether `checkpoint` would write something."""
+        """Return whether `checkpoint` has anything to do."""
         return self.checkpointed < self.applied
 
     @abstractmethod
@@ -312,7 +312,7 @@ class Replica(ABC):
                 self.checkpoint(now_us)
         except DamagedError as error:
             self.quarantine(str(error))
-        if with_checkpoint and self._stored_applied != self.checkpointed:
+        if self._stored_applied != self.checkpointed:
             self._state_changed = True
 
     def _drop_unsynced(self) -> None:

@@ -152,10 +152,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     cluster.stop_node(first)
     program[:] = old
     cluster.start_node(first)
-    if old_level < feature_levels.PROGRAM:  # It exits if the data format has risen too.
-        advice = "which this program lacks; upgrade this node"
-        eventually(
-            lambda: first.process.poll() or advice in first.log_file.read_text(), "the old version refuses the level"
-        )
+    if old_level < feature_levels.PROGRAM:
+        eventually(lambda: first.process.poll() == 6, "the old version refuses the data")
     else:
         cluster.wait_serving()

@@ -431,7 +431,8 @@ class DataPartition(Replica):
         if not fresh:
             self.listen()
         read = PendingRead(0, message.deadline_us, ready, serve, fail)
-        if not self.add_read(read, fresh=fresh):
+        is_congested = client.route in self._outbox.congested
+        if not self.add_read(read, fresh=fresh, is_congested=is_congested):
             self._outbox.fail(client, message.request, Code.OVERLOADED, "too many reads are waiting; retry later")
 
     def _serve(self, client: Client, message: Read) -> None:

@@ -452,9 +452,12 @@ class Replica(ABC):
 
     # Reads.
 
-    def add_read(self, read: PendingRead, *, fresh: bool) -> bool:
-        """Queue a read; a fresh one waits for a read-index round that starts after it. False if the queue is full."""
-        if len(self._reads) >= READS_MAX:
+    def add_read(self, read: PendingRead, *, fresh: bool, is_congested: bool = False) -> bool:
+        """Queue a read; a fresh one waits for a read-index round that starts after it. False if the queue is full.
+
+        Congested clients get only half of the queue, because their reads wait for long and would keep all others out.
+        """
+        if len(self._reads) >= (READS_MAX // 2 if is_congested else READS_MAX):
             return False
         if fresh:
             read.round = self.raft.read()

@@ -4,8 +4,9 @@ import pytest
 from ranges_by_hand import Subscriber, append_parts
 
 from rewind_cluster import feature_levels
-from rewind_cluster.protocol.client_messages import Code, GetVersion, LogIs, ReadLog, ReadStream, StreamIs
+from rewind_cluster.protocol.client_messages import Code, GetVersion, LogIs, ReadLog, ReadStream, StreamIs, VersionIs
 from rewind_cluster.protocol.ranges import AllIs, ReadAll
+from rewind_node.partition import replica
 
 STREAM = "order-1"
 
@@ -73,6 +74,19 @@ def test_a_read_of_events_waits_and_is_answered_in_the_turn_after_the_congestion
     cluster.turns(1)
 
     assert any(isinstance(message, answer) for _, message, _ in slow.received)
+
+
+def test_its_waiting_reads_leave_room_for_those_of_others(cluster, partition, leader, slow, monkeypatch):
+    monkeypatch.setattr(replica, "READS_MAX", 10)
+    for _ in range(10):
+        slow.send(leader, reads(partition, slow.deadline_us)[StreamIs])
+    cluster.turns(20)
+    other = cluster.client("other")
+    other.hello(leader)
+
+    answer, _ = other.ask(leader, GetVersion, partition, 1, STREAM, True, 0, other.deadline_us)
+
+    assert type(answer) is VersionIs
 
 
 @pytest.mark.parametrize("answer", [StreamIs, AllIs, LogIs])

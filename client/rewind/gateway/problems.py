@@ -100,9 +100,10 @@ def problem_of(error: Exception) -> ProblemError:
     if status is None:
         logger.error("a request failed", exc_info=error)
         return ProblemError(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal", INTERNAL)
+    if isinstance(error, errors.OutcomeUnknown):  # Its attributes are for a retry in Python.
+        return ProblemError(status, type(error).__name__, OUTCOME_UNKNOWN)
     attributes = {name: value for name, value in vars(error).items() if value is not None and name[0] != "_"}
     if isinstance(error, errors.StaleMark):
         attributes |= {"value": mark_json(error.value), "actual": mark_json(error.actual)}
-    text = OUTCOME_UNKNOWN if isinstance(error, errors.OutcomeUnknown) else str(error)
-    detail = _TERM.sub(lambda found: TERMS.get(found[0], found[0]), text)
+    detail = _TERM.sub(lambda found: TERMS.get(found[0], found[0]), str(error))
     return ProblemError(status, type(error).__name__, detail, attributes)

@@ -175,13 +175,17 @@ def replace_disk(it: ActiveFault, down_us: int | None = None) -> None:
 
 def old_disk(it: ActiveFault) -> None:
     """Put a disk that was taken away into a machine of its own, and start that."""
-    spares = [host for host in it.world.hosts if not host.starts and host.number >= _drawn_hosts(it.world)]
+    spares = _spares(it.world)
     if not it.world.old_disks or not spares:
         it.left_out("there is no old disk, or no machine for it")
         return
     name, engine, level = it.world.old_disks.pop()
     spares[0].take_disk(engine, name, level)
     spares[0].start()
+
+
+def _spares(world: World) -> list[Host]:
+    return [host for host in world.hosts if not host.starts and host.number >= _drawn_hosts(world)]
 
 
 def _drawn_hosts(world: World) -> int:
@@ -296,8 +300,16 @@ def settle_down(world: World) -> None:
             order(world, "node undrain", {"node": node})
         elif node not in there and info.name not in staying:
             order(world, "node remove", {"node": node})  # nothing else says that it never comes back
+            if len(staying) < min(cluster_map.settings.replicas, len(cluster_map.placement(1).nodes)):
+                _start_another_node(world)  # as the refusal of that removal advises
     if world.tally[SUCCESSORS] and not cluster_map.moving and not cluster_map.settings.balance:
         order(world, "set", {"name": "balance", "value": "yes"})  # a successor gets its replicas whatever its zone
+
+
+def _start_another_node(world: World) -> None:
+    for host in _spares(world)[:1]:
+        host.take_disk(host.engine, host.node_name, feature_levels.PROGRAM)
+        host.start()
 
 
 def _replace_damaged_disk(world: World) -> None:

@@ -3,7 +3,8 @@
 from typing import Any
 
 import pytest
-from simulator.faults import changes
+from simulator.faults import changes, elastic
+from simulator.health import is_ready
 
 from rewind_node.core.node import SYNC_DELAY_US
 
@@ -102,3 +103,41 @@ def test_a_node_reconnects_to_an_address_that_it_drops_and_wants_again(bootstrap
 
     assert not peers.is_up(other.node_id)
     world.until(lambda: peers.is_up(other.node_id), limit_us=2_000_000)
+
+
+def test_a_node_is_not_ready_while_a_voter_that_is_moving_away_is_cut_off_from_its_leader(make_world):
+    world = make_world(late_nodes=1, partitions=1, elastic=True).bootstrap()
+    late = world.hosts[3]
+    elastic.order(world, "set", {"name": "balance", "value": "no"})
+    world.until(lambda: late.up and is_ready(late))
+    leader = world.leads(PARTITION)
+    if world.leads(0) is leader:
+        world.replica(leader, 0).raft.transfer(None, leader.monotonic_us)
+        leader.node.state.touch(world.replica(leader, 0))
+        leader.wake()
+        world.until(lambda: world.leader(0) not in (None, leader))
+    source = next(host for host in world.hosts[:3] if host not in (leader, world.leads(0)))
+    for host in (source, late):
+        world.network.cut(host, leader)
+
+    elastic.order(world, "partition move", {"partition": "1", "source": source.node_id, "target": late.node_id})
+    world.wait(9_000_000)
+
+    assert source.node_id not in source.node.state.map.placement(PARTITION).nodes
+    assert not is_ready(source)
+
+
+def test_the_operator_starts_another_node_if_too_few_are_left_to_remove_a_dead_one(make_world):
+    world = make_world(late_nodes=1, elastic=True).bootstrap()
+    dead, leaving = world.hosts[2:4]
+    world.until(lambda: leaving.up and is_ready(leaving))
+    dead.crash()
+    dead.retire()
+    world.wait(3_000_000)
+    elastic.order(world, "node remove", {"node": leaving.node_id})
+
+    for _ in range(30):
+        world.wait(1_000_000)
+        elastic.settle_down(world)
+
+    assert {dead.node_id, leaving.node_id} <= elastic.newest_map(world).removed.keys()

@@ -13,6 +13,7 @@ from rewind_cluster.util.formatting import partition_list
 from rewind_node.access.overview import handshake_failure_lines
 from rewind_node.connections.peers import REPORT_AGE_MAX_US
 from rewind_node.health.work import display_names
+from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 from rewind_node.trackers.in_sync import FRESH_US
 
@@ -87,22 +88,26 @@ def _replica_reasons(state: State) -> list[str]:
 
 
 def _assigned(state: State) -> list[int]:
-    """Return the partitions that depend on this node's replica: it is in their current and their target placement."""
+    """Return the partitions that depend on this node's replica. One that is moving away counts while it still votes."""
     cluster_map, me = state.cluster_map, state.me.id
     data = [
         partition
         for partition in cluster_map.partitions
-        if me in cluster_map.converged(partition).replicas and me in cluster_map.placement(partition).replicas
+        if me in cluster_map.converged(partition).replicas
+        and (me in cluster_map.placement(partition).replicas or _is_voter(state.replicas.get(partition)))
     ]
     return [CONTROL, *data]
+
+
+def _is_voter(replica: Replica | None) -> bool:
+    return replica is not None and replica.raft.replica in replica.raft.membership.voters
 
 
 def _has_caught_up(state: State, partition: int) -> bool:
     replica, confirmation = state.replicas.get(partition), state.sync.own.get(partition)
     if replica is None or confirmation is None or state.now_us - confirmation.at_us > confirmation_lifetime_us(state):
         return False
-    is_voter = partition == CONTROL or replica.raft.replica in replica.raft.membership.voters
-    return is_voter and replica.applied >= confirmation.commit
+    return (partition == CONTROL or _is_voter(replica)) and replica.applied >= confirmation.commit
 
 
 def _takeover_reasons(state: State) -> list[str]:

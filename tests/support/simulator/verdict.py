@@ -113,11 +113,17 @@ class Verdict:
         if plan.shape.elastic:
             self._see_health()
             self._see_deleted_contexts()
+            # A move may have begun meanwhile. The copy of a compacted log has no state to compare until it is complete.
+            world.run_while(self._has_incomplete_replica, world.now_us + CATCHES_UP_US)
         for surprise in self._workload.records.surprises:
             self._found(SURPRISE, surprise)
         self._see_compactions()
         if self._world.gone_checker.problem:
             self._found(NOT_GONE, self._world.gone_checker.problem)
+
+    def _has_incomplete_replica(self) -> bool:
+        nodes = (host.node for host in self._world.hosts if host.node is not None)
+        return any(not replica.is_complete for node in nodes for replica in node.state.replicas.values())
 
     def _see_compactions(self) -> None:
         """Check that every replica compacts all that was deleted, and report what the checks of the whole run found."""

@@ -300,16 +300,16 @@ def settle_down(world: World) -> None:
             order(world, "node undrain", {"node": node})
         elif node not in there and info.name not in staying:
             order(world, "node remove", {"node": node})  # nothing else says that it never comes back
-            if len(staying) < min(cluster_map.settings.replicas, len(cluster_map.placement(1).nodes)):
-                _start_another_node(world)  # as the refusal of that removal advises
+            _start_another_node_if_needed(world, cluster_map, len(staying))
     if world.tally[SUCCESSORS] and not cluster_map.moving and not cluster_map.settings.balance:
         order(world, "set", {"name": "balance", "value": "yes"})  # a successor gets its replicas whatever its zone
 
 
-def _start_another_node(world: World) -> None:
-    for host in _spares(world)[:1]:
-        host.take_disk(host.engine, host.node_name, feature_levels.PROGRAM)
-        host.start()
+def _start_another_node_if_needed(world: World, cluster_map: ClusterMap, staying: int) -> None:
+    """Start a node with an empty disk if too few are `staying` for a removal, as the refusal advises."""
+    if staying < min(cluster_map.settings.replicas, len(cluster_map.placement(1).nodes)) and (spares := _spares(world)):
+        spares[0].take_disk(spares[0].engine, spares[0].node_name, feature_levels.PROGRAM)
+        spares[0].start()
 
 
 def _replace_damaged_disk(world: World) -> None:

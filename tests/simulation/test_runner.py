@@ -18,6 +18,7 @@ from simulator.shrink import shrink
 
 from rewind.core.subscriptions import Subscriptions
 from rewind_cluster.raft import voter_set
+from rewind_cluster.raft.steady import SteadyRaft
 from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 
@@ -135,6 +136,7 @@ def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
 
 def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_shrinks(monkeypatch):
     monkeypatch.setattr(voter_set, "agreed_index", max)
+    monkeypatch.setattr(SteadyRaft, "take_steady", lambda *_: None)  # It counts copies only when a follower answers.
     plan = two_leaders_plan()
     tries = iter(range(25))
 

@@ -353,12 +353,16 @@ Expectation = tuple[str, Callable[[View], bool]]  # A description of an answer, 
 
 
 def _of_stream(chunk: Any, stream: str, after: int, *, may_be_piece: bool) -> Expectation:
-    """Expect all events after a version. A piece has one at least, and lacks only some of the last append."""
+    """Expect all events after a version. A piece has one at least, and lacks only some of the last append.
+
+    If the version is within an append, the chunk may begin with that append's earlier events, which readers skip.
+    """
     events = visible(chunk.events)
+    start = events[0].version - 1 if events and events[0].version <= after < events[-1].version else after
 
     def fits(view: View) -> bool:
         left = view.stream(stream)
-        wanted = [each for each in left if each.version > after]
+        wanted = [each for each in left if each.version > start]
         sent, rest = wanted[: len(events)], wanted[len(events) :]
         is_one_append = all(second.position == first.position + 1 for first, second in pairwise(rest))
         if rest and not (may_be_piece and events and is_one_append):

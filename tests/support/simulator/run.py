@@ -1,7 +1,6 @@
 """Running one plan. The same plan gives the same trace in any process."""
 
 import logging
-import math
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -126,19 +125,19 @@ def _course(
     history = replace(history, appends=inherited.appends + history.appends, marks=inherited.marks + history.marks)
     violations = check(history, logs, steady=steady, timely=timely)
     violations += check_order(
-        workload.history_of_cores, world.cuts, workload.records.ordered_scans, logs, _causal_until_us(plan)
+        workload.history_of_cores, world.cuts, workload.records.ordered_scans, logs, _causal_until_us(world, plan)
     )
     return [*verdict.findings, *own_findings, *map(of_violation, violations)]
 
 
-def _causal_until_us(plan: Plan) -> float:
+def _causal_until_us(world: World, plan: Plan) -> float:
     """Return when several wall clocks may first jump forward, which takes timestamps beyond the limit on clients.
 
-    Healing a clock that was set back is such a jump too.
+    Healing a clock that was set back is such a jump too, also if that happened in a disaster.
     """
     jumps_us = [fault.at_us for fault in plan.faults if fault.kind == "clock-jump"]
     set_back = sum(len(fault.nodes) for fault in plan.faults if fault.kind == "clock-set-back")
-    return min([*jumps_us, plan.shape.duration_us]) if len(jumps_us) + set_back > 1 else math.inf
+    return min([*jumps_us, plan.shape.duration_us]) if len(jumps_us) + set_back > 1 else world.clocks_jumped_us
 
 
 def _counts(world: World, plan: Plan, workload: Workload, leaderships: Leaderships) -> dict[str, dict[str, int]]:

@@ -5,6 +5,7 @@ times are equal. Whatever is drawn comes from sources derived from the seed. So 
 hash of its trace says whether it did.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b
@@ -63,6 +64,7 @@ class World:
         self.gone_checker = GoneChecker(self)
         self.turn_listeners += (self.check_compactions, self.gone_checker.check)
         self.cuts: list[CutDone] = []  # that any client or fault has requested
+        self.clocks_jumped_us = math.inf  # when a healing first set several nodes' wall clocks forward
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
         hosts = shape.nodes + shape.late_nodes + SPARES * shape.elastic

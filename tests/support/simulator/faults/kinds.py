@@ -134,6 +134,8 @@ def heal_all(world: World) -> None:
         engine.slowness, engine.stuck_until_us, engine.failing = 1, 0, False
         engine.give_space()
         host.start()
+    if sum(host.clock.jump_us < 0 for host in world.hosts) > 1:
+        world.clocks_jumped_us = min(world.clocks_jumped_us, world.now_us)
     for machine in (*world.hosts, *world.clients):
         machine.resume()
         machine.clock.jump_us = 0

@@ -314,7 +314,8 @@ class Caller:
             if what != "stream":
                 observe(*(_of_range if what == "range" else _of_names)(result))
                 return
-            observe(*_of_stream(result, stream, after, may_be_piece=self.world.shape.large))
+            writes = self.shared.histories[calls.origin.context, partition].writes
+            observe(*_of_stream(result, stream, after, writes, may_be_piece=self.world.shape.large))
             if result.more and result.events:
                 self.read(calls, partition, what, stream, host, fresh=fresh, after=result.events[-1].version)
 
@@ -352,16 +353,18 @@ def _is_behind(group: GroupState, stream: str, request: DeletionRequest, view: V
 Expectation = tuple[str, Callable[[View], bool]]  # A description of an answer, and whether a view explains it.
 
 
-def _of_stream(chunk: Any, stream: str, after: int, *, may_be_piece: bool) -> Expectation:
+def _of_stream(chunk: Any, stream: str, after: int, writes: Sequence[Write], *, may_be_piece: bool) -> Expectation:
     """Expect all events after a version. A piece has one at least, and lacks only some of the last append.
 
-    If the version is within an append, the chunk may begin with that append's earlier events, which readers skip.
+    If the version is within an append, the chunk may begin at that append's start. Readers skip those events.
     """
     events = visible(chunk.events)
     start = events[0].version - 1 if events and events[0].version <= after < events[-1].version else after
 
     def fits(view: View) -> bool:
         left = view.stream(stream)
+        if start < after and events[:1] != list(left[:1]) and any(events[0].id in each.ids[1:] for each in writes):
+            return False
         wanted = [each for each in left if each.version > start]
         sent, rest = wanted[: len(events)], wanted[len(events) :]
         is_one_append = all(second.position == first.position + 1 for first, second in pairwise(rest))

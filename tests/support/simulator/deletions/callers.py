@@ -363,7 +363,8 @@ def _of_stream(chunk: Any, stream: str, after: int, writes: Sequence[Write], *, 
 
     def fits(view: View) -> bool:
         left = view.stream(stream)
-        if start < after and events[:1] != list(left[:1]) and any(events[0].id in each.ids[1:] for each in writes):
+        is_cut = start < after and any(chunk.events[0].packed_id in each.ids[1:] for each in writes)
+        if is_cut and events[0] not in left[:1]:  # Only a deletion may have taken the append's start.
             return False
         wanted = [each for each in left if each.version > start]
         sent, rest = wanted[: len(events)], wanted[len(events) :]

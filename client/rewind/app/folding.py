@@ -19,7 +19,7 @@ S = TypeVar("S")
 E = TypeVar("E")
 
 SHORT_STREAM_EVENTS = 64  # Folding this many again costs less than a request that checks the stream's beginning.
-# A fold looks at its deadline this often. It then reads anew, because a reader keeps the timeout that it began with.
+# A fold looks at its deadline this often. It then reads again, because a reader keeps the timeout that it began with.
 SLICE_NS = 400_000_000
 _OWN_TYPES = TOMBSTONE_TYPES | {TIMERS_TYPE}
 

@@ -87,7 +87,7 @@ class S3Settings:
         return parameters
 
     def clients(self, connect_timeout_s: float, *read_timeouts_s: float) -> list[Any]:
-        """Read the files and the credentials anew, and return a client that does not retry for each read timeout."""
+        """Read the files and the credentials again, and return a client that does not retry for each read timeout."""
         session = Session(self._session_variables)
         session.unregister("before-parameter-build.s3", validate_bucket_name)  # It refuses Ceph's tenants.
         # Rewind uses no time of a listing, and parsing them is most of its cost.

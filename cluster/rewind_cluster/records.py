@@ -45,8 +45,10 @@ class RecordKind(IntEnum):
     MARK = 5  # An append has set tracking marks. From feature level 4 on.
     DELETION = 6  # For this and the next kind, see `rewind_cluster.deletion.records`. From feature level 5 on.
     WATERMARK = 7
-    SNAPSHOT = 8  # A part of the state that compaction removes from the log; see `rewind_node.partition.snapshots`.
-    GONE = 9  # Deleted data is in no node's files; see `rewind_node.partition.pending_deletions`.
+    SNAPSHOT = (
+        8  # A part of the state that compaction removes from the log; see `rewind_node.partition.applied.snapshots`.
+    )
+    GONE = 9  # Deleted data is in no node's files; see `rewind_node.partition.applied.pending_deletions`.
     SIBLING_DELETION = 10  # A split has given the entry's deletion to another partition. The payload is empty.
     CONTEXT = 16  # A context was created. This and all later kinds occur only in partition 0.
     NODE = 17  # A node joined, or its name, addresses or feature level changed.

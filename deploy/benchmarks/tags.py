@@ -30,11 +30,11 @@ from rewind_cluster.columns import ID_BYTES, Events, pack_events
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
 from rewind_node.connections.clients import Client
-from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.data_partition import RANGE_COST_MAX
-from rewind_node.partition.range_reader import Limits, Range, RangeReader
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.stream_reader import StreamReader
+from rewind_node.partition.reads.range_reader import Limits, Range, RangeReader
+from rewind_node.partition.reads.selection import Selection
+from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.server import GC_ALLOCATIONS, GC_GENERATION
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
@@ -137,7 +137,7 @@ class Replica:
     def check(self, query: Any, after: int, times: int = 1) -> object:
         """Check a condition so many times in one turn, for four connections, and return the first obstacle."""
         from rewind_cluster.queries import ConditionRow
-        from rewind_node.partition.conditions import Conditions
+        from rewind_node.partition.appends.conditions import Conditions
 
         conditions, head = Conditions(self.index, RangeReader(self.store), {}), self.index.position(CONTEXT)
         run = AppendRun(1, b"", ["new"], [0], None, None, b"", condition=ConditionRow(query, after, ""))

@@ -20,7 +20,7 @@ from rewind_cluster.protocol.peer_messages import PEER_CODEC
 from rewind_cluster.records import RecordKind, pack_record, unpack_record
 from rewind_cluster.wire import ENCODER, convert
 from rewind_node.admin.lookups import LOOKUP_CODEC
-from rewind_node.partition import pending_deletions, snapshots
+from rewind_node.partition.applied import pending_deletions, snapshots
 
 CODECS = {"client": CLIENT_CODEC, "peer": PEER_CODEC, "lookup": LOOKUP_CODEC}
 RECORD_CODECS = {

@@ -23,10 +23,10 @@ from rewind_cluster.fast import PAIRS
 from rewind_cluster.protocol.client_messages import pack_chunk
 from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import MatchRow
-from rewind_node.partition import range_reader, stream_reader
-from rewind_node.partition.range_reader import Limits, RangeRead, RangeReader
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.stream_reader import StoredRuns, StreamReader
+from rewind_node.partition.reads import range_reader, stream_reader
+from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeReader
+from rewind_node.partition.reads.selection import Selection
+from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.storage import layout
 
 SEEDS = range(int(os.environ.get("READER_SEEDS", "4")))

@@ -20,8 +20,8 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.records import RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
-from rewind_node.partition.applying import SLICE_ROWS, EventIndex
-from rewind_node.partition.uncommitted_state import UncommittedState
+from rewind_node.partition.appends.uncommitted_state import UncommittedState
+from rewind_node.partition.applied.applying import SLICE_ROWS, EventIndex
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import PositionRow, Store
 

@@ -12,8 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import checksums_of
 from rewind_cluster.records import RecordBatch
-from rewind_node.partition import stream_index
-from rewind_node.partition.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
+from rewind_node.partition.indexes import stream_index
+from rewind_node.partition.indexes.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
 from rewind_node.storage import segment_tree, segments, stream_blocks
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store, StreamRow

@@ -17,7 +17,7 @@ from histories.violations import Kind
 from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset, Settle, pack_operation
 from rewind_cluster.protocol.group_messages import Attempt, Park
 from rewind_cluster.records import iterate_body
-from rewind_node.partition.group_table import GroupTable
+from rewind_node.partition.applied.group_table import GroupTable
 
 CONTEXT, PARTITION, GROUP = 1, 1, "mailer"
 FIRST, SECOND = b"1" * 16, b"2" * 16  # members

@@ -24,13 +24,13 @@ from rewind.core import expiry
 from rewind.core.fanout import SharedFeed
 from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
-from rewind_node.partition import large_parts
-from rewind_node.partition.append_validation import AppendValidator
-from rewind_node.partition.compaction import Compaction
-from rewind_node.partition.deletion_table import DeletionTable
-from rewind_node.partition.group_state import GroupState
-from rewind_node.partition.range_reader import RangeReader
-from rewind_node.partition.version_conflicts import Conflict
+from rewind_node.partition.appends.append_validation import AppendValidator
+from rewind_node.partition.appends.version_conflicts import Conflict
+from rewind_node.partition.applied.group_state import GroupState
+from rewind_node.partition.deletion.compaction import Compaction
+from rewind_node.partition.indexes.deletion_table import DeletionTable
+from rewind_node.partition.reads import large_parts
+from rewind_node.partition.reads.range_reader import RangeReader
 
 
 def write(at_s: float, *streams: str) -> tuple[float, str, dict[str, Any]]:

@@ -1,4 +1,4 @@
-# Native reads of one stream's parts, for `rewind_node.partition.stream_reader`.
+# Native reads of one stream's parts, for `rewind_node.partition.reads.stream_reader`.
 
 
 def read_part(

@@ -1,4 +1,4 @@
-# Native reads by position, for `rewind_node.partition.range_reader`.
+# Native reads by position, for `rewind_node.partition.reads.range_reader`.
 #
 # An entry is added to a range whole or not at all. The reference gets those that are large, corrupt or unusual, those
 # inside which a range begins or ends, and those with a run that is partly deleted and not yet compacted.

@@ -14,7 +14,7 @@ from rewind_cluster.protocol import client_messages as plain
 from rewind_cluster.protocol import group_messages as groups
 from rewind_cluster.protocol import ranges
 from rewind_cluster.protocol.client_messages import Code
-from rewind_node.partition.contexts import missing_context_error
+from rewind_node.partition.deletion.contexts import missing_context_error
 
 Denial = tuple[Code, str]
 Check = Callable[[User, ClusterMap, Any], Denial | None]

@@ -33,8 +33,8 @@ from rewind_node.admin.lookups import (
     StreamsPage,
 )
 from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
-from rewind_node.partition.range_reader import Limits, Range
-from rewind_node.partition.selection import Selection
+from rewind_node.partition.reads.range_reader import Limits, Range
+from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 # A lookup stops after reading this many bytes of records: an eighth of a client read's limit.

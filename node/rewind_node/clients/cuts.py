@@ -21,8 +21,8 @@ from rewind_cluster.protocol.ranges import DELETIONS, WHOLE_LOG, Cut, CutIs, Cut
 from rewind_cluster.raft.options import FOREVER_US
 from rewind_node.connections.clients import Client
 from rewind_node.maintenance.deletion_progress import waiting_report
-from rewind_node.partition.contexts import missing_context_error
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.deletion.contexts import missing_context_error
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.state import State, is_map_current
 

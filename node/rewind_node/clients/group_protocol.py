@@ -33,8 +33,8 @@ from rewind_cluster.protocol.group_messages import (
     check_group_name,
 )
 from rewind_node.connections.clients import Client
-from rewind_node.partition.contexts import missing_context_error
-from rewind_node.partition.group_requests import GroupRequestHandler
+from rewind_node.partition.deletion.contexts import missing_context_error
+from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.partition.replica import PendingRead
 from rewind_node.state import State
 

@@ -34,11 +34,11 @@ from rewind_cluster.protocol.ranges import (
 from rewind_cluster.raft.messages import NOBODY
 from rewind_node.clients.levels import query_refusal
 from rewind_node.connections.clients import Client
-from rewind_node.partition.contexts import DELETED, missing_context_error
+from rewind_node.partition.applied.snapshots import INCOMPLETE
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.range_reader import Limits, Range
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.snapshots import INCOMPLETE
+from rewind_node.partition.deletion.contexts import DELETED, missing_context_error
+from rewind_node.partition.reads.range_reader import Limits, Range
+from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import State
 
 MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages

@@ -16,7 +16,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries
-from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.partition.repair import FETCH_ENTRIES, LogCheck, Repair
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State

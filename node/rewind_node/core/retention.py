@@ -20,7 +20,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.util.formatting import format_age
 from rewind_node.health.reports import set_warnings
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.expiry import due_position, watermark_up_to
+from rewind_node.partition.deletion.expiry import due_position, watermark_up_to
 from rewind_node.state import State, is_map_current
 from rewind_node.trackers.retention_clock import RetentionClock
 

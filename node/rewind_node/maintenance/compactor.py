@@ -10,9 +10,9 @@ Otherwise a context with retention could fill the disk under steady load.
 
 from dataclasses import dataclass
 
-from rewind_node.partition.compaction import Compaction, is_due
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.entry_compaction import CompactionError
+from rewind_node.partition.deletion.compaction import Compaction, is_due
+from rewind_node.partition.deletion.entry_compaction import CompactionError
 from rewind_node.state import State
 from rewind_node.storage.layout import LEVEL_5_RECORDS
 

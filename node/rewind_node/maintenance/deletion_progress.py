@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, Stage, WaitingReport
 from rewind_node.maintenance.defragmenter import Defragmenter
+from rewind_node.partition.applied.pending_deletions import Gone
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.pending_deletions import Gone
 from rewind_node.state import State, is_map_current
 from rewind_node.trackers.in_sync import FRESH_US
 

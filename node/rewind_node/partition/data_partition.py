@@ -3,7 +3,7 @@
 It owns the partition's index and, while it leads, an `Appender` and a `GroupRequestHandler`, both recreated each term.
 Only the leader accepts appends. It also serves fresh (linearizable) reads, after a round of heartbeats. Any replica
 that has applied the requested position serves other reads, unless it is *incomplete*: it has applied compacted entries,
-but not yet the snapshot that makes up for them (see `rewind_node.partition.snapshots`).
+but not yet the snapshot that makes up for them (see `rewind_node.partition.applied.snapshots`).
 
 A *watermark* here is a context's low watermark, up to which its events have expired. An *older client* predates
 deletions, so it gets an error where a read would skip missing events.
@@ -47,21 +47,21 @@ from rewind_cluster.protocol.ranges import (
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_node.base.metrics import Metrics
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
-from rewind_node.partition.appender import Appender
-from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
-from rewind_node.partition.conditions import Conditions
-from rewind_node.partition.contexts import DELETED, group_deletions
-from rewind_node.partition.expiry import due_position
-from rewind_node.partition.group_pruning import GroupPruner
-from rewind_node.partition.group_requests import GroupRequestHandler
-from rewind_node.partition.large_parts import trim_chunk
-from rewind_node.partition.parked_reasons import ParkedReasons
-from rewind_node.partition.pending_deletions import Gone, pack_gone
-from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
+from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.appends.conditions import Conditions
+from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
+from rewind_node.partition.applied.pending_deletions import Gone, pack_gone
+from rewind_node.partition.applied.snapshots import INCOMPLETE, PART_BYTES, pack_snapshot
+from rewind_node.partition.deletion.contexts import DELETED, group_deletions
+from rewind_node.partition.deletion.expiry import due_position
+from rewind_node.partition.groups.group_pruning import GroupPruner
+from rewind_node.partition.groups.group_requests import GroupRequestHandler
+from rewind_node.partition.groups.parked_reasons import ParkedReasons
+from rewind_node.partition.reads.large_parts import trim_chunk
+from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
+from rewind_node.partition.reads.selection import Selection
+from rewind_node.partition.reads.stream_reader import Chunk, StreamReader
 from rewind_node.partition.replica import PendingRead, Replica
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.snapshots import INCOMPLETE, PART_BYTES, pack_snapshot
-from rewind_node.partition.stream_reader import Chunk, StreamReader
 from rewind_node.storage.store import Store
 
 CHUNK_BYTES_MAX = 1024 * 1024  # the records in one reply, not counting the last

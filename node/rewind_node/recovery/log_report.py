@@ -31,9 +31,9 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.records import RecordKind, iterate_body
 from rewind_cluster.wire import UINT_MAX
-from rewind_node.partition.applying import apply_to_map, unpack_control
-from rewind_node.partition.deletion_table import DeletionTable
-from rewind_node.partition.entry_compaction import watermarks_of
+from rewind_node.partition.applied.applying import apply_to_map, unpack_control
+from rewind_node.partition.deletion.entry_compaction import watermarks_of
+from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.repair import LogCheck
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import Prepared, Recovery, stored_bootstrap_record

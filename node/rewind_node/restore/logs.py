@@ -24,7 +24,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL
 from rewind_cluster.records import count_events
-from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
+from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.restore.splitting import Splitter, is_unfinished_snapshot
 from rewind_node.restore.state import Progress, commit_progress, last_timestamp, read_progress
 from rewind_node.storage.layout import TAGGED_ENTRIES

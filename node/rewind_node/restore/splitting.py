@@ -7,7 +7,7 @@ indexes, terms, timestamps, positions and digests, but only its own streams and 
 | in the parent                 | in each child                                                                   |
 |-------------------------------|---------------------------------------------------------------------------------|
 | events, deletions, marks      | those of its slots. All of an ordered context goes to one child                 |
-| consumer group operations     | all, because they name positions. See `rewind_node.partition.group_pruning`     |
+| consumer group operations     | all, because they name positions. See `rewind_node.partition.groups.group_pruning`     |
 | sessions and refusals         | none, because no client of the old cluster can go on in the new one             |
 | snapshots                     | the state that these records give, so that they still pass a replica's check    |
 | watermarks, gaps, other kinds | unchanged                                                                       |
@@ -41,10 +41,10 @@ from rewind_cluster.records import (
     unpack_marking,
     unpack_run,
 )
-from rewind_node.partition.applying import unpack_control
-from rewind_node.partition.entry_compaction import pack_stretches
-from rewind_node.partition.group_state import GroupState
-from rewind_node.partition.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
+from rewind_node.partition.applied.applying import unpack_control
+from rewind_node.partition.applied.group_state import GroupState
+from rewind_node.partition.applied.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
+from rewind_node.partition.deletion.entry_compaction import pack_stretches
 from rewind_node.storage.layout import GroupRow
 
 # A child gets this empty record in place of a deletion in another child's stream.

@@ -14,7 +14,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.records import RecordKind
 from rewind_cluster.util.formatting import shown_time
-from rewind_node.partition.applying import unpack_control
+from rewind_node.partition.applied.applying import unpack_control
 from rewind_node.restore.state import Undone, UndoneDeletion
 
 DELETIONS_LISTED_MAX = 200_000  # So many take about 80 MB. Any more are only counted.

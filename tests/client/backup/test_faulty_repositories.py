@@ -30,8 +30,8 @@ from rewind_cluster.backups.repository import StoredFile
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.records import RecordBatch, RecordKind, pack_record, pack_run, pack_session
 from rewind_node.exits import UsageError
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.snapshots import pack_snapshot
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.snapshots import pack_snapshot
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.memory_engine import MemoryEngine

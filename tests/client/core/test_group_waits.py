@@ -19,8 +19,8 @@ from rewind_cluster.protocol.client_messages import CLIENT_CODEC
 from rewind_cluster.protocol.group_messages import GROUP_LEASE_US, GROUP_WINDOW, ClaimGroup, SettleGroup
 from rewind_cluster.records import iterate_body
 from rewind_node.connections.clients import Outbox
-from rewind_node.partition.group_requests import GroupRequestHandler
-from rewind_node.partition.group_table import GroupTable
+from rewind_node.partition.applied.group_table import GroupTable
+from rewind_node.partition.groups.group_requests import GroupRequestHandler
 
 SECOND_US = 1_000_000
 TAKEOVER_US = GROUP_LEASE_US + 2 * SECOND_US

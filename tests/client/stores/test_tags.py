@@ -17,7 +17,7 @@ from rewind.core.retrying import Backoff
 from rewind.otel import Tracing
 from rewind_cluster import feature_levels
 from rewind_node.core import retention
-from rewind_node.partition.conditions import Conditions
+from rewind_node.partition.appends.conditions import Conditions
 from rewind_node.testing import MemoryCluster
 
 NUMBERS = itertools.count()

@@ -12,10 +12,10 @@ from planted.plant import planted
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
-from rewind_node.partition.compaction import Compaction
-from rewind_node.partition.deletion_table import DeletionTable
-from rewind_node.partition.entry_compaction import CompactionError
-from rewind_node.partition.snapshots import pack_snapshot
+from rewind_node.partition.applied.snapshots import pack_snapshot
+from rewind_node.partition.deletion.compaction import Compaction
+from rewind_node.partition.deletion.entry_compaction import CompactionError
+from rewind_node.partition.indexes.deletion_table import DeletionTable
 
 SEEDS_MAX = 15
 # The search begins at these seeds, where the first few do not show a bug.

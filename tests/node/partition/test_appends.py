@@ -126,7 +126,7 @@ def test_an_unknown_session_is_refused_and_nothing_executed(cluster, named):
 
 
 def test_an_evicted_session_is_refused_on_every_replica(cluster, named, monkeypatch):
-    monkeypatch.setattr("rewind_node.partition.sessions.SESSIONS_MAX", 2)
+    monkeypatch.setattr("rewind_node.partition.applied.sessions.SESSIONS_MAX", 2)
     first = cluster.client("first")
     first.append("order-1", named("a"), sequence=1)
     for name in ("second", "third"):

@@ -3,7 +3,7 @@
 import pytest
 
 from rewind_cluster.records import RecordBatch
-from rewind_node.partition.applying import CHECKPOINT_ROWS_MIN, SLICE_ROWS, EventIndex
+from rewind_node.partition.applied.applying import CHECKPOINT_ROWS_MIN, SLICE_ROWS, EventIndex
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.segment_catalogue import Catalogue
 from rewind_node.storage.segment_tree import MERGED_AT_ONCE

@@ -112,7 +112,7 @@ def test_every_append_gets_exactly_one_answer_when_applying_finds_corruption(
 def test_an_append_is_answered_though_its_session_is_evicted_before_it_is_applied(
     cluster, client, partition, named, places_of, monkeypatch
 ):
-    monkeypatch.setattr("rewind_node.partition.sessions.SESSIONS_MAX", 1)
+    monkeypatch.setattr("rewind_node.partition.applied.sessions.SESSIONS_MAX", 1)
     leader, other = cluster.leader(partition), cluster.client("other")
     other.hello(leader)
     other.send(leader, OpenSession(1, partition, other.deadline_us))

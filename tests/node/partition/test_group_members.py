@@ -20,7 +20,7 @@ from rewind_cluster.protocol.group_messages import (
     Wanted,
 )
 from rewind_cluster.wire import convert
-from rewind_node.partition.group_coordinator import Coordinator, assign
+from rewind_node.partition.groups.group_coordinator import Coordinator, assign
 
 GRACE_TURNS = COORDINATOR_GRACE_US // 1000
 EXPIRY_TURNS = MEMBER_EXPIRY_US // 1000

@@ -19,8 +19,8 @@ from rewind_cluster.protocol.group_messages import (
     Waits,
 )
 from rewind_cluster.records import unpack_record
-from rewind_node.partition.group_state import Failures, GroupState
-from rewind_node.partition.group_table import GroupTable, Outcome
+from rewind_node.partition.applied.group_state import Failures, GroupState
+from rewind_node.partition.applied.group_table import GroupTable, Outcome
 
 ONE, OTHER = b"1" * 16, b"2" * 16
 HEAD = 10_000

@@ -23,8 +23,8 @@ from rewind_cluster.protocol.group_messages import (
 from rewind_cluster.records import iterate_body, unpack_record
 from rewind_node.connections.clients import Client, Outbox
 from rewind_node.health.group_report import measure_groups
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.group_requests import GroupRequestHandler
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.storage.layout import CONTEXT_KEY, group_key, pack_group
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store

@@ -15,13 +15,13 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import pack_chunk
 from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.deletion_table import DeletionTable
-from rewind_node.partition.expiry import watermark_up_to
-from rewind_node.partition.range_reader import Limits, RangeReader
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.stream_index import StreamIndex
-from rewind_node.partition.stream_reader import StreamReader
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.deletion.expiry import watermark_up_to
+from rewind_node.partition.indexes.deletion_table import DeletionTable
+from rewind_node.partition.indexes.stream_index import StreamIndex
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
+from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.storage import layout
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store

@@ -10,7 +10,7 @@ from rewind_cluster.batches import pack_runs, unpack_runs
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import APPEND_MARKS_MAX, MARK_VALUE_MAX
 from rewind_cluster.protocol.client_messages import Code
-from rewind_node.partition import appender, version_conflicts
+from rewind_node.partition.appends import appender, version_conflicts
 from rewind_node.storage import layout
 
 

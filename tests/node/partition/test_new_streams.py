@@ -7,7 +7,7 @@ from runs_by_hand import answers, run_of, send
 
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import Code, CreateContext
-from rewind_node.partition.append_validation import AppendValidator
+from rewind_node.partition.appends.append_validation import AppendValidator
 
 PARTITION = 1
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_node.partition.position_index import PositionIndex
+from rewind_node.partition.indexes.position_index import PositionIndex
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import PositionRow, Store
 

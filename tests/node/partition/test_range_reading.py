@@ -9,10 +9,10 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.records import RecordBatch, pack_run
-from rewind_node.partition import range_reader
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.range_reader import Limits, RangeReader
-from rewind_node.partition.selection import Selection
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads import range_reader
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import PositionRow, Store
 

@@ -1,6 +1,6 @@
 """The session table: which answers it remembers for retries."""
 
-from rewind_node.partition.sessions import SessionTable
+from rewind_node.partition.applied.sessions import SessionTable
 from rewind_node.storage.store import SessionRun
 
 SESSION = 1

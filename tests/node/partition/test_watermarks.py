@@ -17,9 +17,9 @@ from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.protocol.client_messages import AppendBatch, Code, CreateContext, DeleteContext, SetRetention
 from rewind_node.core import retention
 from rewind_node.core.retention import RetentionEnforcer
-from rewind_node.partition.appender import Appender
-from rewind_node.partition.expiry import watermark_up_to
-from rewind_node.partition.uncommitted_state import UncommittedState
+from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.appends.uncommitted_state import UncommittedState
+from rewind_node.partition.deletion.expiry import watermark_up_to
 from rewind_node.placement import controller
 from rewind_node.storage import layout
 from rewind_node.trackers import retention_clock

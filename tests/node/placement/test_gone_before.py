@@ -23,8 +23,8 @@ from rewind_node.health.status import status
 from rewind_node.maintenance import defragmenter
 from rewind_node.maintenance.deletion_progress import DeletionProgress, pending_since
 from rewind_node.partition import data_partition
+from rewind_node.partition.applied.pending_deletions import CONTEXTS_MAX, Gone, PendingDeletions
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.pending_deletions import CONTEXTS_MAX, Gone, PendingDeletions
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import replica_lifecycle
 from rewind_node.storage import dropping, layout

@@ -11,7 +11,7 @@ from rewind_cluster.planning import reconfiguration
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.membership import Membership
-from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.replica_lifecycle import GRACE_US
 from rewind_node.storage.layout import RAFT, U16, log_table

@@ -9,7 +9,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.ranges import FindTime
 from rewind_node.core import retention
-from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.recovery import command
 from rewind_node.recovery.log_report import read_log_report
 from rewind_node.storage.prepared import put_prepared, read_prepared

@@ -17,8 +17,8 @@ from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry, EntryKind
 from rewind_cluster.lineage import Ancestor, ForkPoint, Lineage
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.records import NO_SESSION, RecordBatch, RecordKind, pack_record, pack_run, pack_session
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.snapshots import pack_snapshot
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.snapshots import pack_snapshot
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 

@@ -6,7 +6,7 @@ from rewind_cluster.deletion.records import LowWatermark, pack_watermark
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import UsageError
-from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.recovery.log_report import read_log_report
 from rewind_node.restore import logs
 from rewind_node.restore.logs import revert_to_finished

@@ -14,8 +14,9 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code, Failed
 from rewind_cluster.protocol.ranges import ReadAll
 from rewind_node.health.readiness import reasons_not_ready
-from rewind_node.partition import entry_compaction, stream_reader
-from rewind_node.partition.group_pruning import GroupPruner
+from rewind_node.partition.deletion import entry_compaction
+from rewind_node.partition.groups.group_pruning import GroupPruner
+from rewind_node.partition.reads import stream_reader
 from rewind_node.recovery.preparation import prepare_recovery
 from rewind_node.restore import logs
 from rewind_node.restore.options import RestoreOptions, Share

@@ -7,8 +7,8 @@ from planted.plant import Change, Plant, planted
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.membership import Member, Membership
+from rewind_node.partition.applied.snapshots import SnapshotState
 from rewind_node.partition.repair import LogCheck, Repair
-from rewind_node.partition.snapshots import SnapshotState
 from rewind_node.recovery.log_report import read_log_report
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import Prepared

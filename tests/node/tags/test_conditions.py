@@ -11,9 +11,9 @@ from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.protocol.client_messages import AppendsDone, Code
 from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_cluster.tags import EMPTY_MAP, join_tags
-from rewind_node.partition import conditions
-from rewind_node.partition.expiry import watermark_up_to
-from rewind_node.partition.range_reader import RangeReader
+from rewind_node.partition.appends import conditions
+from rewind_node.partition.deletion.expiry import watermark_up_to
+from rewind_node.partition.reads.range_reader import RangeReader
 
 OK, FAILED, UNDECIDED = Code.OK, Code.CONDITION_FAILED, Code.UNDECIDED
 

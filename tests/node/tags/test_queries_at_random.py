@@ -21,12 +21,13 @@ from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import MatchRow
 from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
 from rewind_cluster.tags import join_tags
-from rewind_node.partition import range_reader, tag_index
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.entry_compaction import merge_gaps, remove_events
-from rewind_node.partition.expiry import watermark_up_to
-from rewind_node.partition.range_reader import Limits, RangeReader
-from rewind_node.partition.selection import Selection
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.deletion.entry_compaction import merge_gaps, remove_events
+from rewind_node.partition.deletion.expiry import watermark_up_to
+from rewind_node.partition.indexes import tag_index
+from rewind_node.partition.reads import range_reader
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
 from rewind_node.storage import layout
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store

@@ -14,7 +14,8 @@ from rewind_cluster.protocol.ranges import EventsAre, ReadAll, Subscribe, Subscr
 from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_node.clients import levels
 from rewind_node.core import node
-from rewind_node.partition import appender, data_partition
+from rewind_node.partition import data_partition
+from rewind_node.partition.appends import appender
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import controller
 from rewind_node.storage import layout

@@ -12,7 +12,7 @@ from simulator.run import run
 
 from rewind.core import feed
 from rewind.core.copies import read
-from rewind_node.partition.parked_reasons import ParkedReasons
+from rewind_node.partition.groups.parked_reasons import ParkedReasons
 
 PACE = {"work_ms": 0, "open_ms": 30_000, "rest_ms": 0, "skip_expired": False}
 

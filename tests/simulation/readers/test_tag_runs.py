@@ -19,7 +19,7 @@ from simulator.profiles import draw_plan
 from simulator.run import run
 
 from rewind_cluster.tags import EMPTY_MAP, join_tags
-from rewind_node.partition import selection
+from rewind_node.partition.reads import selection
 
 SEEDS_MAX = 20
 EXERCISED = (

@@ -18,7 +18,7 @@ from rewind_node.core.node import Node
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.health.attention import attention
 from rewind_node.loop import turn
-from rewind_node.partition.hiding import hide_in_part
+from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.partition.replica import Replica
 from rewind_node.storage import lmdb_engine
 from rewind_node.storage.journal import Journal

@@ -14,7 +14,7 @@ from chaos.nodes import ChaosNode
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.local.local_cluster import PROGRAM
-from rewind_node.partition.group_table import GroupTable
+from rewind_node.partition.applied.group_table import GroupTable
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.errors import StorageFailedError
 from rewind_node.storage.store import Store

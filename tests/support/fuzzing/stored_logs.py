@@ -7,8 +7,8 @@ from rewind_cluster.deletion.records import Deletion, LowWatermark
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import RUN, RecordBatch, iterate_body, pack_run, pack_session, unpack_run
 from rewind_cluster.tags import join_tags
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.entry_compaction import merge_gaps, remove_events
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.deletion.entry_compaction import merge_gaps, remove_events
 from rewind_node.storage import layout
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import PositionRow, Store

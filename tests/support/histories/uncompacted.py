@@ -17,8 +17,8 @@ from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.deletion.records import unpack_deletion, unpack_watermark
 from rewind_cluster.entry import MEMBERSHIP, NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import Record, RecordKind, iterate_body, unpack_run
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.snapshots import Snapshot
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.snapshots import Snapshot
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables

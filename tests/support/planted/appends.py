@@ -5,10 +5,10 @@ from planted.plant import Change, Plant
 from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.repetitions import fingerprint
-from rewind_node.partition.appender import Appender
+from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.stream_reader import StreamReader
-from rewind_node.partition.uncommitted_state import UncommittedState
+from rewind_node.partition.reads.stream_reader import StreamReader
 
 PLANTS = (
     Plant(
@@ -38,7 +38,7 @@ PLANTS = (
             Change(
                 Appender._append_single,
                 """
-                + from rewind_node.partition.sessions import wrong_version
+                + from rewind_node.partition.applied.sessions import wrong_version
                 + self._outbox.answer(send_epoch, [sequence, *wrong_version(*obstacle, logged=True)])
                 + return
                   self.conflicts.add(Conflict.of(send_epoch, single, context.number, session.low, obstacle))

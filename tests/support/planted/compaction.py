@@ -7,14 +7,14 @@ from planted import compaction_scripts as scripts
 from planted.plant import Change, Plant
 from rewind_cluster.raft import acceptance
 from rewind_node.maintenance.compactor import Compactor
-from rewind_node.partition import entry_compaction
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.compaction import Compaction
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.snapshots import SnapshotState
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.deletion import entry_compaction
+from rewind_node.partition.deletion.compaction import Compaction
+from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.repair import Repair
 from rewind_node.partition.replica import Replica
-from rewind_node.partition.snapshots import SnapshotState
-from rewind_node.partition.stream_index import StreamIndex
 from rewind_node.storage.store import Store
 
 

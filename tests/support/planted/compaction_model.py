@@ -24,14 +24,15 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Member, Membership, MembershipHistory
 from rewind_cluster.raft.messages import Append, ReplicaId
 from rewind_cluster.records import Marking, RecordBatch, RecordKind, pack_record, pack_run, pack_session
-from rewind_node.partition import compaction, sessions, snapshots
-from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
-from rewind_node.partition.compaction import Compaction
-from rewind_node.partition.range_reader import Limits, RangeReader
+from rewind_node.partition.applied import sessions, snapshots
+from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
+from rewind_node.partition.applied.snapshots import pack_snapshot
+from rewind_node.partition.deletion import compaction
+from rewind_node.partition.deletion.compaction import Compaction
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
+from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.partition.repair import Repair
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.snapshots import pack_snapshot
-from rewind_node.partition.stream_reader import StreamReader
 from rewind_node.storage import layout, segment_tree
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import ReplicaState, Store

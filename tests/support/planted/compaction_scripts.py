@@ -27,8 +27,10 @@ from rewind_cluster.protocol.client_messages import (
     unpack_chunk,
 )
 from rewind_cluster.raft.messages import Append, Envelope, Heartbeat, Message
-from rewind_node.partition import compaction, data_partition, snapshots
+from rewind_node.partition import data_partition
+from rewind_node.partition.applied import snapshots
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.deletion import compaction
 from rewind_node.storage import layout
 from rewind_node.storage.store import Store
 

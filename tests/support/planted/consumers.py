@@ -9,7 +9,7 @@ from rewind.core.receive_buffer import ReceiveBuffer
 from rewind.core.rows import Cursor
 from rewind_node.clients.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.selection import _partial_row
+from rewind_node.partition.reads.selection import _partial_row
 
 PLANTS = (
     Plant(

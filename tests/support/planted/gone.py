@@ -4,7 +4,7 @@ from planted.plant import Change, Plant
 from rewind_node.maintenance import deletion_progress
 from rewind_node.maintenance.defragmenter import Defragmenter
 from rewind_node.maintenance.deletion_progress import DeletionProgress
-from rewind_node.partition.pending_deletions import PendingDeletions
+from rewind_node.partition.applied.pending_deletions import PendingDeletions
 
 
 def _plant(name: str, what: str, change: Change) -> Plant:

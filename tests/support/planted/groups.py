@@ -5,10 +5,10 @@ from rewind.core.groups.claim import PartitionClaim
 from rewind.core.groups.member import LocalMember
 from rewind.core.groups.report import Reporting
 from rewind.core.groups.window import Window
-from rewind_node.partition.group_coordinator import Coordinator
-from rewind_node.partition.group_requests import GroupRequestHandler
-from rewind_node.partition.group_state import GroupState, _union
-from rewind_node.partition.group_table import GroupTable
+from rewind_node.partition.applied.group_state import GroupState, _union
+from rewind_node.partition.applied.group_table import GroupTable
+from rewind_node.partition.groups.group_coordinator import Coordinator
+from rewind_node.partition.groups.group_requests import GroupRequestHandler
 
 FORGOTTEN = """
 - self.failed = {position: Failures(failures.attempts, True) for position, failures in self.failed.items()}

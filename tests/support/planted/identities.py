@@ -4,7 +4,7 @@ from simulator.profiles import PROFILES
 
 from planted.plant import Change, Plant
 from rewind_node.core.peer_protocol import PeerProtocol
-from rewind_node.partition.appender import Appender
+from rewind_node.partition.appends.appender import Appender
 from rewind_node.peers.clone_detection import CloneDetector
 from rewind_node.peers.peer_discovery import unlogged_nodes
 

@@ -1,7 +1,7 @@
 """Bugs of applying: when the log becomes state, how that is stored, and how a restart finds it."""
 
 from planted.plant import Change, Plant
-from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.replica import Replica
 
 _APPLIED_TO_THE_END = (

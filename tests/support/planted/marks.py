@@ -3,9 +3,9 @@
 from planted.places import ALL
 from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_node.partition.append_validation import AppendValidator
-from rewind_node.partition.appender import Appender
-from rewind_node.partition.applying import MarkTable
+from rewind_node.partition.appends.append_validation import AppendValidator
+from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.applied.applying import MarkTable
 
 PLANTS = (
     Plant(

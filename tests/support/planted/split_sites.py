@@ -37,7 +37,10 @@ from rewind_cluster.protocol.client_messages import (
 from rewind_cluster.protocol.group_messages import ClaimGroup, ListGroups, SettleGroup
 from rewind_cluster.protocol.ranges import GetMarks, ReadAll
 from rewind_node.core import retention
-from rewind_node.partition import compaction, data_partition, group_pruning, snapshots
+from rewind_node.partition import data_partition
+from rewind_node.partition.applied import snapshots
+from rewind_node.partition.deletion import compaction
+from rewind_node.partition.groups import group_pruning
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.store import Store

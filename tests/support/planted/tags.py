@@ -11,15 +11,15 @@ from rewind.core import writer
 from rewind.core.conditions import ConditionalAppend
 from rewind_cluster.entry import Entry
 from rewind_cluster.repetitions import named_tags
-from rewind_node.partition.append_validation import AppendValidator
-from rewind_node.partition.appender import Appender
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.conditions import Conditions
-from rewind_node.partition.overlay import Overlay
-from rewind_node.partition.range_reader import RangeReader
-from rewind_node.partition.stream_index import StreamIndex
-from rewind_node.partition.tag_index import TagIndex
-from rewind_node.partition.version_conflicts import Conflicts
+from rewind_node.partition.appends.append_validation import AppendValidator
+from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.appends.conditions import Conditions
+from rewind_node.partition.appends.overlay import Overlay
+from rewind_node.partition.appends.version_conflicts import Conflicts
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.indexes.stream_index import StreamIndex
+from rewind_node.partition.indexes.tag_index import TagIndex
+from rewind_node.partition.reads.range_reader import RangeReader
 
 # Each is the effect of a bug, and the promise that it breaks.
 ACCEPTED = "an append is stored although an event matches its condition", 2

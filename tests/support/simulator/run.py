@@ -12,7 +12,7 @@ from histories.history import History
 from histories.ordering import check_order
 
 from rewind_cluster.fast import PAIRS
-from rewind_node.partition import range_reader, stream_reader
+from rewind_node.partition.reads import range_reader, stream_reader
 from simulator.clients.recording import Records
 from simulator.clients.workload import Workload
 from simulator.deletions import plans as deletions

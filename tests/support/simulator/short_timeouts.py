@@ -15,7 +15,10 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.settings import Settings
 from rewind_node.core import node, retention
-from rewind_node.partition import compaction, data_partition, group_coordinator, group_requests, snapshots
+from rewind_node.partition import data_partition
+from rewind_node.partition.applied import snapshots
+from rewind_node.partition.deletion import compaction
+from rewind_node.partition.groups import group_coordinator, group_requests
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
 from rewind_node.trackers import failure_detector
 

@@ -35,7 +35,7 @@ from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.protocol.client_messages import Failed
 from rewind_cluster.wire import ENCODER
-from rewind_node.partition.group_state import GroupState
+from rewind_node.partition.applied.group_state import GroupState
 from simulator.clients.client_machine import ClientMachine
 from simulator.deletions.call_checks import CallHistory, Observation, Write
 from simulator.deletions.commits import Commits

@@ -26,9 +26,9 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.ranges import pack_rows
 from rewind_node.exits import UsageError
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.range_reader import RangeReader
-from rewind_node.partition.selection import Selection
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.range_reader import RangeReader
+from rewind_node.partition.reads.selection import Selection
 from rewind_node.storage.store import Store
 from simulator.disasters.backups import Backups, Deletion, Report
 from simulator.disasters.logs import (

@@ -9,7 +9,7 @@ from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_node.exits import UsageError
-from rewind_node.partition.entry_compaction import watermarks_of
+from rewind_node.partition.deletion.entry_compaction import watermarks_of
 from rewind_node.recovery.log_report import held_partitions
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer

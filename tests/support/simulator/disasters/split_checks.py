@@ -13,9 +13,9 @@ from rewind.core.rows import Filter, accept_rows
 from rewind_cluster.lineage import children
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.ranges import pack_rows
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.range_reader import Limits, RangeReader
-from rewind_node.partition.selection import Selection
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
 from rewind_node.storage.store import Store
 from simulator.disasters.logs import restored_store
 from simulator.findings import WRONG_RESTORE, Finding

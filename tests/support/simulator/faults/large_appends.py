@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from rewind.core import reads
 from rewind.core.order import read as ordered_read
-from rewind_node.partition import large_parts
+from rewind_node.partition.reads import large_parts
 from simulator.connection import LISTENER, Connection, Frames
 from simulator.randomness import source
 

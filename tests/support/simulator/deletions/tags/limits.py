@@ -8,9 +8,12 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from rewind_node.partition import conditions, data_partition, range_reader, selection, tag_index
-from rewind_node.partition.conditions import Conditions, Repetition
-from rewind_node.partition.version_conflicts import Mismatch
+from rewind_node.partition import data_partition
+from rewind_node.partition.appends import conditions
+from rewind_node.partition.appends.conditions import Conditions, Repetition
+from rewind_node.partition.appends.version_conflicts import Mismatch
+from rewind_node.partition.indexes import tag_index
+from rewind_node.partition.reads import range_reader, selection
 from rewind_node.storage import segment_tree
 from simulator.randomness import source
 from simulator.world import World

@@ -24,11 +24,11 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import V0_4
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, AppendBatch
 from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
-from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.range_reader import Limits
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.tag_index import START, TYPE
+from rewind_node.partition.indexes.tag_index import START, TYPE
+from rewind_node.partition.reads.range_reader import Limits
+from rewind_node.partition.reads.selection import Selection
 from simulator.clients.client_machine import ClientMachine
 from simulator.clients.workload import AUDITS_FROM
 from simulator.deletions.callers import LARGE, as_query

@@ -42,19 +42,26 @@ from rewind_cluster.records import (
 )
 from rewind_cluster.tags import APPEND_TAGS_MAX
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
-from rewind_node.partition.append_validation import (
+from rewind_node.partition.appends.append_validation import (
     ERROR_CODES,
     AppendValidator,
     ValidatedRun,
 )
-from rewind_node.partition.applying import Applied, EventIndex
-from rewind_node.partition.conditions import Conditions, Repetition
-from rewind_node.partition.contexts import DELETED
-from rewind_node.partition.sessions import answer_of
-from rewind_node.partition.snapshots import session_owner
-from rewind_node.partition.stream_reader import StoredRuns, StreamReader
-from rewind_node.partition.uncommitted_state import Draft, Pending, Resolved, TailSession, UncommittedState, Waiters
-from rewind_node.partition.version_conflicts import Conflict, Conflicts, Mismatch
+from rewind_node.partition.appends.conditions import Conditions, Repetition
+from rewind_node.partition.appends.uncommitted_state import (
+    Draft,
+    Pending,
+    Resolved,
+    TailSession,
+    UncommittedState,
+    Waiters,
+)
+from rewind_node.partition.appends.version_conflicts import Conflict, Conflicts, Mismatch
+from rewind_node.partition.applied.applying import Applied, EventIndex
+from rewind_node.partition.applied.sessions import answer_of
+from rewind_node.partition.applied.snapshots import session_owner
+from rewind_node.partition.deletion.contexts import DELETED
+from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 
 # A draft of this size is closed, because replication and reads move whole entries.
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024

@@ -6,11 +6,11 @@ replica's own. A mismatch is corruption and is never skipped. Operations on cons
 deterministically on every replica.
 
 A compacted entry lacks events and records, so applying one makes the replica incomplete until a snapshot follows; see
-`rewind_node.partition.snapshots`. Meanwhile versions and positions may jump. A *split* entry comes from a restore that
+`rewind_node.partition.applied.snapshots`. Meanwhile versions and positions may jump. A *split* entry comes from a restore that
 has divided a partition into several *siblings*. It lacks only the streams of the other siblings, so its positions have
 holes, but the replica stays complete.
 
-The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.stream_index`.
+The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.indexes.stream_index`.
 `checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.
 """
 
@@ -35,13 +35,19 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
-from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
-from rewind_node.partition.pending_deletions import unpack_gone
-from rewind_node.partition.position_index import PositionIndex
-from rewind_node.partition.sessions import SessionKey, SessionTable, appended_outcome, marks_outcome, wrong_version
-from rewind_node.partition.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
-from rewind_node.partition.stream_index import StreamIndex
-from rewind_node.partition.tag_index import TagIndex
+from rewind_node.partition.applied.group_table import GroupKey, GroupTable, Outcome
+from rewind_node.partition.applied.pending_deletions import unpack_gone
+from rewind_node.partition.applied.sessions import (
+    SessionKey,
+    SessionTable,
+    appended_outcome,
+    marks_outcome,
+    wrong_version,
+)
+from rewind_node.partition.applied.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
+from rewind_node.partition.indexes.position_index import PositionIndex
+from rewind_node.partition.indexes.stream_index import StreamIndex
+from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.layout import SnapshotRow
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 

@@ -4,7 +4,7 @@ The *tail* is the entries that are logged but not applied yet. A *run* is a batc
 is the events of one append to one stream. A stream's *head* is its latest version. A *mark* is a named number that an
 append advances atomically with its events. A deletion is an append too: its one event is the *tombstone*.
 
-Validation changes nothing. `rewind_node.partition.appender` logs the valid appends and refuses the others.
+Validation changes nothing. `rewind_node.partition.appends.appender` logs the valid appends and refuses the others.
 """
 
 import msgspec
@@ -30,9 +30,9 @@ from rewind_cluster.protocol.client_messages import ANY_VERSION, Code
 from rewind_cluster.queries import ConditionRow, check_query, prefix_obstacle
 from rewind_cluster.tags import APPEND_TAGS_MAX
 from rewind_node.connections.clients import Client
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.uncommitted_state import UncommittedState
-from rewind_node.partition.version_conflicts import Mismatch, stale_mark
+from rewind_node.partition.appends.uncommitted_state import UncommittedState
+from rewind_node.partition.appends.version_conflicts import Mismatch, stale_mark
+from rewind_node.partition.applied.applying import EventIndex
 
 
 class ValidatedRun(msgspec.Struct, frozen=True):

@@ -33,8 +33,8 @@ from rewind_cluster.records import (
     unpack_run,
 )
 from rewind_node.connections.clients import Client, SendEpoch
-from rewind_node.partition.applying import Applied, EventIndex
-from rewind_node.partition.sessions import SESSIONS_MAX, SequenceRanges, appended_outcome
+from rewind_node.partition.applied.applying import Applied, EventIndex
+from rewind_node.partition.applied.sessions import SESSIONS_MAX, SequenceRanges, appended_outcome
 from rewind_node.storage.store import SessionRun
 
 TAG_BYTES = 256

@@ -49,12 +49,12 @@ from rewind_cluster.protocol.group_messages import (
     check_ascending,
 )
 from rewind_node.connections.clients import Client, Outbox
-from rewind_node.partition.appender import ENTRY_BODY_BYTES_TARGET
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.group_coordinator import Coordinator
-from rewind_node.partition.group_state import GroupState
-from rewind_node.partition.group_table import GroupKey, Outcome
-from rewind_node.partition.parked_reasons import ParkedReasons
+from rewind_node.partition.appends.appender import ENTRY_BODY_BYTES_TARGET
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.group_state import GroupState
+from rewind_node.partition.applied.group_table import GroupKey, Outcome
+from rewind_node.partition.groups.group_coordinator import Coordinator
+from rewind_node.partition.groups.parked_reasons import ParkedReasons
 
 WAITING_MAX = 4096  # operations that are not applied yet; each has a client that waits for it
 

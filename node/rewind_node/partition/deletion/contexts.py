@@ -13,7 +13,7 @@ from rewind_cluster.group_records import Delete, pack_operation
 from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.protocol.client_messages import Code, ContextIs, SetRetention
-from rewind_node.partition.group_table import GroupTable
+from rewind_node.partition.applied.group_table import GroupTable
 
 DELETED = (Code.CONTEXT_NOT_FOUND, "the context was deleted; reconnect once it has been recreated")
 

@@ -2,7 +2,7 @@
 
 A group's coordinator is the leader of the partition that owns the slot of the group's name. Its state is in memory
 only, and its assignments are advisory: claims ensure that a partition has one owner at a time, see
-`rewind_node.partition.group_requests`. So it is safe to lose this state, or to have two coordinators for a moment.
+`rewind_node.partition.groups.group_requests`. So it is safe to lose this state, or to have two coordinators for a moment.
 
 A new leader knows no members. Until all have had time to send a heartbeat, it lets members keep the partitions that
 they report and assigns no others, so that a leader change causes no rebalance.
@@ -25,7 +25,7 @@ from rewind_cluster.protocol.group_messages import (
     Wanted,
     check_ascending,
 )
-from rewind_node.partition.group_table import GroupKey
+from rewind_node.partition.applied.group_table import GroupKey
 
 
 @dataclass(slots=True)

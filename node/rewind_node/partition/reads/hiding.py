@@ -14,8 +14,8 @@ from rewind_cluster.deletion.erasure import erase
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import ChunkRow
 from rewind_cluster.records import NO_SESSION, RecordBatch
-from rewind_node.partition.deletion_table import StreamDeletions
-from rewind_node.partition.selection import LoggedRun, RemovedRun, SparseRun, streams_and_versions
+from rewind_node.partition.indexes.deletion_table import StreamDeletions
+from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, SparseRun, streams_and_versions
 
 _NONE = StreamDeletions()
 

@@ -10,8 +10,8 @@ from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.control_records import Retention
 from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.errors import DamagedError
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.range_reader import RangeReader
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.storage.store import Store
 
 

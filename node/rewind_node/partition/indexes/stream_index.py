@@ -24,7 +24,7 @@ from typing import Any, cast
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.records import RecordBatch
-from rewind_node.partition.deletion_table import DeletionTable
+from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import Prune, SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
@@ -210,7 +210,7 @@ class StreamIndex:
                 fresh[stream] = row if in_memory is None else [in_memory, row]
 
     def add_keys(self, context: int, keys: Sequence[str], row: bytes) -> None:
-        """Add one row under several distinct keys of `rewind_node.partition.tag_index`."""
+        """Add one row under several distinct keys of `rewind_node.partition.indexes.tag_index`."""
         fresh = self._fresh.get(context) or self._fresh.setdefault(context, _new_table())
         self._row_counts[context] = self._row_counts.get(context, 0) + len(keys)
         self.row_count += len(keys)

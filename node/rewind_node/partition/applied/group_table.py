@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from rewind_cluster.group_records import Claim, Delete, Operation, Prune, Reset, Settle, unpack_operation
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.group_messages import GROUPS_MAX, NO_MEMBER
-from rewind_node.partition.group_state import GroupState, RefusedError
+from rewind_node.partition.applied.group_state import GroupState, RefusedError
 from rewind_node.storage.store import GroupRow
 
 GroupKey = tuple[int, str]  # context, group

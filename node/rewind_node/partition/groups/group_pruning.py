@@ -13,9 +13,9 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import Entry
 from rewind_cluster.group_records import Prune, pack_operation
 from rewind_cluster.names import slot
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.group_state import GroupState
-from rewind_node.partition.range_reader import RangeReader
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.group_state import GroupState
+from rewind_node.partition.reads.range_reader import RangeReader
 
 LOOKUPS_PER_TURN = 32  # Each lookup may read an entry of a megabyte.
 

@@ -18,7 +18,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.records import RecordKind, iterate_body, pack_record, unpack_session
 from rewind_cluster.wire import convert_payload
-from rewind_node.partition.pending_deletions import Gone, PendingDeletions
+from rewind_node.partition.applied.pending_deletions import Gone, PendingDeletions
 from rewind_node.storage.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
 from rewind_node.storage.store import Store
 

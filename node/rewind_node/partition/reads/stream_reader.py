@@ -27,9 +27,9 @@ from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ChunkRow, Code
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprints, first_difference
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.deletion_table import StreamDeletions
-from rewind_node.partition.hiding import hide_in_part
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.indexes.deletion_table import StreamDeletions
+from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.storage.layout import U64, log_table
 from rewind_node.storage.log_pieces import PIECE_BYTES
 from rewind_node.storage.store import Store, StreamRow

@@ -18,12 +18,12 @@ from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
 from rewind_cluster.queries import Query, check_query
 from rewind_cluster.repetitions import Difference, fingerprint, fingerprints, first_difference, named_tags
 from rewind_node.connections.clients import Client
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.overlay import Overlay, OverlayEvent, stream_of_each_event
-from rewind_node.partition.range_reader import Limits, RangeReader
-from rewind_node.partition.selection import Selection
-from rewind_node.partition.stream_reader import OtherTagsError
-from rewind_node.partition.version_conflicts import Mismatch
+from rewind_node.partition.appends.overlay import Overlay, OverlayEvent, stream_of_each_event
+from rewind_node.partition.appends.version_conflicts import Mismatch
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
+from rewind_node.partition.reads.stream_reader import OtherTagsError
 
 # Budgets are in the bytes of `Range.cost`. A MiB takes a few milliseconds.
 CHECK_COST_MAX = 512 * 1024

@@ -32,9 +32,9 @@ from rewind_cluster.fast import native_implementation
 from rewind_cluster.names import MESSAGE_BYTES_MAX, STREAM_BYTES_MAX
 from rewind_cluster.queries import Query
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.hiding import hide_in_run
-from rewind_node.partition.selection import LoggedRun, RemovedRun, Selection, SparseRun
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.hiding import hide_in_run
+from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
 from rewind_node.storage.layout import U64, log_table
 from rewind_node.storage.log_pieces import PIECE_BYTES
 from rewind_node.storage.store import PositionRow, Store, StreamRow

@@ -9,7 +9,7 @@ from itertools import accumulate
 
 from rewind_cluster.columns import pack_events, unpack_events
 from rewind_cluster.protocol.client_messages import ChunkRow
-from rewind_node.partition.stream_reader import Chunk
+from rewind_node.partition.reads.stream_reader import Chunk
 
 PART_BYTES_MAX = 1024 * 1024  # Each piece costs the node a read of the whole part, so smaller pieces would be slow.
 

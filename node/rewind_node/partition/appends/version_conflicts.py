@@ -30,9 +30,10 @@ from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.records import Refusal
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, fingerprints, named_tags
 from rewind_node.connections.clients import Answer, SendEpoch
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.sessions import wrong_version
-from rewind_node.partition.stream_reader import (
+from rewind_node.partition.appends.uncommitted_state import Waiter
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.sessions import wrong_version
+from rewind_node.partition.reads.stream_reader import (
     DuplicateIdError,
     EventsDeletedError,
     OtherTagsError,
@@ -40,7 +41,6 @@ from rewind_node.partition.stream_reader import (
     StoredRuns,
     StreamReader,
 )
-from rewind_node.partition.uncommitted_state import Waiter
 
 
 class Mismatch(NamedTuple):

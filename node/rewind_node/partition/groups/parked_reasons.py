@@ -16,9 +16,9 @@ from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.group_records import Replay, Settle, pack_operation
 from rewind_cluster.protocol.group_messages import NO_MEMBER, Park
 from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.range_reader import Limits, RangeReader
-from rewind_node.partition.selection import Selection
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.selection import Selection
 
 PREPARE_COST_MAX = 2 * 1024 * 1024  # The lookups of one turn read this much, which takes about 5 ms.
 

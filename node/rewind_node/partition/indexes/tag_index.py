@@ -19,7 +19,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.queries import Query
 from rewind_cluster.records import RUN, Record, iterate_body, unpack_run
 from rewind_cluster.tags import tags_in
-from rewind_node.partition.stream_index import StreamIndex
+from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.storage.layout import U64_MAX, StreamRow
 from rewind_node.storage.stream_blocks import ROW
 

@@ -12,7 +12,7 @@ from rewind_cluster.batches import AppendRun
 from rewind_cluster.columns import ID_BYTES, unpack_events
 from rewind_cluster.queries import Query
 from rewind_cluster.tags import Tags, tags_in
-from rewind_node.partition.tag_index import TAG, TYPE
+from rewind_node.partition.indexes.tag_index import TAG, TYPE
 
 
 class OverlayEvent(NamedTuple):

@@ -22,16 +22,16 @@ from rewind_cluster.deletion.records import Deletion, LowWatermark, unpack_delet
 from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body
-from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.entry_compaction import (
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.snapshots import unpack_part
+from rewind_node.partition.deletion.entry_compaction import (
     CompactionError,
     check_compacted,
     merge_gaps,
     remove_events,
     watermarks_of,
 )
-from rewind_node.partition.position_index import ROW_POSITIONS_MAX
-from rewind_node.partition.snapshots import unpack_part
+from rewind_node.partition.indexes.position_index import ROW_POSITIONS_MAX
 from rewind_node.storage.store import PositionRow, Store
 
 SLICE_BYTES = 256 * 1024  # A slice costs about this much. It takes a few milliseconds, and is one commit.

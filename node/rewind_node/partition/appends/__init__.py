@@ -1,0 +1,1 @@
+"""The leader's write path: validating appends, logging them, and answering them. Begin with `appender`."""

@@ -1,0 +1,1 @@
+"""Reads of streams and of ranges of positions from the applied state."""

@@ -10,13 +10,13 @@ from typing import Any
 from slow_link import SlowLink
 
 from rewind.calls.calls import Calls
-from rewind.core import request_types
-from rewind.core.append import Append
-from rewind.core.connection import Traffic
+from rewind.core.appends.append import Append
+from rewind.core.base import request_types
+from rewind.core.base.connection import Traffic
+from rewind.core.base.requests import Call, Request
 from rewind.core.core import Core
 from rewind.core.feed import Batch, StartPosition, SubscriptionState
-from rewind.core.receive_buffer import ReceiveBuffer
-from rewind.core.requests import Call, Request
+from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind.errors import RewindError
 from rewind.events import ANY, Event, NewEvent
 

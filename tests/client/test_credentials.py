@@ -3,7 +3,7 @@
 import pytest
 
 from rewind.core.core import Core
-from rewind.core.keychain import Keychain
+from rewind.core.pool.keychain import Keychain
 from rewind.credentials import file_text, load_credentials
 from rewind.errors import InvalidArgument
 from rewind.urls import parse_target

@@ -7,7 +7,7 @@ from uuid import UUID
 import msgpack
 import pytest
 
-from rewind.core.append import runs_of
+from rewind.core.appends.append import runs_of
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import AppendResult, Event, NewEvent, time_of
 from rewind.packing import IDS_PER_DRAW, RandomIds, new_events

@@ -15,8 +15,8 @@ import pytest
 from fuzzing.stored_logs import STREAMS, StoredLog
 from xxhash import xxh3_128_digest
 
-from rewind.core import rows
-from rewind.core.rows import Filter, accept_chunk, accept_rows
+from rewind.core.base import rows
+from rewind.core.base.rows import Filter, accept_chunk, accept_rows
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.fast import PAIRS

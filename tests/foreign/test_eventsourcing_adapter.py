@@ -25,7 +25,7 @@ from eventsourcing.sqlite import SQLiteFactory, SQLiteTrackingRecorder
 from eventsourcing.utils import Environment
 
 import rewind
-from rewind.core.reads import ContextRead
+from rewind.core.reading.reads import ContextRead
 from rewind.eventsourcing import RewindFactory
 from rewind_node.testing import MemoryCluster
 

@@ -28,8 +28,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rewind.cli import run
-from rewind.core import request_types
-from rewind.core.reads import StreamRead
+from rewind.core.base import request_types
+from rewind.core.reading.reads import StreamRead
 from rewind.errors import InvalidArgument, RewindError
 from rewind.formats.line_parsing import parse_line
 from rewind.tokens import Origin, make_token, read_token

@@ -10,9 +10,9 @@ import pytest
 from gateways import Caller, Subscription
 
 from rewind import NewEvent
-from rewind.core.copies import rereader
+from rewind.core.base.rows import EventList
 from rewind.core.feed import Batch
-from rewind.core.rows import EventList
+from rewind.core.reading import rereader
 from rewind.gateway import memory as accounting
 from rewind.gateway.limits import MB
 

@@ -11,8 +11,8 @@ from simulator.network import CALM
 from simulator.plan import Shape
 from simulator.world import POLL_US, World
 
-from rewind.core.append import Append
-from rewind.core.requests import Call
+from rewind.core.appends.append import Append
+from rewind.core.base.requests import Call
 from rewind.events import ANY, NewEvent
 
 LIMIT_US = 60_000_000

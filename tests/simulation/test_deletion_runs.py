@@ -20,8 +20,8 @@ from simulator.run import Outcome, run
 
 from rewind.backup.source import Source
 from rewind.calls.deleting import StreamDeletion
-from rewind.core import expiry
-from rewind.core.fanout import SharedFeed
+from rewind.core.base import expiry
+from rewind.core.receiving.fanout import SharedFeed
 from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.appends.append_validation import AppendValidator

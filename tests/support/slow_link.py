@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from rewind.core.connection import Traffic
+from rewind.core.base.connection import Traffic
 
 
 class Direction:

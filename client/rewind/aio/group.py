@@ -22,12 +22,12 @@ from rewind.aio.subscription import EVENTS_IN_A_ROW
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.calls.old_tokens import OldTokens, find_start
 from rewind.calls.steps import run_steps_async
-from rewind.core.copies.rereader import REREAD_WAIT_US
 from rewind.core.groups.claim import HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.groups.failures import check_reason
 from rewind.core.groups.requests import Broker, PendingMember
-from rewind.core.receive_buffer import check_poll
+from rewind.core.reading.rereader import REREAD_WAIT_US
+from rewind.core.receiving.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 

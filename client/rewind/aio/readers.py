@@ -17,7 +17,7 @@ from rewind.calls.old_tokens import OldTokens
 from rewind.calls.steps import run_steps_async
 from rewind.core.copies.read import LeasedRead, StreamPage
 from rewind.core.order.read import OrderedRead
-from rewind.core.reads import ContextRead, StreamList, StreamRead
+from rewind.core.reading.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.clock import now_ns
 from rewind.engine.loop import LoopEngine
 from rewind.events import Event

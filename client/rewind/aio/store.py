@@ -25,12 +25,12 @@ from rewind.calls.calls import After, Calls, EventsArgument, PartArgument
 from rewind.calls.deleting import StreamDeletion, delete_request, erase_request, truncate_request
 from rewind.calls.group_admin import Chosen, GroupAdmin
 from rewind.calls.steps import run_steps_async
-from rewind.core import request_types
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
+from rewind.core.base import request_types
+from rewind.core.base.requests import Result
 from rewind.core.feed import Now
-from rewind.core.keychain import Keychain
 from rewind.core.order.deletions import deletions_in
-from rewind.core.requests import Result
+from rewind.core.pool.keychain import Keychain
 from rewind.deletion_status import Deletions
 from rewind.engine.clock import time_limit
 from rewind.engine.loop import LoopEngine

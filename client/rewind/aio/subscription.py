@@ -16,7 +16,7 @@ from rewind.calls.old_tokens import OldTokens, find_start
 from rewind.calls.steps import run_steps_async
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import Batch, StartPosition, SubscriptionState
-from rewind.core.receive_buffer import check_poll
+from rewind.core.receiving.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 from rewind.errors import Closed, InvalidArgument, RewindError

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from rewind.core.requests import Request
+from rewind.core.base.requests import Request
 
 T = TypeVar("T")
 Steps = Generator[Future[Any], None, T]

@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.core.base.request_types import get_map
+from rewind.core.base.requests import Request, RequestTarget
 from rewind.core.core import Core
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.deletions import deletions_request, gone_before
-from rewind.core.request_types import get_map
-from rewind.core.requests import Request, RequestTarget
 from rewind.errors import RewindError
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels

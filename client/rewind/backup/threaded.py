@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from threading import Thread
 from typing import Any, TypeVar
 
-from rewind.core.requests import Request
+from rewind.core.base.requests import Request
 from rewind.engine.clock import now_us
 from rewind.engine.thread import Engine
 

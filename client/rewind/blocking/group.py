@@ -13,12 +13,12 @@ from types import TracebackType
 from typing import Self
 
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
-from rewind.core.copies.rereader import REREAD_WAIT_US
 from rewind.core.groups.claim import HeldEvent
 from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.groups.failures import check_reason
 from rewind.core.groups.requests import MemberSpec
-from rewind.core.receive_buffer import check_poll
+from rewind.core.reading.rereader import REREAD_WAIT_US
+from rewind.core.receiving.receive_buffer import check_poll
 from rewind.engine.thread import Engine, now_us
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from rewind.core.copies.read import LeasedRead, StreamPage
 from rewind.core.order.read import OrderedRead
-from rewind.core.reads import ContextRead, StreamList, StreamRead
+from rewind.core.reading.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.clock import now_ns
 from rewind.engine.thread import Engine
 from rewind.events import Event

@@ -25,10 +25,10 @@ from rewind.calls.deleting import StreamDeletion, delete_request, erase_request,
 from rewind.calls.group_admin import Chosen, GroupAdmin
 from rewind.calls.old_tokens import OldTokens, find_start
 from rewind.calls.steps import run_steps
-from rewind.core import request_types
+from rewind.core.base import request_types
 from rewind.core.feed import Now, StartPosition
-from rewind.core.keychain import Keychain
 from rewind.core.order.deletions import deletions_in
+from rewind.core.pool.keychain import Keychain
 from rewind.deletion_status import Deletions
 from rewind.engine.deduplication import this_caller
 from rewind.engine.ownership import NOT_PICKLED, Ownership

@@ -9,7 +9,7 @@ from typing import Self
 
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import Batch, SubscriptionState
-from rewind.core.receive_buffer import check_poll
+from rewind.core.receiving.receive_buffer import check_poll
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event

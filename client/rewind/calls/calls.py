@@ -14,20 +14,20 @@ from socket import gethostname
 
 from rewind import arguments
 from rewind.calls.old_tokens import OldTokens
-from rewind.core import request_types
-from rewind.core.append import Append, Given, Part, first_few
+from rewind.core.appends.append import Append, Given, Part, first_few
+from rewind.core.base import request_types
+from rewind.core.base.request_types import ReadConsistency
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
 from rewind.core.feed import NOW, Now, StartPosition
 from rewind.core.groups.requests import MemberSpec, PendingMember
 from rewind.core.order.deletions import deletions_request
 from rewind.core.order.read import OrderedRead
 from rewind.core.order.start import OrderedStartPosition
-from rewind.core.reads import ContextRead, StreamList, StreamRead
-from rewind.core.request_types import ReadConsistency
-from rewind.core.requests import Request
-from rewind.core.routing import Routing
-from rewind.core.rows import Filter
-from rewind.core.seek import Seek, seek_checkpoint, seek_oldest, seek_position, seek_time
-from rewind.core.stream_start import StreamStartPosition
+from rewind.core.pool.routing import Routing
+from rewind.core.reading.reads import ContextRead, StreamList, StreamRead
+from rewind.core.reading.seek import Seek, seek_checkpoint, seek_oldest, seek_position, seek_time
+from rewind.core.receiving.stream_start import StreamStartPosition
 from rewind.engine.deduplication import RetryDeduplicator, this_caller
 from rewind.errors import (
     Closed,

@@ -16,10 +16,10 @@ from rewind import arguments
 from rewind.calls.calls import Calls
 from rewind.calls.group_admin import list_groups
 from rewind.calls.steps import Steps
-from rewind.core.append import Append
-from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, read_chunk, read_range
-from rewind.core.requests import Request
-from rewind.core.rows import Filter
+from rewind.core.appends.append import Append
+from rewind.core.base.request_types import ContextRange, ReadConsistency, StreamChunk, read_chunk, read_range
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
 from rewind.engine.clock import now_us
 from rewind.errors import (
     DeadlineExceeded,

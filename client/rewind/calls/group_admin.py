@@ -15,10 +15,10 @@ from rewind import arguments
 from rewind.calls.calls import After, Calls
 from rewind.calls.old_tokens import find_start
 from rewind.calls.steps import Steps
+from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.core.feed import Now
 from rewind.core.groups.requests import read_event
-from rewind.core.request_types import ReadConsistency, get_position
-from rewind.core.requests import Request, RequestKind, RequestTarget
 from rewind.engine.thread import now_us
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event

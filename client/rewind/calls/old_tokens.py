@@ -12,9 +12,9 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeVar
 
 from rewind.calls.steps import Steps
+from rewind.core.base.request_types import ReadConsistency
 from rewind.core.feed import StartPosition
-from rewind.core.request_types import ReadConsistency
-from rewind.core.seek import SeekResult, seek_checkpoint_limit
+from rewind.core.reading.seek import SeekResult, seek_checkpoint_limit
 from rewind.errors import InvalidArgument, RewindError, StaleCheckpoint
 from rewind.queries import Condition
 from rewind.tokens import Origin, make_token, parse_token

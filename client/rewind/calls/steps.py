@@ -7,7 +7,7 @@ their results under the same keys. An error is thrown into the generator.
 from collections.abc import Generator, Mapping
 from typing import Any, TypeVar
 
-from rewind.core.requests import Call, Request
+from rewind.core.base.requests import Call, Request
 from rewind.engine.loop import LoopEngine
 from rewind.engine.thread import Engine
 from rewind.errors import RewindError

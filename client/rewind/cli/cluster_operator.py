@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from rewind.blocking.store import Store
-from rewind.core.request_types import get_status
-from rewind.core.requests import Request, RequestKind, RequestTarget
+from rewind.core.base.request_types import get_status
+from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.errors import DeadlineExceeded, InvalidArgument
 from rewind_cluster import feature_levels
 from rewind_cluster.names import CONTROL

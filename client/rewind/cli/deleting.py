@@ -13,8 +13,8 @@ from rewind.blocking.store import Store
 from rewind.cli.events import ExpectedType, confirm, context, print_context
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import format_time
-from rewind.core.request_types import ReadConsistency
-from rewind.core.seek import Seek, SeekResult, seek_position, seek_time
+from rewind.core.base.request_types import ReadConsistency
+from rewind.core.reading.seek import Seek, SeekResult, seek_position, seek_time
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import ALL, AppendResult
 from rewind_cluster.names import shown

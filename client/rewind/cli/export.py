@@ -16,7 +16,7 @@ from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.sql.extra import import_sql_module
 from rewind.cli.surviving_replicas import SurvivingReplicas, surviving_replicas
 from rewind.cli.terminal import json_writer
-from rewind.core.rows import Filter
+from rewind.core.base.rows import Filter
 from rewind.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from rewind.events import Event
 from rewind.formats.lines import export_line

@@ -11,12 +11,12 @@ from typing import Any
 
 from rewind.blocking.store import Store
 from rewind.cli.options import Options
-from rewind.core import request_types
-from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
-from rewind.core.request_types import ContextRange, ReadConsistency
-from rewind.core.requests import Request
-from rewind.core.rows import Filter
-from rewind.core.seek import seek_oldest
+from rewind.core.base import request_types
+from rewind.core.base.request_types import ContextRange, ReadConsistency
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
+from rewind.core.reading.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
+from rewind.core.reading.seek import seek_oldest
 from rewind.errors import DeadlineExceeded, ProtocolError, Unavailable
 from rewind.events import Context, Event
 from rewind.tokens import make_token

@@ -14,19 +14,19 @@ The blocking store and the asyncio store are *shells* around it: they do the I/O
 import logging
 from collections.abc import Callable, Sequence
 
-from rewind.core.append import Append
-from rewind.core.append_steps import MultiStepAppends
-from rewind.core.connection import UNRESPONSIVE_US, Connection, Phase, Traffic
-from rewind.core.connections import Connections, Work
+from rewind.core.appends.append import Append
+from rewind.core.appends.append_steps import MultiStepAppends
+from rewind.core.appends.writers import Writers
+from rewind.core.base.connection import UNRESPONSIVE_US, Connection, Phase, Traffic
+from rewind.core.base.requests import Call, Request
+from rewind.core.base.retrying import Backoff
 from rewind.core.groups.member import Groups
-from rewind.core.keychain import Keychain
 from rewind.core.order.cuts import CutRequest, Cuts
-from rewind.core.request_queue import FAILOVER_US, RequestQueue
-from rewind.core.requests import Call, Request
-from rewind.core.retrying import Backoff
-from rewind.core.routing import Leader, Routing
+from rewind.core.pool.connections import Connections, Work
+from rewind.core.pool.keychain import Keychain
+from rewind.core.pool.request_queue import FAILOVER_US, RequestQueue
+from rewind.core.pool.routing import Leader, Routing
 from rewind.core.subscriptions import Subscriptions
-from rewind.core.writers import Writers
 from rewind.errors import AccessDenied, Closed, ProtocolError, RewindError
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.clock import HybridClock

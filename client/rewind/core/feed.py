@@ -8,7 +8,7 @@ The *shell* is the blocking or asyncio store, which does the I/O for this core.
 A subscription starts at the beginning, at a checkpoint, or now. "Now" is when the partitions' leaders were asked, which
 is before `subscribe` returns, so every later append is delivered. A checkpoint is validated against the leaders'
 positions, because one beyond them would otherwise look like an idle context. A subscription can also start at a time or
-a position, see `rewind.core.seek`. It waits for a position that does not exist yet.
+a position, see `rewind.core.reading.seek`. It waits for a position that does not exist yet.
 
 A feed guarantees that the ranges it delivers are contiguous. It rejects a range that leaves a gap, overlaps, does not
 match the filter or cannot be decoded, and then resubscribes after `through`, the last position that it delivered.
@@ -24,14 +24,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Protocol
 
-from rewind.core.connection import Connection
-from rewind.core.copies.rereader import CopyLease
-from rewind.core.expiry import check_overtaken
-from rewind.core.request_types import ReadConsistency, get_position
-from rewind.core.requests import Request
-from rewind.core.retrying import Backoff
-from rewind.core.rows import EventList, Filter, Rows, accept_rows
-from rewind.core.seek import Seek, SeekResult
+from rewind.core.base.connection import Connection
+from rewind.core.base.expiry import check_overtaken
+from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.requests import Request
+from rewind.core.base.retrying import Backoff
+from rewind.core.base.rows import EventList, Filter, Rows, accept_rows
+from rewind.core.reading.rereader import CopyLease
+from rewind.core.reading.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
@@ -50,7 +50,7 @@ HEALTHY_AFTER_US = 5_000_000  # a feed that was served for this long counts as h
 
 
 class Producer(Protocol):
-    """The origin of a batch: a feed, or a subscriber of a shared feed (see `rewind.core.fanout`)."""
+    """The origin of a batch: a feed, or a subscriber of a shared feed (see `rewind.core.receiving.fanout`)."""
 
     subscription: "SubscriptionState"
     partition: int

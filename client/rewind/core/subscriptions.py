@@ -10,7 +10,7 @@ the subscription lives. A subscription fails only on an error that every node wo
 their limit of feeds.
 
 The first subscriptions of a store have dedicated feeds, which the nodes filter. Further ones share a feed for each
-partition, see `rewind.core.fanout`.
+partition, see `rewind.core.receiving.fanout`.
 
 A replica can also be responsive and yet lag forever. So a feed that has been idle for a while asks the partition's
 leader for the newest position, and leaves a replica that does not reach it.
@@ -20,17 +20,17 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 
-from rewind.core.connection import LEVEL_RECHECK_US, UNRESPONSIVE_US, Connection
-from rewind.core.connections import Connections, Work
-from rewind.core.fanout import Fanout, SharedFeed
+from rewind.core.base.connection import LEVEL_RECHECK_US, UNRESPONSIVE_US, Connection
+from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.requests import FINAL_ERRORS, Request
+from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
+from rewind.core.base.rows import EventList
 from rewind.core.feed import HEALTHY_AFTER_US, Batch, PartitionFeed, Producer, SubscriptionState
 from rewind.core.order.cuts import Cuts
 from rewind.core.order.watermark import Watermark
-from rewind.core.request_types import ReadConsistency, get_position
-from rewind.core.requests import FINAL_ERRORS, Request
-from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
-from rewind.core.routing import Routing
-from rewind.core.rows import EventList
+from rewind.core.pool.connections import Connections, Work
+from rewind.core.pool.routing import Routing
+from rewind.core.receiving.fanout import Fanout, SharedFeed
 from rewind.errors import (
     DeadlineExceeded,
     EventsDeleted,

@@ -11,9 +11,9 @@ from contextlib import suppress
 from os import getpid
 from typing import Any
 
-from rewind.core.append import Append
-from rewind.core.in_doubt import with_advice
-from rewind.core.requests import Call, Request, RequestKind, Result
+from rewind.core.appends.append import Append
+from rewind.core.appends.in_doubt import with_advice
+from rewind.core.base.requests import Call, Request, RequestKind, Result
 from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable

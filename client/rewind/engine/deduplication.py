@@ -6,7 +6,7 @@ comes from the thread or task that made the first attempt. Each `OutcomeUnknown`
 Events that are merely equal do not count, and two callers that share an event object never have their appends merged.
 
 An attempt is recorded only when its outcome becomes unknown, so other appends pay nothing for this.
-This module only gives a retry the same IDs. `rewind.core.in_doubt` explains why it then takes effect once.
+This module only gives a retry the same IDs. `rewind.core.appends.in_doubt` explains why it then takes effect once.
 """
 
 import threading
@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from weakref import ref
 
-from rewind.core.append import Append, AppendAttempt, Part, RetryKey
+from rewind.core.appends.append import Append, AppendAttempt, Part, RetryKey
 from rewind.engine.clock import now_us
 from rewind.events import NewEvent
 

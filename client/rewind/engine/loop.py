@@ -23,12 +23,12 @@ from os import getpid
 from random import SystemRandom
 from uuid import uuid4
 
-from rewind.core.append import Append
-from rewind.core.connections import Work
+from rewind.core.appends.append import Append
+from rewind.core.base.requests import Call, Request, Result
+from rewind.core.base.retrying import WARN_AGAIN_US
 from rewind.core.core import Core
-from rewind.core.keychain import Keychain
-from rewind.core.requests import Call, Request, Result
-from rewind.core.retrying import WARN_AGAIN_US
+from rewind.core.pool.connections import Work
+from rewind.core.pool.keychain import Keychain
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
 from rewind.engine.ownership import fork_error
 from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls

@@ -14,9 +14,9 @@ from concurrent import futures
 from typing import Protocol
 from weakref import WeakSet
 
-from rewind.core.append import Append
-from rewind.core.in_doubt import with_advice
-from rewind.core.requests import Call, Request, RequestKind
+from rewind.core.appends.append import Append
+from rewind.core.appends.in_doubt import with_advice
+from rewind.core.base.requests import Call, Request, RequestKind
 from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
 

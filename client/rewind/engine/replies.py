@@ -9,7 +9,7 @@ import asyncio
 from threading import Lock
 from typing import Any
 
-from rewind.core.requests import Request
+from rewind.core.base.requests import Request
 from rewind.engine.clock import now_us
 from rewind.engine.deadlines import Watchdog
 

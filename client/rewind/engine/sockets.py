@@ -23,10 +23,10 @@ from ipaddress import ip_address
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from rewind.core.connection import Traffic
-from rewind.core.connections import Work
+from rewind.core.base.connection import Traffic
 from rewind.core.core import Core
-from rewind.core.keychain import Keychain
+from rewind.core.pool.connections import Work
+from rewind.core.pool.keychain import Keychain
 from rewind.engine import traffic
 from rewind_cluster.access.dialling import ConnectionAttempts
 from rewind_cluster.names import MESSAGE_BYTES_MAX

@@ -29,12 +29,12 @@ from typing import Any
 from uuid import uuid4
 
 from rewind.arguments import TIMEOUT_MAX_S
-from rewind.core.append import Append
-from rewind.core.connections import Work
+from rewind.core.appends.append import Append
+from rewind.core.base.requests import Call, Request, Result
 from rewind.core.core import Core
 from rewind.core.feed import SubscriptionState
-from rewind.core.keychain import Keychain
-from rewind.core.requests import Call, Request, Result
+from rewind.core.pool.connections import Work
+from rewind.core.pool.keychain import Keychain
 from rewind.engine.clock import now_us
 from rewind.engine.deadlines import CallFuture, Watchdog
 from rewind.engine.ownership import fork_error

@@ -10,7 +10,7 @@ import stat
 import struct
 import sys
 
-from rewind.core.connection import Traffic
+from rewind.core.base.connection import Traffic
 
 # These are four fields of `struct tcp_info` (linux/tcp.h), which only grows at its end:
 # tcpi_last_data_recv, tcpi_bytes_acked, tcpi_bytes_received and tcpi_notsent_bytes.

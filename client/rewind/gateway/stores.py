@@ -15,8 +15,8 @@ from dataclasses import replace
 
 from rewind.aio.store import AsyncStore, Connecting
 from rewind.arguments import check_context
-from rewind.core import request_types
-from rewind.core.keychain import Keychain
+from rewind.core.base import request_types
+from rewind.core.pool.keychain import Keychain
 from rewind.credentials import Credentials
 from rewind.engine.loop import LoopEngine
 from rewind.engine.ownership import Ownership

@@ -1,4 +1,4 @@
-# The native decoder of the events that a client receives, for `rewind.core.rows`.
+# The native decoder of the events that a client receives, for `rewind.core.base.rows`.
 
 cdef extern from "Python.h":
     void untrack "PyObject_GC_UnTrack"(object)

@@ -16,7 +16,7 @@ from rewind.backup.run import Backup, Policy
 from rewind.backup.source import Source
 from rewind.backup.verification import Verifier, list_chains
 from rewind.core.order.cuts import CutRequest, CutResult
-from rewind.core.routing import Leader, Routing
+from rewind.core.pool.routing import Leader, Routing
 from rewind_cluster.backups import writer
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import RepositoryError

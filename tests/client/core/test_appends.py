@@ -7,7 +7,7 @@ import pytest
 from appends_by_hand import unpack_batch
 
 from rewind import ANY, NewEvent
-from rewind.core.writer import Writer
+from rewind.core.appends.writer import Writer
 from rewind.engine.deduplication import this_caller
 from rewind.errors import (
     OutcomeUnknown,
@@ -230,7 +230,7 @@ def test_what_a_former_leader_answers_late_is_not_sent_to_the_new_one(
     lab.settle()
     news = lab.cluster.elect(partition, new)
     new.paused = True
-    monkeypatch.setattr("rewind.core.writer.BATCH_BYTES_TARGET", 1)  # so most of them wait behind the first two
+    monkeypatch.setattr("rewind.core.appends.writer.BATCH_BYTES_TARGET", 1)  # so most of them wait behind the first two
     lab.push(news)
     lab.settle()
     first = _last_batch(old, AppendBatch)

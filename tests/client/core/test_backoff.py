@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core.retrying import BACKOFF_FIRST_US, BACKOFF_MAX_US, Backoff
+from rewind.core.base.retrying import BACKOFF_FIRST_US, BACKOFF_MAX_US, Backoff
 from rewind.errors import DeadlineExceeded, Overloaded
 from rewind_cluster.protocol.client_messages import AppendBatch, Code, Failed, GetVersion
 

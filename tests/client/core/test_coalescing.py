@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from rewind.core.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, LINGER_US, SMALL_BYTES
-from rewind.core.writers import APPENDS_MIN, ROUND_DELAY_US, ROUND_DELAY_US_MAX
+from rewind.core.appends.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, LINGER_US, SMALL_BYTES
+from rewind.core.appends.writers import APPENDS_MIN, ROUND_DELAY_US, ROUND_DELAY_US_MAX
 from rewind.packing import EVENT_BYTES
 
 

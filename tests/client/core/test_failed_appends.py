@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core.append import ANSWER_US
+from rewind.core.appends.append import ANSWER_US
 from rewind.errors import (
     OutcomeUnknown,
     Overloaded,

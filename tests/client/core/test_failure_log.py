@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US, FailureLog
+from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US, FailureLog
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from rewind import has_reached
-from rewind.core import fanout
+from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.feed import NOW
-from rewind.core.retrying import WARN_AFTER_US
+from rewind.core.receiving import fanout
 from rewind.core.subscriptions import IDLE_CHECK_US
 from rewind.errors import Closed, ContextNotFound, InvalidArgument, Overloaded, TooLarge
 from rewind.events import ANY, Event, NewEvent

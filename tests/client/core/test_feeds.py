@@ -8,8 +8,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.feed import NOW
-from rewind.core.retrying import WARN_AFTER_US
 from rewind.core.subscriptions import HEARTBEAT_TIMEOUT_US, IDLE_CHECK_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
 from rewind.events import ANY, Context, NewEvent

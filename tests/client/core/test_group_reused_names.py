@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from rewind.core.copies.rereader import CopyLease, Missing
+from rewind.core.base.request_types import StreamChunk
+from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch
 from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
 from rewind.core.groups.requests import _backlog_gap
 from rewind.core.groups.window import BacklogGap
-from rewind.core.request_types import StreamChunk
-from rewind.core.rows import Filter
+from rewind.core.reading.rereader import CopyLease, Missing
 from rewind.events import Event
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.group_messages import Backlog

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from group_lab import add, positions, sent_messages
 
+from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.groups.claim import LEASE_TRUST_US
 from rewind.core.groups.member import FULL_US
-from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Code, Failed, Refused
 from rewind_cluster.protocol.group_messages import (

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from rewind import ANY, DuplicateEventId, InvalidArgument, NewEvent, OutcomeUnknown, Unavailable, WrongExpectedVersion
-from rewind.core import idempotency
+from rewind.core.appends import idempotency
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.protocol.client_messages import AppendBatch, ReadStream
 

@@ -3,8 +3,8 @@
 from typing import Any
 
 from rewind import ANY, Condition, Match, NewEvent
-from rewind.core.append import runs_of
-from rewind.core.conditions import ConditionalAppend
+from rewind.core.appends.append import runs_of
+from rewind.core.appends.conditions import ConditionalAppend
 from rewind_cluster.batches import pack_runs, unpack_runs
 
 

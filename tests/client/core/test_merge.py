@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
+from rewind.core.base.rows import EventList, Rows
 from rewind.core.order import merge
 from rewind.core.order.merge import Merge
-from rewind.core.rows import EventList, Rows
 from rewind.events import Event
 from rewind_cluster.columns import Events
 from rewind_cluster.protocol.ranges import EventRow

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from rewind import ANY, InvalidArgument, NewEvent
-from rewind.core.connection import LEVEL_CURRENT_US, Connection
+from rewind.core.base.connection import LEVEL_CURRENT_US, Connection
 from rewind_cluster.feature_levels import V0_4
 
 

@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from rewind.core import reads
-from rewind.core.request_types import ContextRange
-from rewind.core.rows import Rows
+from rewind.core.base.request_types import ContextRange
+from rewind.core.base.rows import Rows
+from rewind.core.reading import reads
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import ANY, Event, NewEvent
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC
@@ -185,7 +185,7 @@ def test_a_read_that_was_interrupted_while_it_decoded_does_not_look_complete(ord
     read = begin(ordered, after="cluster-1/1/1:10")
     chunk = ordered.ask(read.next_request()[1]).result
 
-    with patch("rewind.core.rows._make_events", side_effect=KeyboardInterrupt):
+    with patch("rewind.core.base.rows._make_events", side_effect=KeyboardInterrupt):
         read.accept(1, chunk)
         with pytest.raises(KeyboardInterrupt):
             read.pop()

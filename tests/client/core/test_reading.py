@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from rewind.core import reads
-from rewind.core.reads import StreamList
-from rewind.core.request_types import Names, ReadConsistency, StreamChunk
+from rewind.core.base.request_types import Names, ReadConsistency, StreamChunk
+from rewind.core.reading import reads
+from rewind.core.reading.reads import StreamList
 from rewind.errors import ProtocolError
 from rewind.events import ANY, NewEvent
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Code, Failed, ReadStream, StreamIs, pack_chunk
@@ -149,7 +149,7 @@ def listing(lab: Any, prefix: str = "") -> list[str]:
 
 
 def test_names_of_all_partitions_come_in_bytewise_order(lab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rewind.core.reads.CHUNK_NAMES_MAX", 3)
+    monkeypatch.setattr("rewind.core.reading.reads.CHUNK_NAMES_MAX", 3)
     names = [*(f"order-{number}" for number in range(40)), "Z", "é", "z", "\U0001f600", "\uffee"]
     for name in names:
         lab.run(lab.append(name))

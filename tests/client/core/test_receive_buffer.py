@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from rewind.core.base.rows import Rows
 from rewind.core.feed import Batch
-from rewind.core.receive_buffer import HOLD_US
-from rewind.core.rows import Rows
+from rewind.core.receiving.receive_buffer import HOLD_US
 from rewind.events import ANY, NewEvent
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core import request_types
+from rewind.core.base import request_types
 from rewind.errors import (
     AccessDenied,
     ContextNotFound,

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from rewind.calls.calls import Calls
-from rewind.core.routing import Leader, Routing
+from rewind.core.pool.routing import Leader, Routing
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import slot
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, MapIs

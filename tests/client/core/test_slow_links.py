@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core.connection import PROGRESS_BYTES, QUIET_US, STUCK_US
+from rewind.core.base.connection import PROGRESS_BYTES, QUIET_US, STUCK_US
 from rewind.core.subscriptions import CATCH_UP_TIMEOUT_US, IDLE_CHECK_US
 from rewind_cluster.protocol.client_messages import AppendBatch, GetVersion, ReadStream
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core.connection import UNRESPONSIVE_US
+from rewind.core.base.connection import UNRESPONSIVE_US
 from rewind.core.core import CHECK_INTERVAL_US, IDLE_CHECK_INTERVAL_US
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, GetMap, ReadStream, StreamIs, pack_chunk
 

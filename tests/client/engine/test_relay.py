@@ -5,7 +5,7 @@ from threading import Lock
 
 import pytest
 
-from rewind.core.requests import Call
+from rewind.core.base.requests import Call
 from rewind.engine.pending_calls import PendingCalls
 from rewind.engine.relay import RELAY_US, Relay
 

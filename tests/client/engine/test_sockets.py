@@ -12,8 +12,8 @@ import pytest
 import zmq
 from restartable_router import RestartableRouter
 
-from rewind.core.connection import Traffic
-from rewind.core.connections import Work
+from rewind.core.base.connection import Traffic
+from rewind.core.pool.connections import Work
 from rewind.engine import sockets, traffic
 from rewind.engine.sockets import Link, Sockets
 

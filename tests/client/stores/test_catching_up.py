@@ -101,7 +101,7 @@ def store(request: pytest.FixtureRequest, server: Any) -> Iterator[Any]:
 @pytest.fixture
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the last event be held for as long as it takes."""
-    monkeypatch.setattr("rewind.core.receive_buffer.HOLD_US", HOUR_US)
+    monkeypatch.setattr("rewind.core.receiving.receive_buffer.HOLD_US", HOUR_US)
 
 
 def events(count: int) -> list[NewEvent]:
@@ -155,7 +155,7 @@ def test_it_ends_with_a_filter_and_many_partitions_as_well(store: Any, prefix: s
 def test_an_unresponsive_partition_does_not_hold_back_the_last_event_forever(
     store: Any, server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind.core.receive_buffer.HOLD_US", 50_000)
+    monkeypatch.setattr("rewind.core.receiving.receive_buffer.HOLD_US", 50_000)
     mute_others(server, store.append("s", events(5)))
     seen: list[bool] = []
 

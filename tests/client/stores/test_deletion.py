@@ -12,7 +12,7 @@ from planted.plant import Change, Plant, planted
 import rewind
 from rewind import ALL, NO_STREAM, EventsDeleted, InvalidArgument, NewEvent, WrongExpectedVersion
 from rewind.calls.deleting import StreamDeletion
-from rewind.core import reads
+from rewind.core.reading import reads
 from rewind_cluster import feature_levels
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_node.testing import MemoryCluster

@@ -16,10 +16,10 @@ import rewind
 from rewind import ALL, ANY, NO_STREAM, EventsDeleted, GroupBehind, NewEvent, WrongExpectedVersion
 from rewind.calls import deleting
 from rewind.calls.steps import run_steps
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
+from rewind.core.base.request_types import StreamChunk
 from rewind.core.groups.requests import _backlog_gap
 from rewind.core.groups.window import Missing
-from rewind.core.request_types import StreamChunk
 from rewind_cluster.protocol.group_messages import Backlog
 from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster

@@ -6,7 +6,7 @@ from itertools import islice
 import pytest
 
 import rewind
-from rewind.core import request_types
+from rewind.core.base import request_types
 from rewind_node.testing import MemoryCluster
 
 PARTITIONS = 8

@@ -15,7 +15,7 @@ from threads_by_hand import in_a_thread
 
 import rewind
 from rewind import NewEvent
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
 from rewind.core.core import Core
 from rewind.engine.thread import now_us
 from rewind_cluster.protocol.client_messages import Code, ContextIs, CreateContext, Failed

@@ -10,7 +10,7 @@ from both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import NOW, NewEvent
-from rewind.core import request_types
+from rewind.core.base import request_types
 from rewind.core.order import merge, read, resolver
 from rewind_node.testing import MemoryCluster
 

@@ -12,7 +12,7 @@ from both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import ANY, NewEvent, ProtocolError
-from rewind.core import reads
+from rewind.core.reading import reads
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, ReadStream, StreamIs, pack_chunk
 from rewind_cluster.protocol.ranges import AllIs, ReadAll, pack_rows
@@ -114,7 +114,7 @@ def seen(item: Any) -> Any:
 def shell(request: pytest.FixtureRequest, server: Any, store: rewind.Store) -> Iterator[Any]:
     monkeypatch = request.getfixturevalue("monkeypatch")
     monkeypatch.setattr(reads, "CHUNK_EVENTS_MAX", 3)
-    monkeypatch.setattr("rewind.core.reads.CHUNK_NAMES_MAX", 2)
+    monkeypatch.setattr("rewind.core.reading.reads.CHUNK_NAMES_MAX", 2)
     for _ in range(8):
         store.append("s0", NewEvent("T", b""), ANY)
     made = request.param(server.addresses)

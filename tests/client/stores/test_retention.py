@@ -16,7 +16,7 @@ from both_shells import PAUSE_S
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, NewEvent
-from rewind.core import reads
+from rewind.core.reading import reads
 from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
 

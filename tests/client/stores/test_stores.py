@@ -12,7 +12,7 @@ from threads_by_hand import submit_with_callback
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
 from rewind.engine.pending_calls import InFlightLimit
 from rewind.tokens import Origin
 from rewind_cluster.columns import Events

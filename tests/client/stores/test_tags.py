@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import rewind
 from rewind import ANY, Condition, ConditionFailed, InvalidArgument, Match, NewEvent, TooLarge
-from rewind.core.retrying import Backoff
+from rewind.core.base.retrying import Backoff
 from rewind.otel import Tracing
 from rewind_cluster import feature_levels
 from rewind_node.core import retention

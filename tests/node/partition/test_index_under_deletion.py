@@ -6,7 +6,7 @@ import pytest
 from histories.deletion_model import View, visible
 from planted.plant import Change, Plant, planted
 
-from rewind.core.rows import Filter, accept_chunk, accept_rows
+from rewind.core.base.rows import Filter, accept_chunk, accept_rows
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.deletion.records import pack_deletion, pack_watermark
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone

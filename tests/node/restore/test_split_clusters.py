@@ -8,7 +8,7 @@ from planted.plant import Change, Plant, planted
 from planted.split_sites import DEFAULT, EXPIRING, ORDERED, Site, short_intervals
 from simulator.run import python_readers
 
-from rewind.core.rows import Filter
+from rewind.core.base.rows import Filter
 from rewind_cluster import feature_levels
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code, Failed

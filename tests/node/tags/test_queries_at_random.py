@@ -11,7 +11,7 @@ import msgpack
 import pytest
 from histories.deletion_model import View, visible
 
-from rewind.core.rows import Filter, accept_rows
+from rewind.core.base.rows import Filter, accept_rows
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.deletion.records import pack_deletion, pack_watermark
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone

@@ -10,7 +10,7 @@ from typing import Any
 
 import zmq
 
-from rewind.core.connections import Work
+from rewind.core.pool.connections import Work
 from rewind.engine.sockets import Link, Sockets
 from rewind_node.transport import Transport
 

@@ -8,7 +8,7 @@ import pytest
 from rewind import ANY, NOW, DeadlineExceeded, InvalidArgument, NewEvent
 from rewind.core.order import read
 from rewind.core.order.buffer import make_buffer
-from rewind.core.seek import seek_time
+from rewind.core.reading.seek import seek_time
 from rewind_cluster import feature_levels
 
 S = 1_000_000

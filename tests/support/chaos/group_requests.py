@@ -7,8 +7,8 @@ from simulator.clients.group_traffic import GroupTrafficRecorder
 
 from chaos.journal import Journal
 from chaos.work import now_us
-from rewind.core.connections import Work
 from rewind.core.core import Core
+from rewind.core.pool.connections import Work
 from rewind.engine.sockets import Sockets
 
 

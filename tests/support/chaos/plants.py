@@ -11,7 +11,7 @@ from pathlib import Path
 
 from planted.plant import Change, Plant, planted
 
-from rewind.core.receive_buffer import ReceiveBuffer
+from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind_node.base.log_writer import LogWriter
 from rewind_node.connections.peers import Peers
 from rewind_node.core.node import Node

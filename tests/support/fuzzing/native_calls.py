@@ -12,8 +12,8 @@ from xxhash import xxh3_64_intdigest
 
 import rewind_node.core.node  # noqa: F401 - with it all of a node's pairs are known
 from rewind import NewEvent
-from rewind.core import rows
-from rewind.core.append import RUN_BYTES_TARGET, Append, Single
+from rewind.core.appends.append import RUN_BYTES_TARGET, Append, Single
+from rewind.core.base import rows
 from rewind.engine.clock import now_ns
 from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events, pack_events

@@ -2,9 +2,9 @@
 
 from planted.places import ALL
 from planted.plant import Change, Plant
-from rewind.core.idempotency import IdempotentAppend
-from rewind.core.in_doubt import InDoubtAppends
-from rewind.core.writer import Writer
+from rewind.core.appends.idempotency import IdempotentAppend
+from rewind.core.appends.in_doubt import InDoubtAppends
+from rewind.core.appends.writer import Writer
 
 PLANTS = (
     Plant(

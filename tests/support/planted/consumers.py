@@ -2,11 +2,11 @@
 
 from planted.places import ALL
 from planted.plant import Change, Plant
+from rewind.core.base.rows import Cursor
 from rewind.core.copies.buffer import LeasedBuffer
-from rewind.core.fanout import SharedFeed, Subscriber
 from rewind.core.feed import PartitionFeed, StartPosition
-from rewind.core.receive_buffer import ReceiveBuffer
-from rewind.core.rows import Cursor
+from rewind.core.receiving.fanout import SharedFeed, Subscriber
+from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind_node.clients.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.reads.selection import _partial_row

@@ -14,7 +14,7 @@ from unittest.mock import patch
 from runs_by_hand import answers
 from simulator.disasters.memory_repository import MemoryRepository
 
-from rewind.core.rows import Filter, accept_chunk, accept_rows
+from rewind.core.base.rows import Filter, accept_chunk, accept_rows
 from rewind_cluster import feature_levels
 from rewind_cluster.backups.names import new_chain
 from rewind_cluster.backups.writer import ChainWriter

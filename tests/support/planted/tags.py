@@ -7,8 +7,8 @@ from simulator.deletions.tags.plans import PROFILE
 
 from planted.plant import Change, Plant
 from rewind import packing
-from rewind.core import writer
-from rewind.core.conditions import ConditionalAppend
+from rewind.core.appends import writer
+from rewind.core.appends.conditions import ConditionalAppend
 from rewind_cluster.entry import Entry
 from rewind_cluster.repetitions import named_tags
 from rewind_node.partition.appends.append_validation import AppendValidator

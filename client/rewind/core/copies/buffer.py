@@ -10,10 +10,10 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 
-from rewind.core.copies.rereader import REREAD_WAIT_US, CopyLease, Leases, Missing, Rereader, checkpoint_before
 from rewind.core.feed import Batch, Producer, SubscriptionState
 from rewind.core.order.buffer import make_buffer
-from rewind.core.receive_buffer import BaseBuffer
+from rewind.core.reading.rereader import REREAD_WAIT_US, CopyLease, Leases, Missing, Rereader, checkpoint_before
+from rewind.core.receiving.receive_buffer import BaseBuffer
 from rewind.core.subscriptions import Subscriptions
 from rewind.errors import EventsDeleted
 from rewind.events import Event

@@ -6,12 +6,12 @@ from functools import partial
 from itertools import repeat, starmap, takewhile
 from operator import gt, itemgetter
 
-from rewind.core.copies.rereader import CopyLease, Leases, Missing, checkpoint_before
-from rewind.core.expiry import with_consumer_checkpoint
+from rewind.core.base.expiry import with_consumer_checkpoint
+from rewind.core.base.request_types import ContextRange
+from rewind.core.base.requests import Request
 from rewind.core.order.read import OrderedRead
-from rewind.core.reads import ContextRead, StreamRead
-from rewind.core.request_types import ContextRange
-from rewind.core.requests import Request
+from rewind.core.reading.reads import ContextRead, StreamRead
+from rewind.core.reading.rereader import CopyLease, Leases, Missing, checkpoint_before
 from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import Event
 from rewind.queries import Condition

@@ -31,14 +31,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
-from rewind.core.copies.rereader import REREAD_WAIT_US, CopyLease, Missing, Rereader
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch
 from rewind.core.groups.failures import Blame
 from rewind.core.groups.intervals import Intervals
 from rewind.core.groups.report import ACK_INTERVAL_US, NEVER_US, Report, Reporting, encodable
 from rewind.core.groups.window import OPEN_BYTES_MAX, EventState, OpenEvent, Window, content_bytes
-from rewind.core.requests import Request
-from rewind.core.rows import Filter
+from rewind.core.reading.rereader import REREAD_WAIT_US, CopyLease, Missing, Rereader
 from rewind.errors import EventsDeleted
 from rewind.events import Event
 from rewind_cluster import feature_levels

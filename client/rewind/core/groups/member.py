@@ -17,7 +17,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from rewind.core.copies.rereader import CopyLease, Missing, Rereader
+from rewind.core.base.requests import FINAL_ERRORS, Request
+from rewind.core.base.retrying import WARN_AGAIN_US, FailureLog
+from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.groups import requests
 from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
@@ -25,9 +27,7 @@ from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.requests import MemberSpec, SettleResult
 from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap
-from rewind.core.requests import FINAL_ERRORS, Request
-from rewind.core.retrying import WARN_AGAIN_US, FailureLog
-from rewind.core.rows import Filter
+from rewind.core.reading.rereader import CopyLease, Missing, Rereader
 from rewind.core.subscriptions import Subscriptions
 from rewind.errors import EventsDeleted, RewindError
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US

@@ -7,15 +7,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
-from rewind.core.copies.rereader import Missing
+from rewind.core.base.request_types import ContextRange, ReadConsistency, StreamChunk, read_range
+from rewind.core.base.requests import Request, RequestTarget
+from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch, StartPosition
 from rewind.core.groups.claim import Granted, PartitionClaim
 from rewind.core.groups.report import ACK_INTERVAL_US, Report, encodable
 from rewind.core.groups.window import BacklogGap
-from rewind.core.reads import StreamRead
-from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, read_range
-from rewind.core.requests import Request, RequestTarget
-from rewind.core.rows import Filter
+from rewind.core.reading.reads import StreamRead
+from rewind.core.reading.rereader import Missing
 from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.tokens import Origin

@@ -19,7 +19,7 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
-from rewind.core.copies.rereader import CopyLease, Missing
+from rewind.core.reading.rereader import CopyLease, Missing
 from rewind.events import Event
 from rewind_cluster.protocol.group_messages import BACKLOGS_BYTES_MAX, Backlog, backlog_bytes
 

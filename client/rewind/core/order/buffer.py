@@ -16,7 +16,7 @@ from functools import partial
 
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.order.merge import Merge
-from rewind.core.receive_buffer import BaseBuffer, ReceiveBuffer
+from rewind.core.receiving.receive_buffer import BaseBuffer, ReceiveBuffer
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
 

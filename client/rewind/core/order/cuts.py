@@ -17,12 +17,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
-from rewind.core.connections import Connections
+from rewind.core.base.request_types import ReadConsistency
+from rewind.core.base.requests import Request
 from rewind.core.order.resolver import Listener, Resolver
-from rewind.core.request_types import ReadConsistency
-from rewind.core.requests import Request
-from rewind.core.routing import Routing
-from rewind.core.seek import seek_time
+from rewind.core.pool.connections import Connections
+from rewind.core.pool.routing import Routing
+from rewind.core.reading.seek import seek_time
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.clock import COUNTER_BITS, HybridClock, microseconds

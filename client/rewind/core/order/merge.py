@@ -22,7 +22,7 @@ from heapq import heappop, heappush, heapreplace
 from itertools import islice, takewhile
 from operator import itemgetter, length_hint
 
-from rewind.core.rows import EventList, Rows
+from rewind.core.base.rows import EventList, Rows
 from rewind.events import Event
 
 # Events are decoded this many at a time, so that they are freed before the garbage collector scans them.

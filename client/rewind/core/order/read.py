@@ -15,15 +15,15 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from rewind.core.copies.rereader import Rereader
-from rewind.core.expiry import check_overtaken
+from rewind.core.base.expiry import check_overtaken
+from rewind.core.base.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import EventList, Filter
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
-from rewind.core.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
-from rewind.core.request_types import ContextRange, ReadConsistency, read_range
-from rewind.core.requests import Request
-from rewind.core.rows import EventList, Filter
-from rewind.core.seek import Seek, SeekResult, positions_and_watermarks
+from rewind.core.reading.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
+from rewind.core.reading.rereader import Rereader
+from rewind.core.reading.seek import Seek, SeekResult, positions_and_watermarks
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token

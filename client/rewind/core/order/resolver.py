@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from rewind.core.connections import Connections
-from rewind.core.requests import Request, RequestTarget
-from rewind.core.retrying import WARN_AFTER_US, Backoff
-from rewind.core.routing import Routing
+from rewind.core.base.requests import Request, RequestTarget
+from rewind.core.base.retrying import WARN_AFTER_US, Backoff
+from rewind.core.pool.connections import Connections
+from rewind.core.pool.routing import Routing
 from rewind.errors import DeadlineExceeded, ProtocolError, RewindError
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.client_messages import Code

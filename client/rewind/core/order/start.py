@@ -8,11 +8,11 @@ single point in the order of all partitions' events.
 from collections.abc import Mapping
 from typing import Any
 
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
 from rewind.core.feed import StartPosition, SubscriptionState
 from rewind.core.order.cuts import CutRequest, CutResult
-from rewind.core.requests import Request
-from rewind.core.rows import Filter
-from rewind.core.seek import Seek
+from rewind.core.reading.seek import Seek
 from rewind.tokens import Origin
 from rewind_cluster.names import CONTROL
 

@@ -21,12 +21,12 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from rewind.core.fanout import FeedHost
+from rewind.core.base.requests import Request
+from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
+from rewind.core.base.rows import EventList
 from rewind.core.feed import Batch, PartitionFeed, SubscriptionState
 from rewind.core.order.cuts import CutRequest, Cuts
-from rewind.core.requests import Request
-from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
-from rewind.core.rows import EventList
+from rewind.core.receiving.fanout import FeedHost
 from rewind.errors import DeadlineExceeded, RewindError
 from rewind_cluster.protocol.ranges import CutRow
 from rewind_cluster.util.formatting import partition_list

@@ -9,11 +9,11 @@ from functools import partial
 from typing import Any
 
 from rewind.calls.calls import Calls
-from rewind.core import request_types
-from rewind.core.append import Append
-from rewind.core.reads import StreamRead
-from rewind.core.request_types import StreamChunk
-from rewind.core.requests import Call, Request
+from rewind.core.appends.append import Append
+from rewind.core.base import request_types
+from rewind.core.base.request_types import StreamChunk
+from rewind.core.base.requests import Call, Request
+from rewind.core.reading.reads import StreamRead
 from rewind.errors import OutcomeUnknown, StaleMark, WrongExpectedVersion
 from rewind.events import ANY, Context
 from rewind.tokens import make_token

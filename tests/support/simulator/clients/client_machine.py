@@ -5,10 +5,10 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from rewind.calls.calls import Calls
-from rewind.core import request_types
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
+from rewind.core.base import request_types
+from rewind.core.base.requests import Call, Request
 from rewind.core.core import Core
-from rewind.core.requests import Call, Request
 from rewind.engine.thread import deliver_to_consumers
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Hello, Welcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, Frame

@@ -8,8 +8,8 @@ from unittest.mock import patch
 from histories.history import Mark, ScanDone, ScannedEvent
 from histories.recording import scanned_event
 
-from rewind.core import reads
-from rewind.core.requests import Call, Request
+from rewind.core.base.requests import Call, Request
+from rewind.core.reading import reads
 from rewind.errors import RewindError
 from rewind.tokens import make_token, read_checkpoint
 from simulator.plan import Operation

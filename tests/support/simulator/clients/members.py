@@ -14,11 +14,11 @@ from histories.group_history import ACK, NACK, POSTPONE, MemberDone, RecordedDel
 from histories.history import ScanDone
 from histories.recording import seen_event
 
+from rewind.core.base.requests import Call
 from rewind.core.feed import NOW
 from rewind.core.groups.claim import HeldEvent
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import MemberSpec, PendingMember
-from rewind.core.requests import Call
 from rewind_cluster.protocol.group_messages import GROUP_WINDOW, MEMBER_BYTES
 from simulator.clients.delivery_results import DEADLY, Fate, fate_of
 from simulator.clients.recording import Tag

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from rewind.calls.group_admin import replay_parked, reset_group
-from rewind.core.requests import Call
+from rewind.core.base.requests import Call
 from simulator.plan import Operation
 
 if TYPE_CHECKING:

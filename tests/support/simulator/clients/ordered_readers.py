@@ -9,10 +9,10 @@ from unittest.mock import patch
 from histories.ordering import OrderedScanDone, OrderKey
 
 from rewind.calls.calls import Calls
+from rewind.core.base.requests import Call, Request
 from rewind.core.feed import NOW, StartPosition, SubscriptionState
 from rewind.core.order import read as ordered_read
 from rewind.core.order.cuts import CutResult
-from rewind.core.requests import Call, Request
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event
 from rewind.tokens import make_token, read_checkpoint

@@ -15,7 +15,7 @@ from histories.history import AppendDone, ContextDone, MarkDone, Outcome, Part, 
 from histories.ordering import OrderedScanDone
 from histories.recording import append_done, part_of, seen_event
 
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
 from rewind.errors import (
     AccessDenied,
     ContextNotFound,

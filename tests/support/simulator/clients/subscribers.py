@@ -18,10 +18,10 @@ from histories.history import Mark, ReadDone, ScanDone, ScannedEvent
 from histories.recording import scanned_event
 
 from rewind.calls.calls import Calls
+from rewind.core.base.request_types import StreamChunk
+from rewind.core.base.requests import Call
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import NOW, Batch, Now, StartPosition, SubscriptionState
-from rewind.core.request_types import StreamChunk
-from rewind.core.requests import Call
 from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.tokens import read_checkpoint

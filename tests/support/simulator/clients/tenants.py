@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from histories.history import ContextDone, ContextEvent
 
-from rewind.core import request_types
-from rewind.core.requests import Call
+from rewind.core.base import request_types
+from rewind.core.base.requests import Call
 from rewind.errors import ContextNotFound
 from simulator.clients.operations import FIRST_US, TENANT, Drawn, draw_timeout_ms
 from simulator.plan import Operation, Shape

@@ -8,7 +8,7 @@ from uuid import UUID
 from histories.history import ContextEvent, History
 from histories.logs import StoredLog
 
-from rewind.core.append import Append
+from rewind.core.appends.append import Append
 from rewind.events import ANY, NewEvent
 from rewind_node.partition.data_partition import DataPartition
 from simulator.clients.applications import Application

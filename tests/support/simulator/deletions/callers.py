@@ -14,11 +14,11 @@ from histories.deletion_model import View, visible
 from rewind.calls import deleting
 from rewind.calls.calls import Calls
 from rewind.calls.group_admin import replay_parked
-from rewind.core import request_types
-from rewind.core.append import Append
-from rewind.core.request_types import ReadConsistency
-from rewind.core.requests import Call, Request
-from rewind.core.rows import Filter
+from rewind.core.appends.append import Append
+from rewind.core.base import request_types
+from rewind.core.base.request_types import ReadConsistency
+from rewind.core.base.requests import Call, Request
+from rewind.core.base.rows import Filter
 from rewind.errors import (
     ContextNotFound,
     EventsDeleted,

@@ -21,6 +21,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from rewind.calls.calls import Calls
+from rewind.core.base.requests import Call
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.copies.read import LeasedRead
 from rewind.core.feed import NOW, Batch, StartPosition, SubscriptionState
@@ -28,8 +29,7 @@ from rewind.core.groups.claim import HeldEvent
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import PendingMember
 from rewind.core.order.read import OrderedRead
-from rewind.core.reads import ContextRead
-from rewind.core.requests import Call
+from rewind.core.reading.reads import ContextRead
 from rewind.errors import ContextNotFound, EventsDeleted, InvalidArgument, RewindError
 from rewind.events import Event
 from rewind.tokens import make_token, parse_token
@@ -42,7 +42,7 @@ from simulator.plan import Operation
 from simulator.randomness import source
 
 if TYPE_CHECKING:
-    from rewind.core.receive_buffer import BaseBuffer
+    from rewind.core.receiving.receive_buffer import BaseBuffer
 
 REACTION_US = 20
 ATTEMPTS_MAX = 100  # So only the members park events.

@@ -17,7 +17,7 @@ from histories.history import History, Outcome
 from histories.uncompacted import Problem
 
 from rewind.backup.history import RolledBackError
-from rewind.core.rows import Filter, accept_rows
+from rewind.core.base.rows import Filter, accept_rows
 from rewind_cluster.backups.chains import Chain, chains_in
 from rewind_cluster.backups.errors import BackupError
 from rewind_cluster.backups.names import split_path

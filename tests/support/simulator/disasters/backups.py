@@ -14,7 +14,7 @@ from rewind.backup.history import RolledBackError
 from rewind.backup.run import Backup, Policy, RecoveryPoint
 from rewind.backup.runtime import Progress, Steps
 from rewind.backup.source import Source
-from rewind.core.requests import Call, Request
+from rewind.core.base.requests import Call, Request
 from rewind.errors import RewindError
 from rewind_cluster.backups.errors import BackupError, RepositoryError
 from simulator.clients.client_machine import ClientMachine

@@ -17,7 +17,7 @@ from histories.uncompacted import deleted_by, events_of
 
 from rewind.calls.old_tokens import OldTokens
 from rewind.calls.steps import run_steps
-from rewind.core.requests import Request
+from rewind.core.base.requests import Request
 from rewind.errors import StaleCheckpoint
 from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.clock import microseconds

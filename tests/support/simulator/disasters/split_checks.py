@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from rewind.core.rows import Filter, accept_rows
+from rewind.core.base.rows import Filter, accept_rows
 from rewind_cluster.lineage import children
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.ranges import pack_rows

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from rewind.core import reads
 from rewind.core.order import read as ordered_read
+from rewind.core.reading import reads
 from rewind_node.partition.reads import large_parts
 from simulator.connection import LISTENER, Connection, Frames
 from simulator.randomness import source

@@ -12,10 +12,10 @@ from uuid import UUID
 from histories.tag_model import ModelQuery
 
 from rewind.calls.calls import Calls
-from rewind.core.append import Append
-from rewind.core.request_types import ReadConsistency, read_range
-from rewind.core.requests import Call
-from rewind.core.rows import Filter
+from rewind.core.appends.append import Append
+from rewind.core.base.request_types import ReadConsistency, read_range
+from rewind.core.base.requests import Call
+from rewind.core.base.rows import Filter
 from rewind.errors import InvalidArgument, OutcomeUnknown, StaleCheckpoint, StaleMark, WrongExpectedVersion
 from rewind.events import NewEvent
 from rewind.queries import Condition, Match, query_rows

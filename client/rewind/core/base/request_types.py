@@ -7,8 +7,8 @@ from typing import cast
 
 from msgspec import Struct
 
-from rewind.core.requests import Request, RequestKind, RequestTarget
-from rewind.core.rows import EventList, Filter, Rows, accept_chunk, accept_rows
+from rewind.core.base.requests import Request, RequestKind, RequestTarget
+from rewind.core.base.rows import EventList, Filter, Rows, accept_chunk, accept_rows
 from rewind.events import Context, Event
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels

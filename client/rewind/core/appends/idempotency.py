@@ -15,11 +15,11 @@ from collections import OrderedDict
 from struct import iter_unpack
 from uuid import UUID
 
-from rewind.core.append import Append
-from rewind.core.reads import StreamRead
-from rewind.core.refusals import not_accepted, read_failed, retry_unverifiable
-from rewind.core.request_types import ReadConsistency
-from rewind.core.requests import Call, Request, Steps
+from rewind.core.appends.append import Append
+from rewind.core.appends.refusals import not_accepted, read_failed, retry_unverifiable
+from rewind.core.base.request_types import ReadConsistency
+from rewind.core.base.requests import Call, Request, Steps
+from rewind.core.reading.reads import StreamRead
 from rewind.errors import (
     DeadlineExceeded,
     DuplicateEventId,

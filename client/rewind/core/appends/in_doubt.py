@@ -18,8 +18,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from rewind.core.append import Append, Key
-from rewind.core.requests import Call
+from rewind.core.appends.append import Append, Key
+from rewind.core.base.requests import Call
 from rewind.errors import OutcomeUnknown
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.protocol.client_messages import SESSION_WINDOW

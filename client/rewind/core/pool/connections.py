@@ -12,11 +12,11 @@ from itertools import count
 
 from msgspec import Struct
 
-from rewind.core.connection import TRAFFIC_US, Connection, Phase, Traffic
+from rewind.core.base.connection import TRAFFIC_US, Connection, Phase, Traffic
+from rewind.core.base.requests import Call, RequestKind
 from rewind.core.feed import Batch, SubscriptionState
-from rewind.core.keychain import Keychain
-from rewind.core.requests import Call, RequestKind
-from rewind.core.routing import Routing
+from rewind.core.pool.keychain import Keychain
+from rewind.core.pool.routing import Routing
 from rewind.errors import AccessDenied, ProtocolError, RewindError, Unavailable
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.clock import HybridClock

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     import typing_extensions
 
-    from rewind.core.retrying import Backoff
+    from rewind.core.base.retrying import Backoff
     from rewind.tracing import Trace
 
     # A bare `Call` or `Request` has any result. The standard library has such defaults only from Python 3.13 on.

@@ -13,13 +13,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rewind.core.append import Append
-from rewind.core.in_doubt import outcome_unknown
-from rewind.core.refusals import UndecidedError, not_accepted, read_failed
-from rewind.core.request_types import ContextRange, ReadConsistency, read_range
-from rewind.core.requests import Call, Request, Steps
-from rewind.core.retrying import Backoff
-from rewind.core.rows import Filter
+from rewind.core.appends.append import Append
+from rewind.core.appends.in_doubt import outcome_unknown
+from rewind.core.appends.refusals import UndecidedError, not_accepted, read_failed
+from rewind.core.base.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.base.requests import Call, Request, Steps
+from rewind.core.base.retrying import Backoff
+from rewind.core.base.rows import Filter
 from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, RewindError
 from rewind_cluster.queries import ConditionRow
 

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from rewind.core.connection import LEVEL_RECHECK_US, Connection
-from rewind.core.connections import Connections
-from rewind.core.requests import Request, RequestKind, RequestTarget
-from rewind.core.retrying import Backoff
-from rewind.core.routing import Leader, Routing
+from rewind.core.base.connection import LEVEL_RECHECK_US, Connection
+from rewind.core.base.requests import Request, RequestKind, RequestTarget
+from rewind.core.base.retrying import Backoff
+from rewind.core.pool.connections import Connections
+from rewind.core.pool.routing import Leader, Routing
 from rewind_cluster.protocol.client_messages import Code, Failed
 from rewind_cluster.wire import Frame
 

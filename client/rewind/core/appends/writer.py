@@ -12,7 +12,7 @@ of such attempts.
 Invariant: an append fails as "nothing was written" only if none of its attempts is in doubt. A result from the log is
 valid whatever its epoch, whereas any other refusal resolves only its own attempt. An append that expires in doubt
 raises `OutcomeUnknown`. An *outcome probe* may then take over its sequence number, to find out in the background
-whether it was written; see `rewind.core.in_doubt`.
+whether it was written; see `rewind.core.appends.in_doubt`.
 
 A node may forget a session. Its appends that are not in doubt become *orphans*, and are resent in a new session.
 
@@ -25,10 +25,9 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from rewind.core.append import ANSWER_US, Append, results_of, runs_of
-from rewind.core.connection import Connection
-from rewind.core.in_doubt import InDoubtAppends, OutcomeProbe, outcome_unknown
-from rewind.core.refusals import (
+from rewind.core.appends.append import ANSWER_US, Append, results_of, runs_of
+from rewind.core.appends.in_doubt import InDoubtAppends, OutcomeProbe, outcome_unknown
+from rewind.core.appends.refusals import (
     CONFLICTS,
     FINAL,
     KNOWN_CODES,
@@ -38,7 +37,8 @@ from rewind.core.refusals import (
     final_refusal,
     not_accepted,
 )
-from rewind.core.requests import Call, Request
+from rewind.core.base.connection import Connection
+from rewind.core.base.requests import Call, Request
 from rewind.errors import AccessDenied, RewindError
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels
@@ -50,7 +50,7 @@ from rewind_cluster.tags import has_tags
 from rewind_cluster.wire import Frame
 
 if TYPE_CHECKING:
-    from rewind.core.retrying import Backoff
+    from rewind.core.base.retrying import Backoff
 
 # The node works on one batch while the other waits. Appends that arrive meanwhile make the next batch larger.
 BATCHES_IN_FLIGHT_MAX = 2

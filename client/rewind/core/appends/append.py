@@ -1,7 +1,7 @@
 """The state of one append in the core, and the packing of appends into runs.
 
 A run is a record batch that a node decodes, validates, stores and answers as a whole, see `rewind_cluster.columns`.
-An append has one *part* for each stream that it writes. `rewind.core.writer` numbers, sends and retries appends.
+An append has one *part* for each stream that it writes. `rewind.core.appends.writer` numbers, sends and retries appends.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,7 +12,7 @@ from operator import add, attrgetter, iadd
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import ref
 
-from rewind.core.requests import Call, Result
+from rewind.core.base.requests import Call, Result
 from rewind.events import AppendResult, NewEvent
 from rewind.tokens import Origin
 from rewind_cluster.batches import AppendRun
@@ -110,10 +110,10 @@ class Append(Call[Result]):
         self.single = single
         self._parts = parts
         self.many = many
-        self.idempotent = False  # see `rewind.core.idempotency`
+        self.idempotent = False  # see `rewind.core.appends.idempotency`
         self.marks: dict[str, int] | None = None
         self.deletion: DeletionRequest | None = None  # set if its only event is a tombstone
-        self.condition: ConditionRow | None = None  # see `rewind.core.conditions`
+        self.condition: ConditionRow | None = None  # see `rewind.core.appends.conditions`
         self.size = size
         self.given = given
         self.previous_attempt: AppendAttempt | None = None  # set for a retry after `OutcomeUnknown`

@@ -7,11 +7,11 @@ program may save that before any event has come. So the version's position is lo
 import logging
 from collections.abc import Sequence
 
+from rewind.core.base.request_types import ReadConsistency, StreamChunk, get_version, read_chunk
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
 from rewind.core.feed import StartPosition, SubscriptionState
-from rewind.core.request_types import ReadConsistency, StreamChunk, get_version, read_chunk
-from rewind.core.requests import Request
-from rewind.core.rows import Filter
-from rewind.core.seek import SeekResult
+from rewind.core.reading.seek import SeekResult
 from rewind.errors import Closed, DeadlineExceeded, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.protocol.client_messages import VersionIs

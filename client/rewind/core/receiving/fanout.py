@@ -23,14 +23,21 @@ from itertools import dropwhile
 from operator import attrgetter
 from typing import Any, Protocol
 
-from rewind.core.copies.rereader import CopyLease
-from rewind.core.expiry import check_overtaken, stream_forgotten
+from rewind.core.base.expiry import check_overtaken, stream_forgotten
+from rewind.core.base.request_types import (
+    ContextRange,
+    ReadConsistency,
+    StreamChunk,
+    get_position,
+    read_chunk,
+    read_range,
+)
+from rewind.core.base.requests import Request
+from rewind.core.base.retrying import WARN_AFTER_US
+from rewind.core.base.rows import EventList, Filter, Rows
 from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, SubscriptionState
-from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
-from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, get_position, read_chunk, read_range
-from rewind.core.requests import Request
-from rewind.core.retrying import WARN_AFTER_US
-from rewind.core.rows import EventList, Filter, Rows
+from rewind.core.reading.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
+from rewind.core.reading.rereader import CopyLease
 from rewind.errors import DeadlineExceeded, EventsDeleted, ProtocolError, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin

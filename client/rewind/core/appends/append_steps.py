@@ -3,13 +3,13 @@
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 
-from rewind.core.append import Append
-from rewind.core.conditions import ConditionalAppend
-from rewind.core.idempotency import IdCache, IdempotentAppend
-from rewind.core.refusals import not_accepted
-from rewind.core.requests import Call, Request
-from rewind.core.retrying import Backoff
-from rewind.core.routing import Routing
+from rewind.core.appends.append import Append
+from rewind.core.appends.conditions import ConditionalAppend
+from rewind.core.appends.idempotency import IdCache, IdempotentAppend
+from rewind.core.appends.refusals import not_accepted
+from rewind.core.base.requests import Call, Request
+from rewind.core.base.retrying import Backoff
+from rewind.core.pool.routing import Routing
 from rewind.errors import RewindError
 
 _Operation = IdempotentAppend | ConditionalAppend

@@ -1,6 +1,6 @@
 """The writers of a client, one for each context and partition, and their scheduling.
 
-A writer (`rewind.core.writer`) batches and retries the appends to its partition. It *lingers*, as a Kafka producer
+A writer (`rewind.core.appends.writer`) batches and retries the appends to its partition. It *lingers*, as a Kafka producer
 does, when it delays a batch so that more appends can join it.
 
 A writer with work sends to its partition's leader, once that is reachable and has opened a session. This starts a
@@ -14,15 +14,15 @@ from collections.abc import Callable, Iterator
 from itertools import count
 from operator import attrgetter
 
-from rewind.core.append import Append
-from rewind.core.connection import LEVEL_RECHECK_US, Connection
-from rewind.core.connections import Connections
-from rewind.core.refusals import Rejection
-from rewind.core.request_types import open_session
-from rewind.core.requests import Call, Request
-from rewind.core.retrying import Backoff
-from rewind.core.routing import Leader, Routing
-from rewind.core.writer import BEHIND_US, LINGER_US, Writer
+from rewind.core.appends.append import Append
+from rewind.core.appends.refusals import Rejection
+from rewind.core.appends.writer import BEHIND_US, LINGER_US, Writer
+from rewind.core.base.connection import LEVEL_RECHECK_US, Connection
+from rewind.core.base.request_types import open_session
+from rewind.core.base.requests import Call, Request
+from rewind.core.base.retrying import Backoff
+from rewind.core.pool.connections import Connections
+from rewind.core.pool.routing import Leader, Routing
 from rewind_cluster import feature_levels
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.protocol.client_messages import AppendsDone

@@ -20,9 +20,8 @@ import heapq
 from collections import deque
 from collections.abc import Collection, Iterator
 
-from rewind.core.copies.rereader import Rereader
-from rewind.core.expiry import check_overtaken, stream_forgotten
-from rewind.core.request_types import (
+from rewind.core.base.expiry import check_overtaken, stream_forgotten
+from rewind.core.base.request_types import (
     ContextRange,
     Names,
     ReadConsistency,
@@ -31,9 +30,10 @@ from rewind.core.request_types import (
     read_chunk,
     read_range,
 )
-from rewind.core.requests import Request
-from rewind.core.rows import Filter, ReadCursor
-from rewind.core.seek import Seek, SeekResult, positions_and_watermarks
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter, ReadCursor
+from rewind.core.reading.rereader import Rereader
+from rewind.core.reading.seek import Seek, SeekResult, positions_and_watermarks
 from rewind.errors import EventsDeleted, InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from rewind.core.requests import Request
+from rewind.core.base.requests import Request
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.client_messages import (
     CLIENT_CODEC,

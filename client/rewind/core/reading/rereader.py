@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from rewind.core.expiry import check_overtaken
-from rewind.core.request_types import ContextRange, ReadConsistency, read_range
-from rewind.core.requests import Request
-from rewind.core.rows import Filter
+from rewind.core.base.expiry import check_overtaken
+from rewind.core.base.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.base.requests import Request
+from rewind.core.base.rows import Filter
 from rewind.events import Event
 from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US

@@ -23,9 +23,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 
 from rewind.arguments import TIMEOUT_MAX_S
-from rewind.core.expiry import with_consumer_checkpoint
+from rewind.core.base.expiry import with_consumer_checkpoint
+from rewind.core.base.rows import Cursor
 from rewind.core.feed import Batch, FeedProgress
-from rewind.core.rows import Cursor
 from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin

@@ -7,8 +7,8 @@ the start may have expired. A partition's *low watermark* is the position of its
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from rewind.core.request_types import ReadConsistency, get_position
-from rewind.core.requests import Request
+from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.requests import Request
 from rewind.errors import InvalidArgument
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels

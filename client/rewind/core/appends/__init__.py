@@ -1,0 +1,1 @@
+"""Appends: numbering, pipelining and retrying them until their outcome is known. Begin with `writer`."""

@@ -1,0 +1,1 @@
+"""Paged reads, seeking, and reading buffered events again."""

@@ -1,0 +1,1 @@
+"""A subscription's start, its receive buffer, and feeds that several subscriptions share."""

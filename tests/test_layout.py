@@ -10,7 +10,6 @@ ROOT = Path(__file__).parents[1]
 PACKAGES = ("cluster/rewind_cluster", "node/rewind_node", "client/rewind")
 TOP_FOLDERS = ("client", "cluster", "deploy", "docs", "node", "tests")  # beside them lie environments and builds
 ENTRIES_MAX = 30  # files and folders in a folder: more are not taken in at a glance
-UNDIVIDED = "node/rewind_node/partition"  # may have more: in subfolders, its modules would import upwards
 
 # The folders and top-level modules of each package, a layer per line, the highest first. Each may import only from the
 # lines below its own, and from `SHARED`.
@@ -63,6 +62,29 @@ LAYERS = {
         "tags wire",
         "entry names settings",
         "clock errors fast feature_levels status util __init__",
+    ),
+}
+# The same within the two largest folders.
+INNER_LAYERS = {
+    "rewind_node.partition": (
+        "control_partition data_partition",
+        "groups",
+        "appends",
+        "deletion",
+        "reads",
+        "applied",
+        "indexes",
+        "repair replica __init__",
+    ),
+    "rewind.core": (
+        "core",
+        "copies groups",
+        "subscriptions",
+        "appends order",
+        "pool receiving",
+        "feed",
+        "reading",
+        "base __init__",
     ),
 }
 SHARED = "rewind_cluster"  # the only package that the others may import
@@ -149,6 +171,23 @@ def test_imports_lead_only_to_lower_layers(graph: dict[str, set[str]]) -> None:
     assert forbidden == []
 
 
+@pytest.mark.parametrize("folder", INNER_LAYERS)
+def test_imports_within_a_large_folder_lead_only_to_lower_layers(graph, folder):
+    depths = {part: number for number, layer in enumerate(INNER_LAYERS[folder]) for part in layer.split()}
+    inside = [module for module in graph if f"{module}.".startswith(f"{folder}.")]
+    parts = {module: part_of(module.removeprefix(folder))[1] for module in inside}
+    assert set(parts.values()) == depths.keys()
+
+    forbidden = [
+        f"{module} imports {other}"
+        for module, part in parts.items()
+        for other in sorted(graph[module] & parts.keys())
+        if part != parts[other] and depths[part] >= depths[parts[other]]
+    ]
+
+    assert forbidden == []
+
+
 def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]) -> None:
     raft = {name for name in graph if f"{name}.".startswith("rewind_cluster.raft.")}
 
@@ -175,4 +214,4 @@ def test_each_folder_has_few_entries() -> None:
     counts = {str(folder.relative_to(ROOT)): len(entries(folder)) for folder in found}
 
     assert len(counts) > 50
-    assert {folder for folder, count in counts.items() if count > ENTRIES_MAX} <= {UNDIVIDED}
+    assert {folder for folder, count in counts.items() if count > ENTRIES_MAX} == set()

@@ -7,7 +7,7 @@ indexes, terms, timestamps, positions and digests, but only its own streams and 
 | in the parent                 | in each child                                                                   |
 |-------------------------------|---------------------------------------------------------------------------------|
 | events, deletions, marks      | those of its slots. All of an ordered context goes to one child                 |
-| consumer group operations     | all, because they name positions. See `rewind_node.partition.groups.group_pruning`     |
+| consumer group operations     | all, because they name positions. See `partition.groups.group_pruning`          |
 | sessions and refusals         | none, because no client of the old cluster can go on in the new one             |
 | snapshots                     | the state that these records give, so that they still pass a replica's check    |
 | watermarks, gaps, other kinds | unchanged                                                                       |

@@ -15,7 +15,7 @@
     segments   partition 2, context 4, segment 4         row count 8, index of the last entry covered 8
     positions  partition 2, context 4, first position 8  index 8, count 4
     sessions   partition 2, session 8, first sequence 8  count 4, index 8, offset 4, low 8, answer in msgpack
-    groups     partition 2, context 4, group in ASCII    the group's state, see `rewind_node.partition.applied.group_state`
+    groups     partition 2, context 4, group in ASCII    the group's state, see `partition.applied.group_state`
     marks      partition 2, context 4, mark in UTF-8     value 8
     snapshots  partition 2                               the numbers of `SnapshotRow`, 8 each, then `pending`
     deletions  partition 2, context 4, stream in UTF-8   the stream's deletions, or without a stream the watermark

@@ -1,7 +1,8 @@
 """The state of one append in the core, and the packing of appends into runs.
 
 A run is a record batch that a node decodes, validates, stores and answers as a whole, see `rewind_cluster.columns`.
-An append has one *part* for each stream that it writes. `rewind.core.appends.writer` numbers, sends and retries appends.
+An append has one *part* for each stream that it writes. `rewind.core.appends.writer` numbers, sends and retries
+appends.
 """
 
 from collections.abc import Iterator, Sequence

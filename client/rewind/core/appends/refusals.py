@@ -1,6 +1,6 @@
 """Refusals of appends: which codes fail an append, which end only its send epoch, and the errors that callers get.
 
-A send epoch is one ordered run of sends to one leader, see `rewind.core.appends.writer`. When a refusal ends it, the unanswered
+A send epoch is one ordered run of sends to one leader, see `writer.py`. When a refusal ends it, the unanswered
 appends are resent in the next epoch.
 """
 
@@ -63,7 +63,7 @@ class Rejection:
 
 
 class UndecidedError(RewindError):
-    """The leader could not finish checking a condition. `rewind.core.appends.conditions` handles it; no caller sees it."""
+    """The leader could not finish checking a condition. `conditions.py` handles it; no caller sees it."""
 
 
 def conflict(answer: list[Any]) -> RewindError:

@@ -1,7 +1,7 @@
 """The writers of a client, one for each context and partition, and their scheduling.
 
-A writer (`rewind.core.appends.writer`) batches and retries the appends to its partition. It *lingers*, as a Kafka producer
-does, when it delays a batch so that more appends can join it.
+A writer (`rewind.core.appends.writer`) batches and retries the appends to its partition. It *lingers*, as a Kafka
+producer does, when it delays a batch so that more appends can join it.
 
 A writer with work sends to its partition's leader, once that is reachable and has opened a session. This starts a
 *send epoch*, a period in which appends go in order to one leader. There is no retransmission timer: only a refusal, a

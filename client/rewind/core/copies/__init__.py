@@ -7,7 +7,7 @@ turn comes. That needs nothing of the nodes but reads, so it also works with old
 A feed's messages renew the lease of all its copies as long as nothing is deleted in the partition. So a slow subscriber
 reads events again only after a deletion, or when it has no contact with an up-to-date replica.
 
-- `rereader`: leases, and reading events again.
+- `rewind.core.reading.rereader`: leases, and reading events again.
 - `buffer`: the rule for subscriptions.
 - `read`: the rule for `read` and `read_all`.
 """

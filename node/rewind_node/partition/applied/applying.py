@@ -6,9 +6,9 @@ replica's own. A mismatch is corruption and is never skipped. Operations on cons
 deterministically on every replica.
 
 A compacted entry lacks events and records, so applying one makes the replica incomplete until a snapshot follows; see
-`rewind_node.partition.applied.snapshots`. Meanwhile versions and positions may jump. A *split* entry comes from a restore that
-has divided a partition into several *siblings*. It lacks only the streams of the other siblings, so its positions have
-holes, but the replica stays complete.
+`rewind_node.partition.applied.snapshots`. Meanwhile versions and positions may jump. A *split* entry comes from a
+restore that has divided a partition into several *siblings*. It lacks only the streams of the other siblings, so its
+positions have holes, but the replica stays complete.
 
 The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.indexes.stream_index`.
 `checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.

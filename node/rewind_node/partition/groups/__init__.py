@@ -1,1 +1,1 @@
-"""Consumer groups on a partition's leader: members, their requests, and clean-up. Their stored state is in `applied`."""
+"""Consumer groups on a partition's leader: members, requests and clean-up. Their stored state is in `applied`."""

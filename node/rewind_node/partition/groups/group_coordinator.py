@@ -2,7 +2,8 @@
 
 A group's coordinator is the leader of the partition that owns the slot of the group's name. Its state is in memory
 only, and its assignments are advisory: claims ensure that a partition has one owner at a time, see
-`rewind_node.partition.groups.group_requests`. So it is safe to lose this state, or to have two coordinators for a moment.
+`rewind_node.partition.groups.group_requests`. So it is safe to lose this state, or to have two coordinators for a
+moment.
 
 A new leader knows no members. Until all have had time to send a heartbeat, it lets members keep the partitions that
 they report and assigns no others, so that a leader change causes no rebalance.

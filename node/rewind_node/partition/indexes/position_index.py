@@ -1,8 +1,8 @@
 """The index from a partition's positions to its log entries: one row per entry, stored or still in memory.
 
-As in `rewind_node.partition.indexes.stream_index`, rows accumulate as entries are applied and are stored with each checkpoint.
-A context's positions are consecutive, so its rows in memory all follow those in the store. A row may point to a *gap*,
-an entry that compaction has put in the place of others. All events of such a row are deleted.
+As in `rewind_node.partition.indexes.stream_index`, rows accumulate as entries are applied and are stored with each
+checkpoint. A context's positions are consecutive, so its rows in memory all follow those in the store. A row may point
+to a *gap*, an entry that compaction has put in the place of others. All events of such a row are deleted.
 """
 
 from bisect import bisect_right

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Protocol
 
-from rewind.backup.runtime import Progress, Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Progress, Runtime, wait
 from rewind.backup.summary import summarize
 from rewind.backup.verification import Verdict, Verifier, list_chains
 from rewind_cluster.backups.chains import Chain
@@ -51,7 +51,7 @@ class Audit:
         self._keys = keys
         self._output = output
 
-    def verify_all(self) -> Steps[bool]:
+    def verify_all(self) -> BackupSteps[bool]:
         """Verify every chain, and return whether all are intact. Raises `BackupError` if none is complete."""
         chains, unreadable = yield from self._list()
         passed, has_recovery_point, was_pruned = not unreadable, False, False
@@ -75,7 +75,7 @@ class Audit:
             raise self._no_backup()
         return passed
 
-    def verify_restore(self, until_us: int | None) -> Steps[bool]:
+    def verify_restore(self, until_us: int | None) -> BackupSteps[bool]:
         """Verify what a restore would use, by default to the newest time. Return whether each cluster's would work."""
         chains, unreadable = yield from self._list()
         if not (newest := {chain.cluster_id: chain for chain in chains if chain.listed_until_us}):
@@ -92,7 +92,7 @@ class Audit:
             passed &= result
         return passed
 
-    def _verify_time(self, chains: Sequence[Chain], until_us: int | None) -> Steps[bool | None]:
+    def _verify_time(self, chains: Sequence[Chain], until_us: int | None) -> BackupSteps[bool | None]:
         """Try one cluster's chains as a restore does, newest first. Return None if one was pruned meanwhile."""
         time_us = until_us or (yield from wait(self._runtime.call(partial(self._newest_us, chains))))
         verifier = Verifier(self._runtime, self._repository, self._keys, self._output.warn)
@@ -128,7 +128,7 @@ class Audit:
                 times_us.append(name.time_us)
         return max(times_us)
 
-    def _list(self) -> Steps[tuple[list[Chain], list[str]]]:
+    def _list(self) -> BackupSteps[tuple[list[Chain], list[str]]]:
         """Return the chains, and the folders of clusters and chains that cannot be listed."""
         errors: list[UnreadableFolderError] = []
         chains = yield from list_chains(self._runtime, self._repository, self._cluster_id, errors.append)
@@ -146,7 +146,7 @@ class Audit:
                     return ()
         return self._keys
 
-    def _show_progress(self, progress: Progress) -> Steps[None]:
+    def _show_progress(self, progress: Progress) -> BackupSteps[None]:
         self._output.progress(progress)
         yield from ()  # This makes it a generator, which the verifier expects.
 

@@ -2,14 +2,14 @@
 
 A *cut* is a time up to which all logs are final, and a *chain* is a full backup with its increments.
 Memory is bounded by the reads in flight, the file that is being filled, and the file that is being written.
-Methods that return `Steps` are coroutines: they yield each future that they wait for, see `rewind.backup.runtime`.
+Methods that return `BackupSteps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rewind.backup.runtime import OnProgress, Progress, Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, OnProgress, Progress, Runtime, wait
 from rewind.backup.source import READS_IN_FLIGHT, LogChunk, LogCut, Source
 from rewind_cluster.backups.errors import BackupError
 from rewind_cluster.backups.repository import Repository, StoredFile
@@ -48,7 +48,7 @@ class Copier:
         """The size of the entries that it has copied."""
         return self.writer.entry_bytes - self._bytes_before
 
-    def copy(self, cut: LogCut, on_progress: OnProgress) -> Steps[LogCut]:
+    def copy(self, cut: LogCut, on_progress: OnProgress) -> BackupSteps[LogCut]:
         """Copy the logs up to a cut, and return it. The last entries stay in memory until `write_recovery_point`.
 
         Compacted entries can be restored only together with a later snapshot entry, whose index is the log's `horizon`.
@@ -63,7 +63,7 @@ class Copier:
             if any(index < end.horizon for end, index in zip(self.writer.ends, cut.indexes, strict=True)):
                 raise BackupError("a log ends before a snapshot that it had: run again, and see `rewind status`")
 
-    def _copy_up_to(self, cut: LogCut, on_progress: OnProgress) -> Steps[None]:
+    def _copy_up_to(self, cut: LogCut, on_progress: OnProgress) -> BackupSteps[None]:
         """Read the missing entries of several partitions at once, with one read in flight for each, and write them."""
         ends = [end.index for end in self.writer.ends]
         waiting = deque(partition for partition, index in enumerate(cut.indexes) if ends[partition] < index)
@@ -87,13 +87,13 @@ class Copier:
             self._add(partition, chunk)
             yield from on_progress(Progress("copying", done, total, self.entry_bytes))
 
-    def write_recovery_point(self, cut: LogCut) -> Steps[None]:
+    def write_recovery_point(self, cut: LogCut) -> BackupSteps[None]:
         """Write the file that ends at a cut, after `copy`, and wait until all files are stored."""
         assert all(end.index >= index for end, index in zip(self.writer.ends, cut.indexes, strict=True))
         yield from self._write_file(cut.time_us)
         yield from self._finish_write()
 
-    def abandon(self) -> Steps[None]:
+    def abandon(self) -> BackupSteps[None]:
         """Wait for the write in progress after an error, whatever its result."""
         if self._write is not None:
             yield self._write
@@ -109,7 +109,7 @@ class Copier:
         if partition == CONTROL:
             self._bootstrap_record = chunk.bootstrap_record
 
-    def _write_file(self, until_us: int | None) -> Steps[None]:
+    def _write_file(self, until_us: int | None) -> BackupSteps[None]:
         """Start to write the next file, but only once its parent is stored, so that a crash leaves no hole.
 
         The *parent* is the chain's previous file. `until_us` is the new file's recovery point, or None if the file is
@@ -124,7 +124,7 @@ class Copier:
         self.written.append(StoredFile(file.name.path, len(file.data)))
         self.stored_bytes += len(file.data)
 
-    def _finish_write(self) -> Steps[None]:
+    def _finish_write(self) -> BackupSteps[None]:
         if self._write is not None:
             yield from wait(self._write)
             self._write = None

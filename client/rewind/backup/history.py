@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from heapq import nlargest
 
-from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Runtime, wait
 from rewind.backup.source import READS_IN_FLIGHT, LogCut, Source
 from rewind.errors import RewindError
 from rewind_cluster.backups.chains import Chain
@@ -65,7 +65,7 @@ class ClusterCopyError(RolledBackError):
         )
 
 
-def diagnose(source: Source, error: RolledBackError) -> Steps[RolledBackError]:
+def diagnose(source: Source, error: RolledBackError) -> BackupSteps[RolledBackError]:
     """Tell a rollback from a copy of the cluster, report it to the nodes, and return the error to raise."""
     if error.file is not None and (since_us := (yield from source.running_since_us())) is not None:
         with suppress(RewindError):
@@ -86,7 +86,7 @@ class HistoryChecker:
         self._repository = repository
         self._keys = keys
 
-    def check(self, chain: Chain, cut: LogCut) -> Steps[BackupFile | None]:
+    def check(self, chain: Chain, cut: LogCut) -> BackupSteps[BackupFile | None]:
         """Check that the logs continue a chain's newest branches, and return its newest file whose table is intact.
 
         Raises `RolledBackError`, or `WrongKeyError` or `UnreadableFileError` if the chain cannot be compared.
@@ -101,7 +101,7 @@ class HistoryChecker:
                 yield from check_logs(self._source, cut, (yield from self._open(chain, name)).table.ends, name)
         return newest
 
-    def _open_newest(self, chain: Chain) -> Steps[BackupFile | None]:
+    def _open_newest(self, chain: Chain) -> BackupSteps[BackupFile | None]:
         unreadable: list[UnreadableFileError] = []
         for name in sorted(chain.sizes, reverse=True):
             try:
@@ -116,7 +116,7 @@ class HistoryChecker:
             raise unreadable[0]
         return None
 
-    def _open(self, chain: Chain, name: FileName) -> Steps[BackupFile]:
+    def _open(self, chain: Chain, name: FileName) -> BackupSteps[BackupFile]:
         return wait(self._runtime.call(partial(_open, self._repository, name, chain.sizes[name], self._keys)))
 
 
@@ -132,7 +132,7 @@ def check_time(cut: LogCut, backup_time_us: int) -> None:
         raise RolledBackError(f"its time is {shown_time(cut.time_us)}, and the backup's {shown_time(backup_time_us)}")
 
 
-def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd], file: FileName | None = None) -> Steps[None]:
+def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd], file: FileName | None = None) -> BackupSteps[None]:
     """Raise `RolledBackError` unless each log reaches the backup's last entry, and has the same entry there."""
     if len(ends) != len(cut.indexes):
         raise RolledBackError(f"it has {len(cut.indexes) - 1} partitions, and the backup {len(ends) - 1}")
@@ -149,7 +149,7 @@ def check_logs(source: Source, cut: LogCut, ends: Sequence[LogEnd], file: FileNa
                 raise RolledBackError(f"entry {end.index} of partition {partition} differs from the backup's", file)
 
 
-def _is_same_history(source: Source, partition: int, entry: Entry, end: LogEnd) -> Steps[bool]:
+def _is_same_history(source: Source, partition: int, entry: Entry, end: LogEnd) -> BackupSteps[bool]:
     """Compare the backup's last entry with the cluster's `entry` that covers its index, which may be a gap."""
     if entry.index == end.index:
         return entry.digest == end.digest

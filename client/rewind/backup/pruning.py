@@ -17,7 +17,7 @@ from functools import partial
 
 from rewind.backup import markers
 from rewind.backup.history import HistoryChecker, RolledBackError
-from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Runtime, wait
 from rewind.backup.source import LogCut, Source
 from rewind.backup.verification import list_chains
 from rewind_cluster.backups.chains import Chain
@@ -60,7 +60,7 @@ class Pruner:
         self._history = HistoryChecker(runtime, source, repository, keys)
         self._warn = warn
 
-    def prune(self, chains: Sequence[Chain], successor: Chain, cut: LogCut) -> Steps[list[str]]:
+    def prune(self, chains: Sequence[Chain], successor: Chain, cut: LogCut) -> BackupSteps[list[str]]:
         """Delete the chains that are older than a verified successor, and return their names.
 
         All are checked before any is deleted. `continued` collects the chains that the cluster's logs continue.
@@ -79,7 +79,7 @@ class Pruner:
                         pruned.append(chain.name)
         return pruned
 
-    def covered_chains(self, chains: Sequence[Chain], successor: Chain) -> Steps[list[Chain]]:
+    def covered_chains(self, chains: Sequence[Chain], successor: Chain) -> BackupSteps[list[Chain]]:
         """Return the chains without those older ones in which a run may have reported a point after the successor's.
 
         No run reports a point in a chain once a newer one is complete, so a listing after that has them all.
@@ -90,7 +90,7 @@ class Pruner:
                 covered.remove(chain)
         return covered
 
-    def discard(self, unfinished: Sequence[Chain], cut: LogCut) -> Steps[None]:
+    def discard(self, unfinished: Sequence[Chain], cut: LogCut) -> BackupSteps[None]:
         """Delete unfinished full backups, which have no recovery point, to make room.
 
         Another run may be about to complete one. So each is marked as damaged first, and then listed again. Either
@@ -126,7 +126,7 @@ class Pruner:
         except (NewerFormatError, RepositoryError) as error:
             self._warn(f"chain {chain.name} is not pruned: {error}")
 
-    def _check_history(self, chain: Chain, continued: Sequence[Chain], cut: LogCut) -> Steps[None]:
+    def _check_history(self, chain: Chain, continued: Sequence[Chain], cut: LogCut) -> BackupSteps[None]:
         """Raise unless the cluster's logs continue a chain. They are known to continue the newer chains `continued`."""
         try:
             yield from self._history.check(chain, cut)
@@ -137,7 +137,7 @@ class Pruner:
             if not any(each.first_point_us in times_us for each in continued):
                 raise
 
-    def _delete(self, chain: Chain) -> Steps[bool]:
+    def _delete(self, chain: Chain) -> BackupSteps[bool]:
         """Delete a chain's files. Return whether its bytes are gone, and warn if not."""
         yield from self._delete_files(name.path for name in sorted(chain.sizes, reverse=True))
         left = yield from self._list_again(chain)  # Another run may have added a file before it saw the newer chain.
@@ -157,10 +157,10 @@ class Pruner:
             )
         return not kept
 
-    def _delete_files(self, paths: Iterable[str]) -> Steps[None]:
+    def _delete_files(self, paths: Iterable[str]) -> BackupSteps[None]:
         for path in paths:
             yield from wait(self._runtime.call(partial(self._repository.delete, path)))
 
-    def _list_again(self, chain: Chain) -> Steps[Chain]:
+    def _list_again(self, chain: Chain) -> BackupSteps[Chain]:
         found = yield from list_chains(self._runtime, self._repository, chain.folder)
         return found[0] if found else Chain(chain.cluster_id, chain.name, ())

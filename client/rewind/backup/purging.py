@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from rewind.backup.markers import is_marker
 from rewind.backup.run import Backup, RecoveryPoint
-from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Runtime, wait
 from rewind.backup.source import Source
 from rewind.backup.summary import summarize
 from rewind_cluster.backups.chains import chains_in
@@ -44,11 +44,11 @@ class Purge:
         self._repository = repository
         self._ignored = tuple(f"{path.strip('/')}/" for path in ignored)
 
-    def run(self, backup: Backup, *, tolerates_unrelated: bool = False) -> Steps[bool]:
+    def run(self, backup: Backup, *, tolerates_unrelated: bool = False) -> BackupSteps[bool]:
         """Replace the chains through a backup whose `keep_us` is 0. Return whether the deleted data is gone."""
         is_gone = False
 
-        def check(point: RecoveryPoint) -> Steps[None]:
+        def check(point: RecoveryPoint) -> BackupSteps[None]:
             nonlocal is_gone
             self.remains = yield from wait(self._runtime.call(partial(self._find_remains, point)))
             is_gone = all(tolerates_unrelated and each.is_unrelated for each in self.remains)

@@ -14,7 +14,7 @@ together are the *survey*. A repeating run shortens it while nobody else changes
 A lack of room stops as little as possible. A run also prunes before a full backup, and when an increment does not fit.
 A full backup that does not fit is deleted again, and the previous chain gets an increment instead.
 
-Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
+Methods that return `BackupSteps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
 from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ from rewind.backup import markers
 from rewind.backup.copying import Copier
 from rewind.backup.history import RolledBackError, check_logs, check_time, diagnose
 from rewind.backup.pruning import Pruner, choose_successor
-from rewind.backup.runtime import Progress, Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Progress, Runtime, wait
 from rewind.backup.source import LogCut, Source
 from rewind.backup.summary import summarize
 from rewind.backup.survey import Survey, Surveyor
@@ -130,8 +130,8 @@ class Backup:
         *,
         full: bool = False,
         resume: str = "",
-        before_report: Callable[[RecoveryPoint], Steps[None]] | None = None,
-    ) -> Steps[None]:
+        before_report: Callable[[RecoveryPoint], BackupSteps[None]] | None = None,
+    ) -> BackupSteps[None]:
         """Reach and report a recovery point, or raise `BackupError` or `RewindError`.
 
         `full` starts a new chain. It resumes no unfinished one except `resume`, because that may hold deleted data. If
@@ -152,7 +152,7 @@ class Backup:
         if run.failure is not None:
             yield from self._report_failure(run.failure, full=full)
 
-    def _reach_point(self, run: _Run, resume: str) -> Steps[RecoveryPoint]:
+    def _reach_point(self, run: _Run, resume: str) -> BackupSteps[RecoveryPoint]:
         """Return a new recovery point.
 
         Only an increment gives one. So a full backup takes two passes of the loop: the first writes the new chain, and
@@ -173,7 +173,7 @@ class Backup:
             f"the newest chain in {self._repository.url} keeps changing: run one backup at a time, or check the storage"
         )
 
-    def _survey(self, *, full: bool) -> Steps[Survey]:
+    def _survey(self, *, full: bool) -> BackupSteps[Survey]:
         """Make a survey, set the current chain, and report any damage to the nodes."""
         self._current, self._files, self._listing_us = None, set(), 0
         self._interim_us = self._runtime.monotonic_us() + INTERIM_INTERVAL_US
@@ -212,7 +212,7 @@ class Backup:
         newest = next(chain for chain in reversed(survey.chains) if chain.first_point_us)
         return (newest.first_point_us or 0) + self._policy.full_every_us
 
-    def _try_full_backup(self, run: _Run, survey: Survey) -> Steps[None]:
+    def _try_full_backup(self, run: _Run, survey: Survey) -> BackupSteps[None]:
         """Prune, and then write a full backup. Set `run.copied`, or `run.failure` if the repository refuses it."""
         self._warn_about_new_chain(survey)
         yield from self._prune_early(run, survey)
@@ -232,7 +232,7 @@ class Backup:
         else:
             run.copied = copier
 
-    def _full_backup(self, survey: Survey, copier: Copier) -> Steps[None]:
+    def _full_backup(self, survey: Survey, copier: Copier) -> BackupSteps[None]:
         """Write a new chain up to its first recovery point, which is not reported."""
         cut, writer = survey.cut, copier.writer
         yield from copier.copy(cut, self._during_long_work)
@@ -247,7 +247,7 @@ class Backup:
             cut = yield from copier.copy(cut, self._show_progress)
         yield from copier.write_recovery_point(cut)
 
-    def _report_failure(self, error: RepositoryError, *, full: bool) -> Steps[None]:
+    def _report_failure(self, error: RepositoryError, *, full: bool) -> BackupSteps[None]:
         """Raise the error of a full backup. A lack of room for one that only its age has made due is a warning."""
         self._listing_us = 0
         if not isinstance(error, RepositoryFullError):
@@ -258,20 +258,20 @@ class Backup:
             raise RepositoryFullError(text)
         self._listener.warn(text)
 
-    def _during_long_work(self, progress: Progress) -> Steps[None]:
+    def _during_long_work(self, progress: Progress) -> BackupSteps[None]:
         """Give the current chain an increment each minute, so that long work does not delay recovery points."""
         self._listener.progress(progress)
         if self._current is not None and self._runtime.monotonic_us() >= self._interim_us:
             yield from self._continue_current()
             self._interim_us = self._runtime.monotonic_us() + INTERIM_INTERVAL_US
 
-    def _show_progress(self, progress: Progress) -> Steps[None]:
+    def _show_progress(self, progress: Progress) -> BackupSteps[None]:
         self._listener.progress(progress)
         yield from ()  # This makes it a generator, as `OnProgress` requires.
 
     # Increments.
 
-    def _try_increment(self, run: _Run, survey: Survey) -> Steps[RecoveryPoint | None]:
+    def _try_increment(self, run: _Run, survey: Survey) -> BackupSteps[RecoveryPoint | None]:
         """Add an increment and prune. Return the recovery point, or None if another survey is needed."""
         if isinstance(run.failure, RepositoryFullError):
             yield from self._discard_unfinished(survey)
@@ -290,7 +290,7 @@ class Backup:
             return None
         return point and (yield from self._finish(run, survey, _with_full_backup(point, run.copied)))
 
-    def _is_unchanged(self) -> Steps[bool]:
+    def _is_unchanged(self) -> BackupSteps[bool]:
         """Return whether the current chain's last file is still the newest. Raise if its first is unreadable."""
         if self._current is None or (last := self._current.last) is None:
             return False
@@ -301,7 +301,7 @@ class Backup:
         names = [name for chain in chains for name in chain.sizes]
         return names == [last] and not markers.is_marked_damaged(chains[0])
 
-    def _continue_current(self) -> Steps[bool]:
+    def _continue_current(self) -> BackupSteps[bool]:
         """Add an increment to the current chain without a survey. Return whether its recovery point was reported."""
         if self._current is None:
             return False
@@ -312,11 +312,11 @@ class Backup:
             yield from self._report(point)
         return point is not None
 
-    def _check_history(self, writer: ChainWriter, cut: LogCut) -> Steps[None]:
+    def _check_history(self, writer: ChainWriter, cut: LogCut) -> BackupSteps[None]:
         yield from check_logs(self._source, cut, writer.ends)
         check_time(cut, writer.last.time_us if writer.last else 0)
 
-    def _copy_increment(self, cut: LogCut) -> Steps[tuple[Copier, LogCut]]:
+    def _copy_increment(self, cut: LogCut) -> BackupSteps[tuple[Copier, LogCut]]:
         """Continue the current chain to a cut or a later one. Return the copier and the cut that it has reached.
 
         The chain is no longer current, because an error leaves its writer unusable.
@@ -328,7 +328,7 @@ class Backup:
         yield from copier.write_recovery_point(cut)
         return copier, cut
 
-    def _increment(self, cut: LogCut) -> Steps[RecoveryPoint | None]:
+    def _increment(self, cut: LogCut) -> BackupSteps[RecoveryPoint | None]:
         """Continue the current chain to a cut. Return the recovery point, or None if it must not be reported.
 
         It is None if the chain is no longer the newest complete one, has a missing or resized file, or is marked as
@@ -343,7 +343,7 @@ class Backup:
             writer.cluster_id, writer.chain, cut.time_us, copier.events, copier.entry_bytes, copier.stored_bytes
         )
 
-    def _is_still_current(self, copier: Copier) -> Steps[bool]:
+    def _is_still_current(self, copier: Copier) -> BackupSteps[bool]:
         """List the current chain and all newer ones after an increment, and compare them with the known files."""
         cluster_id, name = copier.writer.cluster_id, copier.writer.chain
         listing = partial(self._repository.list_files, cluster_id, f"{cluster_id}/{name}/")
@@ -363,14 +363,14 @@ class Backup:
         self._files.update(copier.written)
         return True
 
-    def _report(self, point: RecoveryPoint) -> Steps[None]:
+    def _report(self, point: RecoveryPoint) -> BackupSteps[None]:
         if not (yield from self._source.report(point.until_us)):
             self._listener.warn("no node confirmed the recovery point, so the status may show an older backup")
         self._listener.recovery_point(point)
 
     # Pruning. The *successor* is the chain that makes all older ones unnecessary, once it is verified.
 
-    def _finish(self, run: _Run, survey: Survey, point: RecoveryPoint) -> Steps[RecoveryPoint | None]:
+    def _finish(self, run: _Run, survey: Survey, point: RecoveryPoint) -> BackupSteps[RecoveryPoint | None]:
         """Schedule the next survey, prune and warn. Return the point, or None if its chain is no longer current."""
         now_us, keep_us = self._now_us(survey.cut), self._policy.keep_us
         # The next survey is due after the usual interval, or earlier if a full backup or a pruning becomes due.
@@ -392,7 +392,7 @@ class Backup:
         point.pruned = run.pruned
         return point
 
-    def _prune_early(self, run: _Run, survey: Survey) -> Steps[None]:
+    def _prune_early(self, run: _Run, survey: Survey) -> BackupSteps[None]:
         """Prune to make room, before this run has a recovery point."""
         try:
             successor = yield from self._verified_successor(survey)
@@ -403,14 +403,14 @@ class Backup:
             chains = yield from self._pruner.covered_chains(survey.chains, successor)
             run.pruned += yield from self._pruner.prune(chains, successor, survey.cut)
 
-    def _discard_unfinished(self, survey: Survey) -> Steps[None]:
+    def _discard_unfinished(self, survey: Survey) -> BackupSteps[None]:
         """Delete unfinished chains to make room. Without a chain for increments, the one that can be resumed stays."""
         kept = survey.unfinished.chain if survey.unfinished and not survey.current else None
         unfinished = [chain for chain in survey.chains if not chain.listed_until_us and chain is not kept]
         yield from self._pruner.discard(unfinished, survey.cut)
         survey.chains = [chain for chain in survey.chains if chain not in unfinished]
 
-    def _verified_successor(self, survey: Survey) -> Steps[Chain | None]:
+    def _verified_successor(self, survey: Survey) -> BackupSteps[Chain | None]:
         """Return the successor if it has passed a verification within the last day, and verify it if need be.
 
         Raises `DamagedFileError` if that finds damage in the current chain.
@@ -449,7 +449,7 @@ class Backup:
                 "keep outside the cluster"
             )
 
-    def _warn_about_old_chains(self, survey: Survey, pruned: Sequence[str]) -> Steps[None]:
+    def _warn_about_old_chains(self, survey: Survey, pruned: Sequence[str]) -> BackupSteps[None]:
         """Warn about the chains that cannot be read, with this key or at all. They must not fail the run."""
         for error in survey.unreadable:
             self._listener.warn(str(error))

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from rewind.core.base.requests import Request
 
 T = TypeVar("T")
-Steps = Generator[Future[Any], None, T]
+BackupSteps = Generator[Future[Any], None, T]
 
 
 class Runtime(Protocol):
@@ -43,16 +43,16 @@ class Progress(NamedTuple):
     size: int
 
 
-OnProgress = Callable[[Progress], Steps[None]]  # It is a generator, so it can do I/O, such as a backup increment.
+OnProgress = Callable[[Progress], BackupSteps[None]]  # It is a generator, so it can do I/O, such as a backup increment.
 
 
-def wait(future: Future[T]) -> Steps[T]:
+def wait(future: Future[T]) -> BackupSteps[T]:
     """Wait for a future, and return its result or raise its error."""
     yield future
     return future.result()
 
 
-def drive(steps: Steps[T]) -> T:
+def drive(steps: BackupSteps[T]) -> T:
     """Run steps to their end in this thread, and return their result."""
     try:
         while True:

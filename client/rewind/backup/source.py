@@ -1,7 +1,7 @@
 """The cluster as the source of a backup: cuts of all logs, log reads, and the report of a recovery point.
 
 A *cut* is a time up to which all logs are final. Once the logs are stored up to a cut, that time is a *recovery point*.
-Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
+Methods that return `BackupSteps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import NamedTuple
 
-from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Runtime, wait
 from rewind.core.base.request_types import get_map
 from rewind.core.base.requests import Request, RequestTarget
 from rewind.core.core import Core
@@ -58,12 +58,12 @@ class Source:
         self._core = core
         self._timeout_us = timeout_us
 
-    def connect(self) -> Steps[str]:
+    def connect(self) -> BackupSteps[str]:
         """Get the cluster's map, and return its ID."""
         yield from wait(self._runtime.send(get_map(self._timeout_us)))
         return self._core.cluster_id
 
-    def cut(self) -> Steps[LogCut]:
+    def cut(self) -> BackupSteps[LogCut]:
         """Return a cut that holds everything acknowledged before the call, and no event without its causes.
 
         It includes partition 0, which has the contexts of the events. Recovery points are whole microseconds.
@@ -74,7 +74,7 @@ class Source:
         cut: CutResult = yield from wait(self._runtime.send(request))
         return LogCut(microseconds(cut.timestamp), tuple(cut.rows[partition].position for partition in partitions))
 
-    def gone_before_us(self) -> Steps[int]:
+    def gone_before_us(self) -> BackupSteps[int]:
         """Return the time before which all deleted data is gone, so that no later read of a log returns any."""
         request = deletions_request(self._core.cluster_id, self._core.routing.partitions, self._timeout_us)
         return microseconds(gone_before((yield from wait(self._runtime.send(request)))))
@@ -104,22 +104,22 @@ class Source:
         request.avoid = self._core.routing.leader(partition).node_id  # Appends wait for the leader, so spare it.
         return self._runtime.send(request)
 
-    def report(self, time_us: int) -> Steps[bool]:
+    def report(self, time_us: int) -> BackupSteps[bool]:
         """Report a recovery point to all nodes, and return whether one has stored it."""
         return any((yield from self._note(((time_us + 1) << COUNTER_BITS) - 1)))
 
-    def report_problem(self, problem: BackupProblem) -> Steps[None]:
+    def report_problem(self, problem: BackupProblem) -> BackupSteps[None]:
         """Try to report a problem, which the status shows until a recovery point of a later cut."""
         with suppress(RewindError):
             yield from self._note(0, problem, (yield from self.cut()).timestamp)
 
-    def running_since_us(self) -> Steps[int | None]:
+    def running_since_us(self) -> BackupSteps[int | None]:
         """Return the time since which all leaders' nodes have run without a break, or None if one does not tell."""
         answers = yield from self._note(0)
         times_us = [each.running_since_us for each in answers if each and each.running_since_us is not None]
         return max(times_us, default=None) if len(times_us) == len(answers) else None
 
-    def _note(self, timestamp: int, problem: str = "", found_at: int = 0) -> Steps[list[BackupNoted | None]]:
+    def _note(self, timestamp: int, problem: str = "", found_at: int = 0) -> BackupSteps[list[BackupNoted | None]]:
         """Send a `NoteBackup` to all nodes, and return the leaders' answers, with None for each failure.
 
         Only the leaders are waited for, because any other node may be down. It later gets the report from its peers.

@@ -1,8 +1,8 @@
 """The survey with which a run begins: it lists the chains, takes a cut, and finds the chains that can be continued.
 
 A *chain* is a full backup with its increments. It is *complete* once the full backup has finished, and only then has a
-`listed_until_us`. A *cut* is a time up to which all logs are final. Methods that return `Steps` are generators, which
-yield the futures that they wait for (`rewind.backup.runtime`).
+`listed_until_us`. A *cut* is a time up to which all logs are final. Methods that return `BackupSteps` are
+generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from rewind.backup import markers
 from rewind.backup.damage import find_damage
 from rewind.backup.history import HistoryChecker, check_time
-from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, Runtime, wait
 from rewind.backup.source import LogCut, Source
 from rewind.backup.verification import list_chains
 from rewind_cluster.backups.chains import Chain
@@ -70,7 +70,7 @@ class Surveyor:
         self._keys = keys
         self._history = HistoryChecker(runtime, source, repository, keys)
 
-    def survey(self, *, full: bool) -> Steps[Survey]:
+    def survey(self, *, full: bool) -> BackupSteps[Survey]:
         """Return a survey, or raise `RolledBackError`. With `full`, the newest chain's secret may be missing."""
         cluster_id = yield from self._source.connect()
         unreadable: list[UnreadableFolderError] = []
@@ -91,14 +91,16 @@ class Surveyor:
             survey.current = OpenChain(complete[-1], file)
         return survey
 
-    def _check_unfinished(self, chain: Chain, cut: LogCut) -> Steps[OpenChain | None]:
+    def _check_unfinished(self, chain: Chain, cut: LogCut) -> BackupSteps[OpenChain | None]:
         """Return an interrupted full backup, if it can be resumed."""
         file = yield from self._history.check(chain, cut)
         if file is None or file.key != next(iter(self._keys), None) or (yield from self._damage(chain, file)):
             return None
         return OpenChain(chain, file)
 
-    def _check_complete(self, chains: Sequence[Chain], cut: LogCut, *, may_lack_key: bool) -> Steps[BackupFile | None]:
+    def _check_complete(
+        self, chains: Sequence[Chain], cut: LogCut, *, may_lack_key: bool
+    ) -> BackupSteps[BackupFile | None]:
         """Check the history against the newest file that can be read, and return that file.
 
         `may_lack_key`: a new chain is written anyway, so a chain whose secret is missing is skipped, not an error.
@@ -116,7 +118,7 @@ class Surveyor:
                 return file
         return None
 
-    def _damage(self, chain: Chain, newest_readable: BackupFile | None) -> Steps[str]:
+    def _damage(self, chain: Chain, newest_readable: BackupFile | None) -> BackupSteps[str]:
         """Describe a chain's damage, or return "". Damage that a listing does not show gets a marker."""
         if markers.is_marked_damaged(chain):
             return f"{chain.folder} is marked as damaged, and `rewind backup verify` names the files"

@@ -1,7 +1,7 @@
 """Verification: reading every byte of a chain, and leaving the result in its folder as a *marker* file.
 
 A *chain* is a full backup with its increments. Each file continues its *parent*, and a missing parent is a *hole*.
-Methods that return `Steps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
+Methods that return `BackupSteps` are generators, which yield the futures that they wait for (`rewind.backup.runtime`).
 """
 
 from collections import Counter
@@ -11,7 +11,7 @@ from functools import partial
 
 from rewind.backup import markers
 from rewind.backup.damage import find_damage
-from rewind.backup.runtime import OnProgress, Progress, Runtime, Steps, wait
+from rewind.backup.runtime import BackupSteps, OnProgress, Progress, Runtime, wait
 from rewind_cluster.backups.chains import Chain, chains_in
 from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, RepositoryError
 from rewind_cluster.backups.keys import BackupKey
@@ -33,7 +33,7 @@ class Verdict:
 
 def list_chains(
     runtime: Runtime, repository: Repository, folder: str, on_unreadable: OnUnreadable = lambda _: None
-) -> Steps[list[Chain]]:
+) -> BackupSteps[list[Chain]]:
     """Return the chains below a folder, oldest first, without those that cannot be listed.
 
     A listing is not atomic: it can miss a concurrent run's new file, and show the one after it. So it is repeated if it
@@ -57,7 +57,7 @@ class Verifier:
         self._keys = keys
         self._warn = warn
 
-    def verify(self, chain: Chain, on_progress: OnProgress) -> Steps[Verdict | None]:
+    def verify(self, chain: Chain, on_progress: OnProgress) -> BackupSteps[Verdict | None]:
         """Verify a chain and leave a marker. Return None if it was pruned meanwhile.
 
         Raises `WrongKeyError`, `NewerFormatError` and `RepositoryError`, which are not damage and leave no marker.
@@ -73,7 +73,7 @@ class Verifier:
         yield from self._leave_marker(verdict)
         return verdict
 
-    def verify_point(self, chain: Chain, point: FileName, on_progress: OnProgress) -> Steps[Verdict | None]:
+    def verify_point(self, chain: Chain, point: FileName, on_progress: OnProgress) -> BackupSteps[Verdict | None]:
         """Verify only the files that a recovery point needs, as `verify` does. Only damage leaves a marker."""
         verdict = Verdict(chain)
         yield from self._read_files(verdict, chain.path_to(point), on_progress)
@@ -83,7 +83,7 @@ class Verifier:
             yield from self._leave_marker(verdict)
         return verdict
 
-    def can_open(self, chain: Chain) -> Steps[bool]:
+    def can_open(self, chain: Chain) -> BackupSteps[bool]:
         """Return whether a complete chain's files have their sizes, and those of its full backup their headers.
 
         A marker alone proves little: the files may have been replaced since, their secret may be lost, and anybody who
@@ -104,7 +104,7 @@ class Verifier:
             return False
         return True
 
-    def _read_files(self, verdict: Verdict, names: Sequence[FileName], on_progress: OnProgress) -> Steps[None]:
+    def _read_files(self, verdict: Verdict, names: Sequence[FileName], on_progress: OnProgress) -> BackupSteps[None]:
         """Read these files, also those after a damaged one, so that one verification names them all."""
         chain = verdict.chain
         children = Counter(name.parent for name in names)
@@ -142,7 +142,7 @@ class Verifier:
                 pass
         return file
 
-    def _is_being_pruned(self, verdict: Verdict) -> Steps[bool]:
+    def _is_being_pruned(self, verdict: Verdict) -> BackupSteps[bool]:
         """Return whether files have vanished as pruning deletes them: from the end of a chain that has a successor."""
         chain = verdict.chain
         if not (vanished := [problem.path for problem in verdict.problems if isinstance(problem, MissingFileError)]):
@@ -153,7 +153,7 @@ class Verifier:
         # Paths sort by age, so this asks whether every file that is left is older than all that have vanished.
         return has_successor and max(left, default="") < min(vanished)
 
-    def _leave_marker(self, verdict: Verdict) -> Steps[None]:
+    def _leave_marker(self, verdict: Verdict) -> BackupSteps[None]:
         """Replace the chain's markers. An intact but incomplete chain gets none, because it justifies no pruning."""
         chain = verdict.chain
         result = markers.DAMAGED if verdict.problems else markers.VERIFIED

@@ -1,7 +1,7 @@
 """The work of `rewind backup`: it drives `rewind.backup` in real time, and prints results, warnings and progress.
 
 A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events. The
-backup logic is written as generators (`Steps`), which `drive` runs to their end.
+backup logic is written as generators (`BackupSteps`), which `drive` runs to their end.
 """
 
 import shlex

@@ -360,7 +360,7 @@ class StartPosition:
     ) -> None:
         self._origin = origin
         self._skip_expired = skip_expired
-        self._watermarks: dict[int, int] = {}  # the position of each partition's last expired event, from a seek
+        self._low_watermarks: dict[int, int] = {}  # the position of each partition's last expired event, from a seek
         self._seek = seek
         self._ahead: dict[int, int] = {}
         self._newest: dict[int, int] = {}
@@ -384,7 +384,7 @@ class StartPosition:
         position = self._positions[partition]
         self._newest[partition] = newest.newest if isinstance(newest, SeekResult) else newest
         if isinstance(newest, SeekResult):
-            self._positions[partition], self._watermarks[partition] = newest.after, newest.expired
+            self._positions[partition], self._low_watermarks[partition] = newest.after, newest.expired
             if newest.after > newest.newest:
                 self._ahead[partition] = newest.newest
         elif position is None:
@@ -402,7 +402,7 @@ class StartPosition:
     def subscription(self) -> SubscriptionState:
         """Return the subscription. Raises `EventsDeleted` if its start has expired."""
         if not self._skip_expired:
-            check_overtaken(self._origin, self.positions(), self._watermarks, skip_expired=False)
+            check_overtaken(self._origin, self.positions(), self._low_watermarks, skip_expired=False)
         subscription = SubscriptionState(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
         subscription.skip_expired = self._skip_expired
         subscription.ahead, subscription.newest = self._ahead, self._newest

@@ -20,7 +20,7 @@ from rewind_cluster.protocol.group_messages import (
 )
 from rewind_cluster.records import unpack_record
 from rewind_node.partition.applied.group_state import Failures, GroupState
-from rewind_node.partition.applied.group_table import GroupTable, Outcome
+from rewind_node.partition.applied.group_table import GroupOutcome, GroupTable
 
 ONE, OTHER = b"1" * 16, b"2" * 16
 HEAD = 10_000
@@ -34,7 +34,7 @@ class Log:
         self.index = 0
         self.table = GroupTable()
 
-    def apply(self, operation: Operation) -> Outcome:
+    def apply(self, operation: Operation) -> GroupOutcome:
         """Apply an operation as it comes out of a log."""
         self.index += 1
         return self.table.apply(self.index, unpack_record(pack_operation(operation)).payload, lambda _: self.head)
@@ -46,12 +46,14 @@ class Log:
         assert state is not None
         return state
 
-    def claim(self, member: bytes = ONE, *, start: int = 0, max_attempts: int = 3, knows_waits: bool = True) -> Outcome:
+    def claim(
+        self, member: bytes = ONE, *, start: int = 0, max_attempts: int = 3, knows_waits: bool = True
+    ) -> GroupOutcome:
         """Claim, replacing whoever holds the partition."""
         known = self.table.find(1, "g")
         return self.apply(Claim(1, "g", member, start, max_attempts, known.epoch if known else 0, knows_waits))
 
-    def settle(self, *settled, attempts=(), parks=(), replayed=(), release=False, waits=None) -> Outcome:
+    def settle(self, *settled, attempts=(), parks=(), replayed=(), release=False, waits=None) -> GroupOutcome:
         """Settle under the newest epoch."""
         attempts, parks = [Attempt(*each) for each in attempts], [Park(*each) for each in parks]
         return self.apply(Settle(1, "g", self.state.epoch, settled, attempts, parks, replayed, release, waits))
@@ -363,7 +365,7 @@ def test_for_a_member_that_knows_no_backlogs_the_group_goes_back_to_the_earliest
 
     state = log.state
     assert (state.checkpoint, state.settled, list(state.parked)) == (1, [(3, 4)], [3])
-    assert (state.failed, state.timers, state.backlogs) == ({5: Failures(1, True)}, {}, [])
+    assert (state.failed, state.retry_delays, state.backlogs) == ({5: Failures(1, True)}, {}, [])
 
 
 def test_a_state_without_waits_is_stored_as_version_0_2_stored_it():

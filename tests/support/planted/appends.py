@@ -38,8 +38,7 @@ PLANTS = (
             Change(
                 Appender._append_single,
                 """
-                + from rewind_node.partition.applied.sessions import wrong_version
-                + self._outbox.answer(send_epoch, [sequence, *wrong_version(*obstacle, logged=True)])
+                + self._outbox.answer(send_epoch, [sequence, *obstacle.answer(logged=True)])
                 + return
                   self.conflicts.add(Conflict.of(send_epoch, single, context.number, session.low, obstacle))
                 """,

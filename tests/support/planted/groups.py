@@ -98,7 +98,7 @@ PLANTS = (
                 GroupState.claim,
                 """
                   self.sequence = self.blocked_below = 0
-                + self.timers = {}
+                + self.retry_delays = {}
                 """,
             ),
         ),
@@ -240,7 +240,7 @@ PLANTS = (
                 """
                   else:
                 +     if known:
-                +         self._answer(client, message, key, Outcome(), 0)
+                +         self._answer(client, message, key, GroupOutcome(), 0)
                       self._log(client, message, settle)
                 """,
             ),

@@ -46,7 +46,7 @@ PLANTS = (
         ACCEPTED,
         Appender._append_single,
         """
-        + if single.condition and isinstance(obstacle, Mismatch) and not obstacle.stream:
+        + if single.condition and isinstance(obstacle, Mismatch) and obstacle.is_of_condition:
         +     obstacle = None if obstacle.actual > self._uncommitted.position(context.number) else obstacle
           if obstacle is None:
         """,
@@ -199,7 +199,7 @@ PLANTS = (
         """
         - return [each for each in self.pending.values() if 0 < each.round <= self.round and each.after <= applied]
         + waiting = [each for each in self.pending.values() if each.round and each.after <= applied]
-        + return [each for each in waiting if each.round <= self.round or not each.mismatch.stream]
+        + return [each for each in waiting if each.round <= self.round or each.mismatch.is_of_condition]
         """,
     ),
     *(

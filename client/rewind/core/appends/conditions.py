@@ -17,7 +17,7 @@ from rewind.core.appends.append import Append
 from rewind.core.appends.in_doubt import outcome_unknown
 from rewind.core.appends.refusals import UndecidedError, not_accepted, read_failed
 from rewind.core.base.request_types import ContextRange, ReadConsistency, read_range
-from rewind.core.base.requests import Call, Request, Steps
+from rewind.core.base.requests import AppendSteps, Call, Request
 from rewind.core.base.retrying import Backoff
 from rewind.core.base.rows import Filter
 from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, RewindError
@@ -35,7 +35,7 @@ class ConditionalAppend:
         self._backoff = backoff
         self.steps = self._run()
 
-    def _run(self) -> Steps[Any]:
+    def _run(self) -> AppendSteps[Any]:
         after, backoff = self._condition.after, None
         while True:
             try:
@@ -54,7 +54,7 @@ class ConditionalAppend:
         attempt.marks, attempt.condition = given.marks, replace(self._condition, after=after)
         return attempt
 
-    def _search(self, after: int, backoff: Backoff | None) -> Steps[int]:
+    def _search(self, after: int, backoff: Backoff | None) -> AppendSteps[int]:
         """Return the position before the first matching event beyond `after`, or else the newest."""
         append, condition = self.append, self._condition
         where = append.origin, append.partition, _LINEARIZABLE, append.timeout_us

@@ -18,7 +18,7 @@ from uuid import UUID
 from rewind.core.appends.append import Append
 from rewind.core.appends.refusals import not_accepted, read_failed, retry_unverifiable
 from rewind.core.base.request_types import ReadConsistency
-from rewind.core.base.requests import Call, Request, Steps
+from rewind.core.base.requests import AppendSteps, Call, Request
 from rewind.core.reading.reads import StreamRead
 from rewind.errors import (
     DeadlineExceeded,
@@ -79,7 +79,7 @@ class IdempotentAppend:
         self._searched = 0  # the stream does not hold the IDs up to this version
         self._first_version = 1  # the stream's first event that is left
 
-    def _run(self) -> Steps[AppendResult]:
+    def _run(self) -> AppendSteps[AppendResult]:
         """Alternate between searching and appending, until the events are written or found to be stored already."""
         found = self._search(self._cache.get(self.key)) or (yield from self._search_new_events())
         while not found:
@@ -111,7 +111,7 @@ class IdempotentAppend:
         self._searched += len(ids) // ID_BYTES
         return False
 
-    def _search_new_events(self) -> Steps[bool]:
+    def _search_new_events(self) -> AppendSteps[bool]:
         """Read the stream after `_searched`, and return whether it has one of the append's IDs."""
         read = self._read(limit=None)
         while (request := read.next_request()) is not None:
@@ -127,14 +127,14 @@ class IdempotentAppend:
                 return True
         return False
 
-    def _check_not_erased(self) -> Steps[None]:
+    def _check_not_erased(self) -> AppendSteps[None]:
         """Raise `EventsDeleted` if the event after `expected` is erased, because it may have been this append's."""
         read = self._read(limit=1, after=self._expected)
         while (request := read.next_request()) is not None:
             if any(event.erased for event in read.accept((yield request))):
                 raise retry_unverifiable(self._stream, self._expected, self._first_version)
 
-    def _first_result(self) -> Steps[AppendResult]:
+    def _first_result(self) -> AppendSteps[AppendResult]:
         """Return the result of the stored events after `_searched`. Raises `DuplicateEventId` unless they are ours."""
         read = self._read(limit=len(self._ids))
         own = dict(zip(self._ids, map(fingerprint, self._ids, self._events.types, self._events.datas), strict=True))

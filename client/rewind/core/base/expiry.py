@@ -14,10 +14,10 @@ logger = logging.getLogger("rewind.client")
 
 
 def check_overtaken(
-    origin: Origin, positions: Mapping[int, int], watermarks: Mapping[int, int], *, skip_expired: bool
+    origin: Origin, positions: Mapping[int, int], low_watermarks: Mapping[int, int], *, skip_expired: bool
 ) -> None:
     """Raise `EventsDeleted` if a reader at `positions` is below a watermark. With `skip_expired`, only warn."""
-    passed = {number: expired for number, expired in watermarks.items() if positions[number] < expired}
+    passed = {number: expired for number, expired in low_watermarks.items() if positions[number] < expired}
     if not passed:
         return
     number = min(passed)
@@ -50,6 +50,6 @@ def with_consumer_checkpoint(error: RewindError, checkpoint: str) -> RewindError
     if not isinstance(error, EventsDeleted) or error.checkpoint is None:
         return error
     origin, consumed = parse_token("checkpoint", checkpoint)
-    _, watermarks = parse_token("checkpoint", error.checkpoint)
-    positions = {number: max(position, watermarks.get(number, 0)) for number, position in consumed.items()}
+    _, low_watermarks = parse_token("checkpoint", error.checkpoint)
+    positions = {number: max(position, low_watermarks.get(number, 0)) for number, position in consumed.items()}
     return EventsDeleted(str(error), error.first_version, make_token(origin, positions))

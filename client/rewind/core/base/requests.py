@@ -102,7 +102,7 @@ class Call(Generic[Result]):
 
 
 T = TypeVar("T")
-Steps = Generator[Call, Any, T]  # It yields each call that is to be made, and is sent its result or thrown its error.
+AppendSteps = Generator[Call, Any, T]  # It yields each call to be made, and is sent its result or thrown its error.
 
 
 class Request(Call[Result]):

@@ -23,7 +23,7 @@ from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
 from rewind.core.reading.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
 from rewind.core.reading.rereader import Rereader
-from rewind.core.reading.seek import Seek, SeekResult, positions_and_watermarks
+from rewind.core.reading.seek import Seek, SeekResult, positions_and_low_watermarks
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
@@ -180,7 +180,7 @@ class OrderedRead:
         """Record a partition's start position. Once all are known, take the cut."""
         self._sought[number] = start
         if len(self._sought) == len(self._starts):
-            self._starts, low_watermarks = positions_and_watermarks(self._sought)
+            self._starts, low_watermarks = positions_and_low_watermarks(self._sought)
             if not (self._skip_expired or self._reverse):
                 check_overtaken(self._origin, self._starts, low_watermarks, skip_expired=False)
             self._round.append(CONTROL)

@@ -33,7 +33,7 @@ from rewind.core.base.request_types import (
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter, ReadCursor
 from rewind.core.reading.rereader import Rereader
-from rewind.core.reading.seek import Seek, SeekResult, positions_and_watermarks
+from rewind.core.reading.seek import Seek, SeekResult, positions_and_low_watermarks
 from rewind.errors import EventsDeleted, InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
@@ -335,8 +335,10 @@ class ContextRead:
             lowest = self._lowest[self._partition]
             self._events = filter(lambda event: event.position > lowest, self._events)
 
-    def _check_overtaken(self, positions: dict[int, int], watermarks: dict[int, int]) -> None:
-        check_overtaken(self._origin, self._cursor.positions | positions, watermarks, skip_expired=self._skip_expired)
+    def _check_overtaken(self, positions: dict[int, int], low_watermarks: dict[int, int]) -> None:
+        check_overtaken(
+            self._origin, self._cursor.positions | positions, low_watermarks, skip_expired=self._skip_expired
+        )
 
     def put_back(self, partition: int) -> None:
         """Record that a chunk will not arrive, so that it is requested again before others."""
@@ -354,7 +356,7 @@ class ContextRead:
         self._starts[partition] = start
         if len(self._starts) == len(self._lowest) and not (self._skip_expired or self._reverse):
             # Checking all partitions at once gives the error a checkpoint that is valid in all of them.
-            self._check_overtaken(*positions_and_watermarks(self._starts))
+            self._check_overtaken(*positions_and_low_watermarks(self._starts))
         self._in_flight -= 1
         self._lowest[partition] = self._cursor.positions[partition] = start.after
         self._through[partition] = None if self._reverse else start.after

@@ -35,7 +35,7 @@ class SeekResult(NamedTuple):
 Seek = Callable[[Origin, int, ReadConsistency, int], Request]
 
 
-def positions_and_watermarks(starts: Mapping[int, SeekResult]) -> tuple[dict[int, int], dict[int, int]]:
+def positions_and_low_watermarks(starts: Mapping[int, SeekResult]) -> tuple[dict[int, int], dict[int, int]]:
     """Return the start positions and the low watermarks of partitions."""
     return (
         {partition: start.after for partition, start in starts.items()},

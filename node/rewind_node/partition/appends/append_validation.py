@@ -31,8 +31,9 @@ from rewind_cluster.queries import ConditionRow, check_query, prefix_obstacle
 from rewind_cluster.tags import APPEND_TAGS_MAX
 from rewind_node.connections.clients import Client
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
-from rewind_node.partition.appends.version_conflicts import Mismatch, stale_mark
+from rewind_node.partition.appends.version_conflicts import stale_mark
 from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.mismatch import Mismatch
 
 
 class ValidatedRun(msgspec.Struct, frozen=True):
@@ -112,7 +113,8 @@ class AppendValidator:
         is_outdated = watermark is not None and request.expired is not None and request.expired < watermark.position
         # Such a deletion, and one of a version that the stream has not reached, is refused like a wrong version.
         if validated.mismatch is None and (is_outdated or version < request.version_needed):
-            return msgspec.structs.replace(validated, mismatch=Mismatch(single.streams[0], single.expected[0], version))
+            mismatch = Mismatch(Code.WRONG_VERSION, single.streams[0], single.expected[0], version)
+            return msgspec.structs.replace(validated, mismatch=mismatch)
         return validated
 
     def validate_with_marks(self, context: ContextInfo, single: AppendRun) -> ValidatedRun:
@@ -155,7 +157,7 @@ class AppendValidator:
                 self._check_owner(context, check_stream_name(stream))
                 version = applied_head(context.number, stream)
             if expected not in (version, ANY_VERSION) and mismatch is None:
-                mismatch = Mismatch(stream, expected, version)
+                mismatch = Mismatch(Code.WRONG_VERSION, stream, expected, version)
             first_versions.append(version + 1)
             heads[stream] = version + (1 if counts is None else counts[part])
         return ValidatedRun(first_versions, heads, mismatch, tag_count)

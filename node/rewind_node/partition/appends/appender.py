@@ -56,8 +56,9 @@ from rewind_node.partition.appends.uncommitted_state import (
     UncommittedState,
     Waiters,
 )
-from rewind_node.partition.appends.version_conflicts import Conflict, Conflicts, Mismatch
+from rewind_node.partition.appends.version_conflicts import Conflict, Conflicts
 from rewind_node.partition.applied.applying import Applied, EventIndex
+from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.applied.sessions import answer_of
 from rewind_node.partition.applied.snapshots import session_owner
 from rewind_node.partition.deletion.contexts import DELETED

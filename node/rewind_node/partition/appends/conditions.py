@@ -19,8 +19,8 @@ from rewind_cluster.queries import Query, check_query
 from rewind_cluster.repetitions import Difference, fingerprint, fingerprints, first_difference, named_tags
 from rewind_node.connections.clients import Client
 from rewind_node.partition.appends.overlay import Overlay, OverlayEvent, stream_of_each_event
-from rewind_node.partition.appends.version_conflicts import Mismatch
 from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import OtherTagsError
@@ -82,7 +82,7 @@ class Conditions:
         overlay = self.overlays.get(context) or self.overlays.setdefault(context, Overlay(head))
         overlay.unused_since = None
         after = expired if condition.after is None else condition.after
-        undecided = Mismatch("", after, 0)
+        undecided = Mismatch(Code.UNDECIDED, expected=after)
         sees_all = overlay.start <= max(after, self._index.position(context))
         if not (sees_all and after <= head and self._has_budget(client)):
             return undecided
@@ -96,7 +96,8 @@ class Conditions:
                 return None
             if event.stream in overlay.deletions:  # The event may be deleted, and the deletion acknowledged.
                 return undecided
-            return self._repetition(context, single, query, event) or Mismatch("", after, event.position)
+            repetition = self._repetition(context, single, query, event)
+            return repetition or Mismatch(Code.CONDITION_FAILED, expected=after, actual=event.position)
         except _UndecidedError:
             return undecided
         finally:

@@ -20,19 +20,19 @@ logged refusal names no event ID, because it could outlast the erasure of that e
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.columns import ID_BYTES, starts, unpack_columns, unpack_events
 from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.errors import TooLargeError
 from rewind_cluster.names import MARKS_MAX
+from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.records import Refusal
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, fingerprints, named_tags
 from rewind_node.connections.clients import Answer, SendEpoch
 from rewind_node.partition.appends.uncommitted_state import Waiter
 from rewind_node.partition.applied.applying import EventIndex
-from rewind_node.partition.applied.sessions import wrong_version
+from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.reads.stream_reader import (
     DuplicateIdError,
     EventsDeletedError,
@@ -43,27 +43,13 @@ from rewind_node.partition.reads.stream_reader import (
 )
 
 
-class Mismatch(NamedTuple):
-    """A stream that is not at the version it was expected at, or a mark that is not below its new value.
-
-    Without a stream it is a condition: `expected` is its `after`, and `actual` the matching position, 0 if undecided.
-    """
-
-    stream: str
-    expected: int
-    actual: int
-    of_mark: bool = False
-    duplicate_id: str = ""  # the ID, in hex, of an event of the request that is stored with other content
-    is_deleted: bool = False  # the events after `expected` are missing, and `actual` is the first remaining version
-
-
 def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch | None:
     """Return the first of `wanted` that would not advance, if any. Raises `TooLargeError` if too many are new."""
     if len(marks) + sum(name not in marks for name in wanted) > MARKS_MAX:
         raise TooLargeError(f"{MARKS_MAX} marks are the limit of a context in one partition; reuse existing marks")
     for name, value in wanted.items():
         if value <= marks.get(name, 0):
-            return Mismatch(name, value, marks[name], of_mark=True)
+            return Mismatch(Code.STALE_MARK, name, expected=value, actual=marks[name])
     return None
 
 
@@ -88,7 +74,7 @@ class Conflict:
     def of(cls, send_epoch: SendEpoch, single: AppendRun, context: int, low: int, mismatch: Mismatch) -> "Conflict":
         """Return the refusal of one append. It keeps fingerprints, to find out later whether the events are stored."""
         parts = []
-        if single.streams and mismatch.stream:  # A condition fails only if all versions are as expected.
+        if single.streams and not mismatch.is_of_condition:  # A condition fails only if all versions are as expected.
             named = named_tags(single.condition)
             events = fingerprints(unpack_columns(single.events, single.event_count), named)
             bounds = starts(single.counts, len(single.streams))
@@ -98,8 +84,10 @@ class Conflict:
             ]
         sequence = single.first_sequence
         waiters = [(send_epoch, sequence, sequence)]
-        request = context, send_epoch.session, sequence, low, single.open, parts
-        return cls(*request, mismatch, waiters, single.marks or {}, single.deletion)
+        marks = single.marks or {}
+        return cls(
+            context, send_epoch.session, sequence, low, single.open, parts, mismatch, waiters, marks, single.deletion
+        )
 
     def join(self, waiter: Waiter, *, is_open: bool) -> None:
         """Let a retry of the request wait for the same answer."""
@@ -109,8 +97,7 @@ class Conflict:
     @property
     def refusal(self) -> Refusal:
         """The record that refuses every attempt of the request."""
-        stream, expected, actual, of_mark, _, is_deleted = self.mismatch
-        return Refusal(self.session, self.sequence, self.low, stream, expected, actual, of_mark, is_deleted)
+        return self.mismatch.refusal(self.session, self.sequence, self.low)
 
     def answer(self, reader: StreamReader, runs: StoredRuns, index: EventIndex) -> Answer:
         """Return the original result if an earlier append has stored the same events, and otherwise the refusal.
@@ -130,9 +117,9 @@ class Conflict:
             earlier, self.mismatch = None, self.mismatch._replace(duplicate_id=error.event_id.hex())
         except EventsDeletedError as error:
             earlier = None
-            if not self.mismatch.of_mark:  # A stale mark already shows that the work is done.
-                self.mismatch = Mismatch(error.stream, error.expected, error.first_version, is_deleted=True)
-        return [self.sequence, *(earlier or wrong_version(*self.mismatch, logged=False))]
+            if self.mismatch.code is not Code.STALE_MARK:  # A stale mark already shows that the work is done.
+                self.mismatch = Mismatch(Code.EVENTS_DELETED, error.stream, error.expected, error.first_version)
+        return [self.sequence, *(earlier or self.mismatch.answer(logged=False))]
 
     def _as_earlier_deletion(self, reader: StreamReader, index: EventIndex) -> list[Part] | None:
         """Return the request's part with the stored tombstone's ID, if it repeats a deletion that has taken effect."""

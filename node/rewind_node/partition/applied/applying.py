@@ -35,14 +35,14 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
-from rewind_node.partition.applied.group_table import GroupKey, GroupTable, Outcome
+from rewind_node.partition.applied.group_table import GroupKey, GroupOutcome, GroupTable
+from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.applied.pending_deletions import unpack_gone
 from rewind_node.partition.applied.sessions import (
     SessionKey,
     SessionTable,
     appended_outcome,
     marks_outcome,
-    wrong_version,
 )
 from rewind_node.partition.applied.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
 from rewind_node.partition.indexes.position_index import PositionIndex
@@ -112,7 +112,7 @@ class Applied(msgspec.Struct, frozen=True):
 
     runs: list[RecordBatch]
     settled: list[SessionRun | None]
-    groups: list[Outcome]
+    groups: list[GroupOutcome]
 
 
 @dataclass(slots=True)
@@ -226,9 +226,8 @@ class EventIndex:
             self.sessions.opened(entry.index)
         elif record.kind == RecordKind.REFUSAL:
             refusal = unpack_refusal(record.payload)
-            session, sequence, low, stream, expected, actual, of_mark, is_deleted = refusal
-            answer = wrong_version(stream, expected, actual, of_mark, is_deleted=is_deleted, logged=True)
-            refused = SessionRun(session, sequence, 1, entry.index, record.offset, low, answer)
+            answer = Mismatch.of(refusal).answer(logged=True)
+            refused = SessionRun(refusal.session, refusal.sequence, 1, entry.index, record.offset, refusal.low, answer)
             applied.settled.append(self.sessions.settle(refused))
         elif record.kind == RecordKind.GROUP:
             applied.groups.append(

@@ -69,7 +69,7 @@ class Parked(NamedTuple):
     replay: int
 
 
-class Timer(NamedTuple):
+class RetryDelay(NamedTuple):
     """A delay, and the time of the nodes' wall clocks at which it started."""
 
     started_us: int
@@ -99,7 +99,7 @@ class GroupState:
     settled: list[Range] = field(default_factory=list)
     failed: dict[int, Failures] = field(default_factory=dict)
     parked: dict[int, Parked] = field(default_factory=dict)
-    timers: dict[int, Timer] = field(default_factory=dict)
+    retry_delays: dict[int, RetryDelay] = field(default_factory=dict)
     backlogs: list[Backlog] = field(default_factory=list)
     sequence: int = 0
     blocked_below: int = 0
@@ -127,7 +127,7 @@ class GroupState:
 
     def delays(self, time_us: int) -> list[Delay]:
         """Return the remaining delays of the positions that await redelivery."""
-        return [Delay(position, timer.left_us(time_us)) for position, timer in sorted(self.timers.items())]
+        return [Delay(position, delay.left_us(time_us)) for position, delay in sorted(self.retry_delays.items())]
 
     def is_settled(self, position: int) -> bool:
         """Return whether a position needs no delivery. In a backlog, only the first event's position is known."""
@@ -164,7 +164,7 @@ class GroupState:
 
     def _drop_waits(self) -> None:
         """Drop the delays and go back to the earliest backlog, because an older member would skip the backlogs."""
-        self.timers = {}
+        self.retry_delays = {}
         if not self.backlogs:
             return
         first = min(backlog.position for backlog in self.backlogs)
@@ -212,7 +212,7 @@ class GroupState:
 
     def _charge_replay(self) -> None:
         """Count a lost owner against the lowest replay, and cancel that replay at the attempt limit."""
-        delayed = {position for position, timer in self.timers.items() if timer.delay_us}
+        delayed = {position for position, delay in self.retry_delays.items() if delay.delay_us}
         position = next((each for each in self.replays if each not in delayed), None)
         if position is None:
             return
@@ -269,7 +269,7 @@ class GroupState:
         """Return whether a settlement does nothing but advance the checkpoint, as most do."""
         if settle.attempts or settle.parks or settle.replayed or settle.release or settle.waits:
             return False
-        if len(settle.settled) != 1 or self.settled or self.failed or self.timers:
+        if len(settle.settled) != 1 or self.settled or self.failed or self.retry_delays:
             return False
         first, last = settle.settled[0]
         return first - 1 <= self.checkpoint <= last <= head
@@ -283,11 +283,13 @@ class GroupState:
 
     def _record_waits(self, waits: Waits, time_us: int) -> None:
         self.sequence, self.blocked_below = waits.sequence, waits.blocked_below
-        self.timers |= {each.position: Timer(time_us, each.delay_us) for each in waits.delays}
+        self.retry_delays |= {each.position: RetryDelay(time_us, each.delay_us) for each in waits.delays}
 
     def _drop_timers(self) -> None:
-        """Drop the timers of positions that no longer wait."""
-        self.timers = {position: timer for position, timer in self.timers.items() if self._awaits_delivery(position)}
+        """Drop the retry delays of positions that no longer wait."""
+        self.retry_delays = {
+            position: delay for position, delay in self.retry_delays.items() if self._awaits_delivery(position)
+        }
 
     def _awaits_delivery(self, position: int) -> bool:
         if position in self.failed:
@@ -333,14 +335,14 @@ class GroupState:
     def reset(self, checkpoint: int, index: int) -> None:
         """Move the checkpoint, end the claim, and drop the state of events that will be delivered again."""
         self.checkpoint, self.owner, self.epoch = checkpoint, NO_MEMBER, index
-        self.settled, self.failed, self.timers, self.backlogs = [], {}, {}, []
+        self.settled, self.failed, self.retry_delays, self.backlogs = [], {}, {}, []
         self.parked = {position: parked for position, parked in self.parked.items() if position <= checkpoint}
 
     def replay(self, replay: Replay) -> int:
         """Mark parked positions for replay, or discard them, and return how many."""
         chosen = list(self.parked) if replay.positions is None else self.parked.keys() & set(replay.positions)
         for position in chosen:
-            self.timers.pop(position, None)
+            self.retry_delays.pop(position, None)
             if replay.discard:
                 del self.parked[position]
             else:
@@ -364,8 +366,8 @@ class GroupState:
         failed = [(position, *failures) for position, failures in self.failed.items()]
         parked = [(position, *parked) for position, parked in self.parked.items()]
         fields = (self.checkpoint, self.owner, self.epoch, self.max_attempts, self.settled, failed, parked)
-        timers = [(position, *timer) for position, timer in self.timers.items()]
-        waits = (timers, self.backlogs, self.sequence, self.blocked_below, *([True] if self.needs_pruning else []))
+        delays = [(position, *delay) for position, delay in self.retry_delays.items()]
+        waits = (delays, self.backlogs, self.sequence, self.blocked_below, *([True] if self.needs_pruning else []))
         # A state without the newer fields keeps the shorter format, which older versions can read.
         return ENCODER.encode((*fields, *waits) if any(waits) else fields)
 
@@ -374,7 +376,7 @@ class GroupState:
         """Return a stored state, or raise `DamagedError`."""
         try:
             checkpoint, owner, epoch, max_attempts, settled, failed, parked, *waits = msgpack.unpackb(packed)
-            timers, backlogs, sequence, blocked_below = waits[:4] or ([], [], 0, 0)
+            retry_delays, backlogs, sequence, blocked_below = waits[:4] or ([], [], 0, 0)
             return cls(
                 checkpoint,
                 owner,
@@ -383,7 +385,7 @@ class GroupState:
                 [(first, last) for first, last in settled],
                 {position: Failures(*failures) for position, *failures in failed},
                 {position: Parked(*row) for position, *row in parked},
-                {position: Timer(*row) for position, *row in timers},
+                {position: RetryDelay(*row) for position, *row in retry_delays},
                 [Backlog(*row) for row in backlogs],
                 sequence,
                 blocked_below,

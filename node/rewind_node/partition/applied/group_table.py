@@ -18,7 +18,7 @@ GroupKey = tuple[int, str]  # context, group
 Heads = Callable[[int], int]  # context → its newest position
 
 
-class Outcome(NamedTuple):
+class GroupOutcome(NamedTuple):
     """The result of an operation.
 
     `unparked` are the positions that could not be parked (dead-lettered), for the reply `SettledIs`. `concerned` is the
@@ -31,7 +31,7 @@ class Outcome(NamedTuple):
     concerned: int = 0
 
 
-DONE = Outcome()
+DONE = GroupOutcome()
 
 
 class GroupTable:
@@ -55,7 +55,7 @@ class GroupTable:
 
     # Applying.
 
-    def apply(self, index: int, payload: Sequence[Any], head: Heads, *, is_split: bool = False) -> Outcome:
+    def apply(self, index: int, payload: Sequence[Any], head: Heads, *, is_split: bool = False) -> GroupOutcome:
         """Apply one record and return its outcome. `head` returns a context's newest position at this log index.
 
         `is_split`: the record is inherited from a partition that was split. It may name events that went to a sibling
@@ -65,14 +65,14 @@ class GroupTable:
         try:
             outcome = self._apply(operation, index, head(operation.context))
         except RefusedError as refusal:
-            return Outcome(refusal.code, str(refusal))
+            return GroupOutcome(refusal.code, str(refusal))
         key = operation.context, operation.group
         if is_split and key in self._states:
             self._states[key].needs_pruning = True
         self._changed.add(key)
         return outcome
 
-    def _apply(self, operation: Operation, index: int, head: int) -> Outcome:
+    def _apply(self, operation: Operation, index: int, head: int) -> GroupOutcome:
         if isinstance(operation, Claim):
             self._find_or_create(operation, operation.start, head).claim(operation, index, head)
             return DONE
@@ -86,13 +86,13 @@ class GroupTable:
         if isinstance(operation, Settle):
             if state is None:
                 raise RefusedError(Code.FENCED, f"group {operation.group} was deleted; claim it again or stop")
-            return Outcome(unparked=state.settle(operation, head))
+            return GroupOutcome(unparked=state.settle(operation, head))
         if state is None:
             raise RefusedError(Code.GROUP_NOT_FOUND, f"there is no group {operation.group} in this partition")
         if isinstance(operation, Prune):
             state.prune(operation, index)
             return DONE
-        return Outcome(concerned=state.replay(operation))
+        return GroupOutcome(concerned=state.replay(operation))
 
     def _find_or_create(self, operation: Claim | Reset, checkpoint: int, head: int) -> GroupState:
         """Return a group's state, creating it if necessary."""
@@ -106,13 +106,13 @@ class GroupTable:
             state = self._states[key] = GroupState(checkpoint)
         return state
 
-    def _delete(self, operation: Delete, state: GroupState | None) -> Outcome:
+    def _delete(self, operation: Delete, state: GroupState | None) -> GroupOutcome:
         if state is None:
             return DONE
         if state.owner != NO_MEMBER and state.epoch != operation.from_epoch:
             raise RefusedError(Code.HELD, f"member {state.owner.hex()} has claimed the partition meanwhile")
         del self._states[operation.context, operation.group]
-        return Outcome(concerned=1)
+        return GroupOutcome(concerned=1)
 
     # Checkpoints.
 

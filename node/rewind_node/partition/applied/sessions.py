@@ -12,7 +12,7 @@ Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing lin
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, deque
 from collections.abc import Iterable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code
@@ -204,24 +204,6 @@ def marks_outcome(marking: Marking, entry: Entry, offset: int) -> SessionRun:
     """Return the outcome of an append that only sets marks, which looks like that of an append without events."""
     answer = [_OK, [], 0, entry.timestamp, None, [0]]
     return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
-
-
-def wrong_version(
-    stream: str,
-    expected: int,
-    actual: int,
-    of_mark: bool,
-    duplicate_id: str = "",
-    is_deleted: bool = False,
-    *,
-    logged: bool,
-) -> list[Any]:
-    """Return the outcome of a refused append. `logged`: the refusal is in the log, so it holds for every retry."""
-    code = Code.EVENTS_DELETED if is_deleted else Code.STALE_MARK if of_mark else Code.WRONG_VERSION
-    if not stream:  # A condition has refused it. `actual` is the matching position, if one was found.
-        code = Code.CONDITION_FAILED if actual else Code.UNDECIDED
-    answer = [int(code), stream, expected, actual, logged]
-    return [*answer, duplicate_id] if duplicate_id else answer
 
 
 def answer_of(run: SessionRun, first: int, last: int) -> Answer:

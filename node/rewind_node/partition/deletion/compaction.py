@@ -41,7 +41,7 @@ DELETIONS_MAX = 16_384  # This many are collected before they are carried out: a
 TARGETS_MAX = 65_536  # The indexes of this many entries are collected, so that most entries are rewritten only once.
 NEARBY_ENTRIES = 16  # Entries this close are rewritten together with those between them, which keeps pages full.
 
-Steps = Iterator[int]  # Work in steps, each of which yields its cost in bytes. Other code runs between two of them.
+CompactionSteps = Iterator[int]  # Each step yields its cost in bytes. Other code runs between two of them.
 
 
 def is_due(index: EventIndex, compacted: int) -> bool:
@@ -91,7 +91,7 @@ class Compaction:
 
     # The walk.
 
-    def _walk(self, compacted: int) -> Steps:
+    def _walk(self, compacted: int) -> CompactionSteps:
         first = self._first_of_snapshot(compacted) if compacted else 1
         while first <= self._last:
             entries = self._read(first, self._last)
@@ -115,7 +115,7 @@ class Compaction:
                 self._deletions[entry.context].setdefault(deletion.stream, []).append((entry.index, deletion))
                 self._deletion_count += 1 + len(deletion.erased)
 
-    def _carry_out(self) -> Steps:
+    def _carry_out(self) -> CompactionSteps:
         for watermark in self._watermarks.values():
             yield from self._expire(watermark)
         for context in list(self._deletions):
@@ -133,7 +133,7 @@ class Compaction:
 
     # Finding the entries that a deletion or a watermark concerns.
 
-    def _expire(self, watermark: LowWatermark) -> Steps:
+    def _expire(self, watermark: LowWatermark) -> CompactionSteps:
         """Remove a context's entries up to a watermark, and their rows of positions.
 
         The last row stays, because it may be the one that has the context's newest position.
@@ -209,7 +209,7 @@ class Compaction:
 
     # Rewriting.
 
-    def _rewrite_all(self, indexes: Iterable[int]) -> Steps:
+    def _rewrite_all(self, indexes: Iterable[int]) -> CompactionSteps:
         """Rewrite the entries that cover some indexes."""
         for first, last in _stretches(sorted(indexes)):
             index = first

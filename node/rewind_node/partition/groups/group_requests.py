@@ -52,7 +52,7 @@ from rewind_node.connections.clients import Client, Outbox
 from rewind_node.partition.appends.appender import ENTRY_BODY_BYTES_TARGET
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import GroupState
-from rewind_node.partition.applied.group_table import GroupKey, Outcome
+from rewind_node.partition.applied.group_table import GroupKey, GroupOutcome
 from rewind_node.partition.groups.group_coordinator import Coordinator
 from rewind_node.partition.groups.parked_reasons import ParkedReasons
 
@@ -159,7 +159,7 @@ class GroupRequestHandler:
             self._renewed_us[key] = self._now_us()
         claim_is_valid = known and up_to_date and key not in self._ending
         if claim_is_valid and not any(outcomes):
-            self._answer(client, message, key, Outcome(), 0)
+            self._answer(client, message, key, GroupOutcome(), 0)
         else:
             self._log(client, message, settle)
 
@@ -238,7 +238,7 @@ class GroupRequestHandler:
         if waiting:
             self._logged[propose(body)] = waiting
 
-    def applied(self, index: int, outcomes: Sequence[Outcome]) -> None:
+    def applied(self, index: int, outcomes: Sequence[GroupOutcome]) -> None:
         """Answer the requests of an entry that has been applied."""
         waiting = self._logged.pop(index, None)
         if waiting is None:
@@ -258,7 +258,7 @@ class GroupRequestHandler:
 
     # Answers.
 
-    def _answer(self, client: Client, message: Change, key: GroupKey, outcome: Outcome, index: int) -> None:
+    def _answer(self, client: Client, message: Change, key: GroupKey, outcome: GroupOutcome, index: int) -> None:
         if outcome.code is not Code.OK:
             self._fail(client, message, outcome.code, outcome.text)
         elif isinstance(message, ClaimGroup):

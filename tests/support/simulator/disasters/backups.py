@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from rewind.backup.history import RolledBackError
 from rewind.backup.run import Backup, Policy, RecoveryPoint
-from rewind.backup.runtime import Progress, Steps
+from rewind.backup.runtime import BackupSteps, Progress
 from rewind.backup.source import Source
 from rewind.core.base.requests import Call, Request
 from rewind.errors import RewindError
@@ -97,7 +97,7 @@ class BackupProgram:
         self._machine = machine
         self._backup: Backup | None = None
         self._policy = Policy()
-        self._steps: Steps[None] | None = None
+        self._steps: BackupSteps[None] | None = None
         self._begun_us = 0
         self._wall_us = 0  # the highest reading of the wall clock, which faults may set back
 
@@ -129,10 +129,10 @@ class BackupProgram:
         self._backup = self._steps = None
         self._machine.restart()
 
-    def _resume_soon(self, steps: Steps[None], *_: object) -> None:
+    def _resume_soon(self, steps: BackupSteps[None], *_: object) -> None:
         self._machine.tell(partial(self._resume, steps))
 
-    def _resume(self, steps: Steps[None], _now_us: int) -> None:
+    def _resume(self, steps: BackupSteps[None], _now_us: int) -> None:
         if steps is not self._steps:
             return
         try:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from rewind_node.partition import data_partition
 from rewind_node.partition.appends import conditions
 from rewind_node.partition.appends.conditions import Conditions, Repetition
-from rewind_node.partition.appends.version_conflicts import Mismatch
+from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.indexes import tag_index
 from rewind_node.partition.reads import range_reader, selection
 from rewind_node.storage import segment_tree

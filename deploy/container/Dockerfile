@@ -23,6 +23,8 @@ COPY client client
 COPY node node
 RUN python3 -m venv --without-pip /opt/rewind \
     && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node,backup,gateway]"
+# zstandard has a second copy of its library, of 12 MB, which only PyPy loads.
+RUN rm -f /opt/rewind/lib/python3*/site-packages/zstandard/_cffi.*.so
 
 FROM python
 # A new volume inherits the owner of its mount point.

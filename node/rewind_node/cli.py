@@ -29,6 +29,7 @@ from rewind_node.storage.errors import StorageError, StorageFailedError
 PROGRAM = "rewind-node"
 BACKUP_KEY_VARIABLE = "REWIND_BACKUP_KEY"
 INTERRUPTED = 130  # the exit code that a shell reports after Ctrl-C
+STANDARD_OUTPUT = "-"  # in place of a file to write; it stays a `str`, because `Path` makes the same of `./-`
 NODES_MAX = 9  # in a local cluster; more would only compete for the same disk
 
 
@@ -36,7 +37,9 @@ class _ExpandedPath(click.Path):
     """A path argument that expands `~`, which a shell does not do in `--data-dir=~/data`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the expanded and validated path."""
+        """Return the expanded and validated path, or `STANDARD_OUTPUT`."""
+        if self.allow_dash and value == STANDARD_OUTPUT:
+            return value
         try:
             path = config_text.path_of(os.fspath(value))
         except ValueError as error:
@@ -158,20 +161,45 @@ def restore(**flags: Any) -> None:
 
 
 @command_line.command()
-@click.argument("file", type=_ExpandedPath(dir_okay=False, path_type=Path))
+@click.argument("file", type=_ExpandedPath(dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--add", is_flag=True, help="Rotation, step 1: add a new secret.")
 @click.option("--swap", is_flag=True, help="Step 2: put the new secret first. Run it again to undo.")
 @click.option("--drop", is_flag=True, help="Step 3: delete the old secret.")
 @click.option("--cancel", is_flag=True, help="Undo --add: delete the new secret.")
-def key(file: Path, **flags: bool) -> None:
-    """Make the key of a cluster, or rotate it. `rewind status` names the next step of a rotation."""
+def key(file: Path | str, **flags: bool) -> None:
+    """Make the key of a cluster, or rotate it. `rewind status` names the next step of a rotation.
+
+    With - as FILE, a new key goes to standard output.
+    """
     from rewind_node.keys import key_file  # noqa: PLC0415 - see the module's docstring
 
     steps = {"add": key_file.add, "swap": key_file.swap, "drop": key_file.drop, "cancel": key_file.cancel}
     step, *others = [step for flag, step in steps.items() if flags[flag]] or [key_file.make]
     if others:
         raise click.UsageError("take one step at a time, and copy the file to each node after it")
-    click.echo(escape_lines(step(file)))
+    if isinstance(file, Path):
+        click.echo(escape_lines(step(file)))
+    elif step is key_file.make:
+        _print_file(key_file.new_text())
+    else:
+        raise click.UsageError("a rotation changes the key's file in place: give its path, not -")
+
+
+def _print_file(text: str) -> None:
+    """Write a file's text to standard output. Unlike a listing, it is useless if its reader stops early."""
+    if sys.stdout is None:
+        raise click.UsageError("standard output is closed; name a file")
+    try:
+        sys.stdout.buffer.write(text.encode())
+        sys.stdout.buffer.flush()
+    except OSError as error:
+        _discard_output()
+        raise NodeExit(f"cannot write to standard output: {error.strerror}") from None
+
+
+def _discard_output() -> None:
+    """Send buffered output nowhere, so that it does not raise again when Python exits."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 @command_line.command()
@@ -193,21 +221,24 @@ def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int, gate
 @click.argument("file", required=False, type=_ExpandedPath(exists=True, dir_okay=False, path_type=Path))
 @click.option(
     "--save-events",
-    type=_ExpandedPath(dir_okay=False, path_type=Path),
-    help="Only write the built-in events to a file, for `rewind import`.",
+    type=_ExpandedPath(dir_okay=False, allow_dash=True, path_type=Path),
+    help="Only write the built-in events to a file (- for standard output), for `rewind import`.",
 )
-def demo(file: Path | None, save_events: Path | None) -> int:
+def demo(file: Path | None, save_events: Path | str | None) -> int:
     """Import events, kill a leader meanwhile, read all back. FILE holds JSON lines as for `rewind import`.
 
     Exits with 0 only if nothing was lost and nothing happened twice.
     """
     from rewind_node.local.demo import run_demo  # noqa: PLC0415 - see the module's docstring
-    from rewind_node.local.demo_events import write_events  # noqa: PLC0415
+    from rewind_node.local.demo_events import event_lines, write_events  # noqa: PLC0415
 
     if save_events is None:
         return run_demo(file)
     if file is not None:
         raise click.UsageError("give FILE or --save-events, not both")
+    if isinstance(save_events, str):
+        _print_file("".join(event_lines()))
+        return 0
     try:
         write_events(save_events)
     except OSError as error:
@@ -236,9 +267,8 @@ def execute(arguments: Sequence[str]) -> int:
         sys.stdout.flush()
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
-    except BrokenPipeError:
-        # The reader has closed the pipe. Buffered output must not raise again when Python exits.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except BrokenPipeError:  # The reader has closed the pipe.
+        _discard_output()
         return 0
     except Exception as error:  # noqa: BLE001 - the last line of defence against a traceback
         message, code = _explain(error)

@@ -21,18 +21,19 @@ from rewind_cluster import fast, feature_levels
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.admin.lookup_scheduler import LookupScheduler
-from rewind_node.admin.process import AdminProcess, snapshot
+from rewind_node.admin.process import AdminProcess, snapshot, snapshot_when_removed
 from rewind_node.base.log_writer import lines_lost
 from rewind_node.base.version import VERSION
 from rewind_node.config.addresses import split
 from rewind_node.config.options import Bootstrap, NodeOptions, Plan, http_options
 from rewind_node.config.watched_files import WatchedFiles
 from rewind_node.core.node import Node
+from rewind_node.exits import RemovedNodeError
 from rewind_node.health.group_report import measure_groups
 from rewind_node.health.self_check import SelfCheck
 from rewind_node.keys.key_file import KeyFile
 from rewind_node.keys.keyring import Keyring
-from rewind_node.loop import Stopping, monotonic_us, run, wall_us
+from rewind_node.loop import SNAPSHOT_INTERVAL_US, Stopping, monotonic_us, run, wall_us
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.clone_detection import clear_clone_mark
 from rewind_node.peers.other_clusters import BootstrapRevoked
@@ -73,21 +74,8 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         node = _make_node(options, directory, keyring, log)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: setattr(stopping, "requested", True))
-        log.info(
-            "started",
-            id=node.state.me.id,
-            listen=options.listen,
-            peer_listen=options.peer_listen,
-            http_listen=options.http_listen,
-            cluster=node.state.cluster_id or None,
-        )
-        if fast.NATIVE is None:
-            log.info("slower without the native module: install a C compiler and Python's headers, then reinstall")
-        # The objects created so far live as long as the process, and a turn creates thousands of objects but no cycles.
-        # With its default settings the collector would cost more than a microsecond per append.
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
+        _log_start(node, options)
+        _tune_garbage_collector()
         http_process = admin  # Unlike `admin`, this name is never None, which the closure below relies on.
         lookups = LookupScheduler(node.state, admin.channel, monotonic_us)
         self_check = SelfCheck(node.state, options, key_file, config)
@@ -106,6 +94,14 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         log.warning("discarding this node's empty cluster in order to join another", reason=str(revoked))
         directory.discard_data()
         raise
+    except RemovedNodeError as removed:
+        if not options.wait_when_removed or transport is None or admin is None:
+            raise
+        transport.close()
+        transport = None
+        log.warning("this node serves nothing, and waits to be stopped", reason=removed.message)
+        _wait_until_stopped(admin, stopping, removed.message)
+        log.info("stopped")
     finally:
         if transport is not None:
             transport.close()
@@ -113,6 +109,36 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
             admin.close()
         directory.close()
     return 0
+
+
+def _log_start(node: Node, options: NodeOptions) -> None:
+    state = node.state
+    state.log.info(
+        "started",
+        node_id=state.me.id,
+        id=state.me.id,  # the field's name in earlier versions; alone, it is easily taken for the cluster's ID
+        listen=options.listen,
+        peer_listen=options.peer_listen,
+        http_listen=options.http_listen,
+        cluster=state.cluster_id or None,
+    )
+    if fast.NATIVE is None:
+        state.log.info("slower without the native module: install a C compiler and Python's headers, then reinstall")
+
+
+def _tune_garbage_collector() -> None:
+    # The objects created so far live as long as the process, and a turn creates thousands of objects but no cycles.
+    # With its default settings the collector would cost more than a microsecond per append.
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
+
+
+def _wait_until_stopped(admin: AdminProcess, stopping: Stopping, reason: str) -> None:
+    """Keep a removed node alive and not ready, for a supervisor that would restart it after any exit code."""
+    while not stopping.requested:
+        admin.publish(snapshot_when_removed(reason))
+        time.sleep(SNAPSHOT_INTERVAL_US / 1e6)
 
 
 def _make_node(

@@ -1,6 +1,7 @@
 import os
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -15,6 +16,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node import cli
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import AddressUnavailableError, ForeignClusterError, UsageError
+from rewind_node.local import demo_events
 from rewind_node.storage import errors
 
 RUN = ["run", "--name", "n1", "--data-dir", "/data", "--seeds", "127.0.0.1:7071"]
@@ -203,3 +205,29 @@ def test_a_client_only_installation_names_what_a_node_needs(tmp_path: Path) -> N
         "rewind-node: a node needs lmdb, prometheus_client, starlette, structlog, uvicorn, which the bare client "
         "leaves out; pip install '.[node]' in a clone of Rewind\n"
     )
+
+
+def test_a_dash_writes_a_new_key_or_the_demo_s_events_to_standard_output(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(demo_events, "ACCOUNTS", 1)
+    monkeypatch.setattr(demo_events, "ORDERS", 0)
+
+    assert cli.execute(["key", "-"]) == 0
+    assert len(tomllib.loads(capsys.readouterr().out)["secrets"]) == 1
+    assert cli.execute(["demo", "--save-events", "-"]) == 0
+    assert capsys.readouterr().out == "".join(demo_events.event_lines()) != ""
+    assert cli.execute(["key", "-", "--add"]) == UsageError.code
+    assert list(tmp_path.iterdir()) == []
+    assert cli.execute(["key", "./-"]) == 0
+    assert (tmp_path / "-").exists()
+
+
+def test_a_key_that_nobody_has_received_is_a_failure(monkeypatch, capsys):
+    reading, writing = os.pipe()
+    os.close(reading)
+
+    with os.fdopen(writing, "w") as pipe, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", pipe)
+        assert cli.execute(["key", "-"]) == 1
+
+    assert "cannot write to standard output" in capsys.readouterr().err

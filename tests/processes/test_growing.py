@@ -2,10 +2,12 @@
 
 import asyncio
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.error import HTTPError
 
 import pytest
 from append_load import append_load
@@ -14,7 +16,7 @@ from recorded import Record
 
 from rewind_node.exits import RemovedNodeError
 from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalNode
+from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalNode, fetch, readiness_problem
 
 pytestmark = pytest.mark.processes
 
@@ -98,3 +100,36 @@ async def test_a_cluster_grows_gets_a_new_disk_and_shrinks_and_each_acknowledged
     assert cluster.check(record) == []
     assert record.failures == []
     assert record.unknown == 0
+
+
+def probe(node: LocalNode, path: str) -> int:
+    """Return the status code of a probe."""
+    try:
+        response = fetch(node, path)
+    except HTTPError as error:
+        response = error
+    with response:
+        return response.status
+
+
+def test_a_removed_node_waits_on_request_and_only_a_killed_one_fails_the_probe_for_peers(cluster, monkeypatch):
+    flags = cluster._flags
+    monkeypatch.setattr(cluster, "_flags", lambda node: [*flags(node), "--wait-when-removed"])
+    first, second, _ = cluster.nodes
+    fourth = add_node(cluster)
+    wait_filled(cluster, fourth)
+
+    command = [REWIND, "--servers", cluster.servers, "node", "remove", "n4,n5", "--missing-ok", "--wait"]
+    subprocess.run([*command, "--timeout", str(WAIT_MAX_S)], check=True)
+
+    for is_restarted in (False, True):
+        if is_restarted:
+            cluster.start_node(fourth)
+        eventually(lambda: "stop it for good" in (readiness_problem(fourth) or ""), "it says that it was removed")
+        assert probe(fourth, "/livez") == 200
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", fourth.port)).close()
+        assert cluster.terminate(fourth) == 0
+    eventually(lambda: probe(first, "/readyz?peers") == probe(second, "/readyz") == 200, "no peer has vanished")
+    cluster.kill(second)
+    eventually(lambda: (probe(first, "/readyz"), probe(first, "/readyz?peers")) == (200, 503), "a peer has vanished")

@@ -5,6 +5,7 @@ Secrets are generated here. The cluster gets only the public half of a user's ke
 
 import os
 import secrets
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import wraps
@@ -15,9 +16,9 @@ from typing import Any
 import click
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan
-from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.options import Options, missing_ok_option, pass_options, print_json
 from rewind.cli.output import escape_text, result_console, text_table
-from rewind.credentials import VARIABLE, file_text
+from rewind.credentials import TEXT, VARIABLE, file_text, load_credentials
 from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.urls import ADDRESSES_MAX
 from rewind_cluster.access.grants import BACKUP, Grant, Permission
@@ -29,6 +30,7 @@ from rewind_cluster.util.formatting import format_age
 
 PREFIX = "rewind_"  # tokens begin with this, so that secret scanners recognise a leaked one
 TOKEN_BYTES = 32
+STANDARD_OUTPUT = "-"
 PERMISSION_OPTIONS = {
     Permission.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
     Permission.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
@@ -40,8 +42,8 @@ PERMISSION_OPTIONS = {
 _file_option = click.option(
     "--file",
     "path",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="The credentials file to write.  [default: NAME.rewind]",
+    type=click.Path(dir_okay=False, allow_dash=True),  # not a `Path`, which makes the same of `-` and `./-`
+    help="The credentials file to write, or - for standard output.  [default: NAME.rewind]",
 )
 
 
@@ -83,10 +85,62 @@ def user() -> None:
 @click.argument("name")
 @_grant_options
 @_file_option
+@click.option(
+    "--if-exists",
+    type=click.Choice(["fail", "keep", "replace"]),
+    default="fail",
+    show_default=True,
+    help="For an existing user: keep its keys and write no file, or replace them all. Both add the permissions.",
+)
+@click.option(
+    "--unless-valid",
+    "old_file",
+    type=click.Path(dir_okay=False),
+    metavar="FILE",
+    help="With --if-exists replace: keep the keys if FILE works for this user. FILE need not exist.",
+)
 @pass_options
-def add(options: Options, name: str, grants: str, path: Path | None) -> None:
+def add(options: Options, name: str, grants: str, path: str | None, if_exists: str, old_file: str | None) -> None:
     """Add a user, and write its credentials file."""
-    _issue_key(options, "user add", path, name=name, grants=grants)
+    if old_file is not None and if_exists != "replace":
+        raise click.UsageError("--unless-valid goes with --if-exists replace")
+    _check_output(options, path)
+    rows = [] if if_exists == "fail" else [row for row in fetch_rows(options, "user list") if row["user"] == name]
+    if not rows:
+        _issue_key(options, "user add", path, name=name, grants=grants)
+        return
+    plan = run_operation(options, "user grant", name=name, grants=grants)
+    if if_exists == "keep" or _is_valid(old_file, rows[0], plan.result["cluster_keys"]):
+        done = f"{name} exists and keeps its keys, so no file is written"
+        print_done(options, plan, done, to_stderr=path == STANDARD_OUTPUT, operation="user add", name=name, file=None)
+    else:
+        _issue_key(options, "user replace", path, name=name)
+
+
+def _is_valid(path: str | None, row: Any, cluster_keys: Sequence[str]) -> bool:
+    """Return whether a file has a key of the user in this row of `user list`, and trusts the cluster."""
+    if path is None:
+        return False
+    try:
+        text = Path(path).expanduser().read_text("utf-8", errors="replace")
+    except FileNotFoundError:  # A file that merely cannot be read may be in use, so that is an error.
+        return False
+    try:
+        credentials = load_credentials(text) if TEXT.search(text) else None
+    except InvalidArgument:
+        return False
+    return (
+        credentials is not None
+        and any(key["key"] == credentials.pair.public for key in row["keys"])
+        and not set(credentials.file.cluster_keys).isdisjoint(cluster_keys)
+    )
+
+
+def _check_output(options: Options, path: str | None) -> None:
+    if path == STANDARD_OUTPUT and options.as_json:
+        raise click.UsageError("--file - and --json both use standard output: leave one out")
+    if path == STANDARD_OUTPUT and not sys.__stdout__:
+        raise InvalidArgument("standard output is closed, so the key would be lost; name a file")
 
 
 @user.command()
@@ -122,13 +176,14 @@ def _describe_grants(grants: str) -> str:
 @_file_option
 @pass_options
 def renew(
-    options: Options, name: str | None, path: Path | None, *, everybody: bool, now: bool, drop_old: bool, drop_new: bool
+    options: Options, name: str | None, path: str | None, *, everybody: bool, now: bool, drop_old: bool, drop_new: bool
 ) -> None:
     """Rotate a user's key. The old one is valid until --drop-old."""
     if (now or path is not None) + drop_old + drop_new > 1:
         raise click.UsageError("--drop-old and --drop-new cannot be combined with each other, --now or --file")
     if everybody == (name is not None):
         raise click.UsageError("give either the NAME of a user, or --all")
+    _check_output(options, path)
     if name is None:
         if now or drop_new or path is not None:
             raise click.UsageError("--all goes with no other option but --drop-old")
@@ -188,10 +243,20 @@ def _drop_keys(options: Options, name: str, keys: Sequence[Any], *, old: bool) -
 
 @user.command()
 @click.argument("name")
+@missing_ok_option
 @pass_options
-def remove(options: Options, name: str) -> None:
+def remove(options: Options, name: str, *, missing_ok: bool) -> None:
     """Remove a user, and end its open requests."""
-    change(options, "user remove", f"{name} is removed", name=name)
+    _remove(options, "user", name, f"{name} is removed", missing_ok=missing_ok)
+
+
+def _remove(options: Options, kind: str, name: str, done: str, *, missing_ok: bool) -> None:
+    """Remove a "user" or a "token"."""
+    if missing_ok and all(row[kind] != name for row in fetch_rows(options, f"{kind} list")):
+        nothing = OperationPlan([], {"away": []})
+        print_done(options, nothing, f"there is no {kind} {name}", operation=f"{kind} remove", name=name)
+    else:
+        change(options, f"{kind} remove", done, name=name)
 
 
 @user.command("list")
@@ -239,30 +304,44 @@ def unsecure(options: Options) -> None:
     change(options, "unsecure", "restart each node once; after that their keys can be taken away")
 
 
-def _issue_key(options: Options, verb: str, path: Path | None, **arguments: str) -> None:
+def _issue_key(options: Options, verb: str, file: str | None, **arguments: str) -> None:
     """Give a user a new key. The file is written first, so that a key without a file never replaces a usable one."""
     name, pair = arguments["name"], KeyPair.of(new_secret())
     operation = Operation(verb, {**arguments, "key": pair.public})
     with ClusterOperator(options.target) as operator:
         # The dry run checks the request, and returns the addresses and cluster keys that belong in the file.
         reply = operator.operate(operation, dry_run=True).result
-        path = path or _unused_path(name)
+        path = None if file == STANDARD_OUTPUT else Path(file) if file else _unused_path(name)
         text = file_text(
             name, pair, reply["servers"][:ADDRESSES_MAX], reply["cluster_keys"], insecure=reply["insecure"]
         )
-        try:
-            write_secret_file(path, text)
-        except FileExistsError:
-            raise InvalidArgument(f"{path} exists and is left as it is; name another with --file") from None
+        _write_credentials(path, text)
         try:
             plan = operator.operate(operation, dry_run=False)
         except OutcomeUnknown as error:
-            raise OutcomeUnknown(f"{error}; if `rewind user log` shows it, {path} is the file") from None
+            raise OutcomeUnknown(
+                f"{error}; if `rewind user log` shows it, {path or 'the output'} is the file"
+            ) from None
         except RewindError:
-            path.unlink()
+            if path is not None:
+                path.unlink()
             raise
-    done = f"{path} is written, for its owner only; give it to the application: {VARIABLE}={path}"
-    print_done(options, plan, done, operation=verb, name=name, file=str(path))
+    if path is None:
+        print_done(options, plan, f"the credentials of {name} are on standard output; keep them secret", to_stderr=True)
+    else:
+        done = f"{path} is written, for its owner only; give it to the application: {VARIABLE}={path}"
+        print_done(options, plan, done, operation=verb, name=name, file=str(path))
+
+
+def _write_credentials(path: Path | None, text: str) -> None:
+    """Write to a new file, or without a path to standard output."""
+    if path is None:
+        click.echo(text, nl=False)
+        return
+    try:
+        write_secret_file(path, text)
+    except FileExistsError:
+        raise InvalidArgument(f"{path} exists and is left as it is; name another with --file") from None
 
 
 def _unused_path(name: str) -> Path:
@@ -291,10 +370,11 @@ def add_token(options: Options, name: str, contexts: tuple[str, ...]) -> None:
 
 @token.command("remove")
 @click.argument("name")
+@missing_ok_option
 @pass_options
-def remove_token(options: Options, name: str) -> None:
+def remove_token(options: Options, name: str, *, missing_ok: bool) -> None:
     """Revoke a token."""
-    change(options, "token remove", f"the token {name} is removed", name=name)
+    _remove(options, "token", name, f"the token {name} is removed", missing_ok=missing_ok)
 
 
 @token.command("list")
@@ -322,15 +402,24 @@ def fetch_rows(options: Options, verb: str) -> list[Any]:
 
 def change(options: Options, verb: str, done: str, **arguments: str) -> None:
     """Run an operation that changes the cluster, and print the text `done`."""
-    print_done(options, run_operation(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
+    print_done(
+        options,
+        run_operation(options, verb, dry_run=False, **arguments),
+        done,
+        to_stderr=False,
+        operation=verb,
+        **arguments,
+    )
 
 
-def print_done(options: Options, plan: OperationPlan, done: str, **fields: str) -> None:
+def print_done(
+    options: Options, plan: OperationPlan, done: str, *, to_stderr: bool = False, **fields: str | None
+) -> None:
     """Print `done` and the nodes that have not applied the change yet. With `--json`, print `fields` instead."""
     if options.as_json:
         print_json({**fields, "away": plan.result["away"]})
         return
-    click.echo(escape_text(done))
+    click.echo(escape_text(done), err=to_stderr)
     for line in plan.lines:
         click.echo(escape_text(line), err=True)
 

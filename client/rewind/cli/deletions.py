@@ -1,5 +1,6 @@
 """`rewind deletions`: whether deleted data is gone from the files of all nodes, and what it waits for."""
 
+import math
 import time
 from contextlib import suppress
 from datetime import datetime
@@ -8,7 +9,7 @@ from typing import Any
 import click
 
 from rewind.blocking.store import Store
-from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.options import Options, pass_options, print_json, wait_options
 from rewind.cli.output import escape_text, format_time, result_console, text_table
 from rewind.deletion_status import Deletions, WaitingPartition
 from rewind.errors import DeadlineExceeded, InvalidArgument, Unavailable
@@ -25,9 +26,9 @@ EXIT_NOT_GONE = 1
 
 @click.command()
 @click.option("--before", metavar="TIME", help="Ask about what was deleted before this time.  [default: now]")
-@click.option("--wait", is_flag=True, help="Wait until that is gone, however long it takes.")
+@wait_options("Wait until that is gone.")
 @pass_options
-def deletions(options: Options, before: str | None, wait: bool) -> int:
+def deletions(options: Options, before: str | None, wait_s: float | None) -> int:
     """Show whether deleted, erased and expired events are gone from the files of all nodes.
 
     Exits with 1 while something that was deleted before TIME is not gone. A node removes deleted data at most once per
@@ -41,27 +42,35 @@ def deletions(options: Options, before: str | None, wait: bool) -> int:
         found = store.deletions()
         # The cluster's clock defines the present, because this machine's may be behind a recent deletion's time.
         limit = limit or found.as_of
-        if wait:
-            found = wait_until_gone(store, found, limit)
+        if wait_s is not None:
+            found = wait_until_gone(store, found, limit, wait_s)
     is_gone = limit <= found.gone_before
     if options.as_json:
         print_json({"gone_before": format_time(found.gone_before), "waiting": list(map(_fields, found.waiting))})
     else:
         _print(found)
+    if wait_s is not None and not is_gone:
+        click.echo(
+            f"rewind: not done after {wait_s:g} s. The work continues: repeat the command to wait again", err=True
+        )
     return 0 if is_gone else EXIT_NOT_GONE
 
 
-def wait_until_gone(store: Store, found: Deletions, limit: datetime) -> Deletions:
-    """Poll until all data deleted before `limit` is gone, even during outages. Print new reasons to wait to stderr."""
+def wait_until_gone(store: Store, found: Deletions, limit: datetime, wait_s: float = math.inf) -> Deletions:
+    """Poll until all data deleted before `limit` is gone or `wait_s` have passed, even during outages.
+
+    Print new reasons to wait to stderr.
+    """
+    deadline_s = time.monotonic() + wait_s
     printed: set[str] = set()
     pause_s = POLL_S_MIN
-    while found.gone_before < limit:
+    while found.gone_before < limit and (left_s := deadline_s - time.monotonic()) > 0:
         lines = _reasons([each for each in found.waiting if each.since < limit])
         for line in lines:
             if line not in printed:
                 click.echo(escape_text(line), err=True)
         printed = set(lines)
-        time.sleep(pause_s)
+        time.sleep(min(pause_s, left_s))
         pause_s = min(pause_s * POLL_GROWTH, POLL_S_MAX)
         with suppress(Unavailable, DeadlineExceeded):
             found = store.deletions()

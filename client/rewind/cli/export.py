@@ -70,6 +70,8 @@ def export(
     if parquet is not None:
         if not parquet or prefix or consistency == "any" or (stream, after, until) != (None, None, None):
             raise click.UsageError("--parquet copies the whole context: give it a directory, and no other option")
+        if parquet == "-":
+            raise click.UsageError("--parquet writes a directory, so it cannot go to standard output: name one")
         import_sql_module("parquet", "export --parquet").export_parquet(options, Path(parquet))
         return
     if stream is not None and prefix:

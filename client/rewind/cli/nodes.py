@@ -9,11 +9,12 @@ from typing import Any
 import click
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, Status
-from rewind.cli.operations import operate, operation
-from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, text_table
+from rewind.cli.operations import Until, operate, operation
+from rewind.cli.options import Options, missing_ok_option, pass_options, print_json
+from rewind.cli.output import escape_text, result_console, text_table
+from rewind.errors import InvalidArgument, RewindError
 from rewind_cluster import feature_levels
-from rewind_cluster.util.formatting import format_bytes
+from rewind_cluster.util.formatting import format_bytes, listed
 
 COLUMNS = ("NODE", "STATE", "ZONE", "LEADS", "REPLICAS", "DATA", "ROOM", "VERSION")
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
@@ -81,60 +82,87 @@ def state_text(row: dict[str, Any]) -> str:
 @node.command("remove")
 @click.argument("name", metavar="NODE")
 @click.option("--replicas", metavar="N", help="How many replicas each partition has from now on, an odd number.")
+@missing_ok_option
 @operation
-def remove(options: Options, name: str, replicas: str | None, *, dry_run: bool, wait: bool) -> int:
+def remove(
+    options: Options, name: str, replicas: str | None, *, missing_ok: bool, dry_run: bool, wait_s: float | None
+) -> int:
     """Decommission NODE: move its replicas to other nodes.
 
     NODE can be up or down. When it has no replicas left, it is removed from the cluster permanently. To remove several
     nodes together, separate their names with commas.
     """
+    if missing_ok:
+        members = _without_unknown(options, name.split(","))
+        if not members:
+            if options.as_json:
+                print_json({"operation": "node remove", "node": "", "dry_run": dry_run, "lines": []})
+            return 0
+        name = ",".join(members)
     extra = {} if replicas is None else {"replicas": replicas}
     request = Operation("node remove", {"node": name, **extra})
-    return operate(options, request, _has_left(name), dry_run=dry_run, wait=wait)
+    return operate(options, request, _has_left(name), dry_run=dry_run, wait_s=wait_s)
+
+
+def _without_unknown(options: Options, names: list[str]) -> list[str]:
+    """Leave out the nodes that never joined. The controller is asked, because another node's status may be behind."""
+    known = []
+    with ClusterOperator(options.target) as operator:
+        for name in names:
+            try:
+                operator.operate(Operation("node remove", {"node": name}), dry_run=True)
+            except InvalidArgument as error:  # Any other refusal comes again for the real request.
+                if str(error).startswith(f"there is no node {name!r}"):
+                    click.echo(escape_text(f"There is no node {name}, so it is not removed."), err=True)
+                    continue
+            known.append(name)
+    return known
 
 
 @node.command("replace")
 @click.argument("name", metavar="NODE")
 @click.argument("successor", metavar="SUCCESSOR")
 @operation
-def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait: bool) -> int:
+def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait_s: float | None) -> int:
     """Move the replicas of NODE to SUCCESSOR.
 
     NODE can be up or down. Replicas of partitions that SUCCESSOR already has go to other nodes. Then NODE is removed
     from the cluster permanently.
     """
     request = Operation("node replace", {"node": name, "successor": successor})
-    return operate(options, request, _has_left(name), dry_run=dry_run, wait=wait)
+    return operate(options, request, _has_left(name), dry_run=dry_run, wait_s=wait_s)
 
 
 @node.command("drain")
 @click.argument("name", metavar="NODE")
 @operation
-def drain(options: Options, name: str, *, dry_run: bool, wait: bool) -> int:
+def drain(options: Options, name: str, *, dry_run: bool, wait_s: float | None) -> int:
     """Put NODE into maintenance mode.
 
     It keeps its data, but leads no partitions and gets no new replicas until `rewind node undrain NODE`.
     """
 
     def is_done(status: Status) -> bool:
+        if {row["duty"] for row in _nodes_named(status, name)} == {"active"}:
+            raise RewindError(f"the drain of {name} was cancelled meanwhile")
         return not any(
             partition["leader"] == each["name"]
             for each in _nodes_named(status, name)
             for partition in status["partitions"]
         )
 
-    return operate(options, Operation("node drain", {"node": name}), is_done, dry_run=dry_run, wait=wait)
+    return operate(options, Operation("node drain", {"node": name}), is_done, dry_run=dry_run, wait_s=wait_s)
 
 
 @node.command("undrain")
 @click.argument("name", metavar="NODE")
 @operation
-def undrain(options: Options, name: str, *, dry_run: bool, wait: bool) -> int:
+def undrain(options: Options, name: str, *, dry_run: bool, wait_s: float | None) -> int:
     """Cancel a drain, remove or replace.
 
     NODE can lead again, and gets its share of replicas. This works as long as `rewind node list` shows it.
     """
-    return operate(options, Operation("node undrain", {"node": name}), is_quiet, dry_run=dry_run, wait=wait)
+    return operate(options, Operation("node undrain", {"node": name}), is_quiet, dry_run=dry_run, wait_s=wait_s)
 
 
 def is_quiet(status: Status) -> bool:
@@ -142,11 +170,19 @@ def is_quiet(status: Status) -> bool:
     return not status["work"]
 
 
-def _has_left(names: str) -> Any:
+def _has_left(names: str) -> Until:
     """Return a predicate on a status: whether all the nodes in the comma-separated `names` have left."""
-    return lambda status: (
-        not any(row["duty"] == "leaving" for name in names.split(",") for row in _nodes_named(status, name))
-    )
+    leaving: set[str] = set()  # IDs, because a new node can take the name of one that leaves
+
+    def is_done(status: Status) -> bool:
+        rows = [row for name in names.split(",") for row in _nodes_named(status, name)]
+        leaving.update(row["id"] for row in rows if row["duty"] == "leaving")
+        remaining = [row for row in rows if row["id"] in leaving]
+        if kept := [row["name"] for row in remaining if row["duty"] != "leaving"]:
+            raise RewindError(f"the removal of {listed(kept)} was cancelled meanwhile: do not stop it")
+        return not remaining
+
+    return is_done
 
 
 def _nodes_named(status: Status, name: str) -> list[dict[str, Any]]:

@@ -1,5 +1,6 @@
 """The global options, and the connections that commands open with them."""
 
+import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -60,6 +61,31 @@ def _split_types(_context: click.Context, _option: click.Parameter, lists: tuple
 types_option = click.option(
     "--types", multiple=True, callback=_split_types, metavar="T,…", help="Only events of these types."
 )
+
+
+missing_ok_option = click.option("--missing-ok", is_flag=True, help="Succeed also if there is none of that name.")
+
+
+def wait_options(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add `--wait`, with `text` as its help, and its `--timeout`.
+
+    The command gets `wait_s`: None without `--wait`, and infinity without `--timeout`.
+    """
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        @click.option("--wait", is_flag=True, help=text)
+        @click.option("--timeout", type=float, metavar="S", help="Exit with 1 after waiting so long.  [default: never]")
+        @wraps(command)
+        def with_wait(*args: Any, wait: bool, timeout: float | None, **kwargs: Any) -> Any:
+            if timeout is not None and not wait:
+                raise click.UsageError("--timeout limits --wait; to limit each call: rewind --timeout S COMMAND")
+            if timeout is not None and not timeout > 0:
+                raise click.UsageError("--timeout is a number of seconds above 0")
+            return command(*args, wait_s=(timeout or math.inf) if wait else None, **kwargs)
+
+        return with_wait
+
+    return decorate
 
 
 def pass_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -51,17 +51,17 @@ def _cells(row: PartitionStatus, names: dict[str, str]) -> list[str]:
 @click.argument("source", metavar="FROM")
 @click.argument("target", metavar="TO")
 @operation
-def move(options: Options, number: str, source: str, target: str, *, dry_run: bool, wait: bool) -> int:
+def move(options: Options, number: str, source: str, target: str, *, dry_run: bool, wait_s: float | None) -> int:
     """Move a replica of PARTITION from the node FROM to the node TO."""
     request = Operation("partition move", {"partition": number, "source": source, "target": target})
-    return operate(options, request, lambda status: not _row(status, number)["work"], dry_run=dry_run, wait=wait)
+    return operate(options, request, lambda status: not _row(status, number)["work"], dry_run=dry_run, wait_s=wait_s)
 
 
 @partition.command("transfer")
 @click.argument("number", metavar="PARTITION")
 @click.argument("node", metavar="NODE")
 @operation
-def transfer(options: Options, number: str, node: str, *, dry_run: bool, wait: bool) -> int:
+def transfer(options: Options, number: str, node: str, *, dry_run: bool, wait_s: float | None) -> int:
     """Transfer the leadership of PARTITION to NODE.
 
     NODE must have a replica of it, and takes over once it has been up for a minute.
@@ -72,7 +72,7 @@ def transfer(options: Options, number: str, node: str, *, dry_run: bool, wait: b
         return any(leader == row["name"] and node in (row["name"], row["id"]) for row in status["nodes"])
 
     request = Operation("partition transfer", {"partition": number, "node": node})
-    return operate(options, request, is_done, dry_run=dry_run, wait=wait)
+    return operate(options, request, is_done, dry_run=dry_run, wait_s=wait_s)
 
 
 def _row(status: Status, number: str) -> dict[str, Any]:
@@ -81,9 +81,9 @@ def _row(status: Status, number: str) -> dict[str, Any]:
 
 @click.command()
 @operation
-def balance(options: Options, *, dry_run: bool, wait: bool) -> int:
+def balance(options: Options, *, dry_run: bool, wait_s: float | None) -> int:
     """Rebalance replicas and leaders evenly over the nodes.
 
     Rebalancing also starts automatically when a node joins or leaves. Manual moves stay in effect until then.
     """
-    return operate(options, Operation("balance", {}), is_quiet, dry_run=dry_run, wait=wait)
+    return operate(options, Operation("balance", {}), is_quiet, dry_run=dry_run, wait_s=wait_s)

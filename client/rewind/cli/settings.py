@@ -40,7 +40,7 @@ def settings(options: Options, name: str | None, value: str | None, *, dry_run: 
         _show(options, name)
         return 0
     request = Operation("set", {"name": name, "value": value})
-    return operate(options, request, lambda _: True, dry_run=dry_run, wait=False)
+    return operate(options, request, lambda _: True, dry_run=dry_run, wait_s=None)
 
 
 def _show(options: Options, name: str | None) -> None:

@@ -286,7 +286,9 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
     named = [node for node in nodes.values() if node.name == name]
     if not named:
         if name in layout.situation.map.removed or name in layout.situation.map.removed.values():
-            raise InvalidArgumentError(f"{name} has been removed for ever; start it with an empty data directory")
+            raise InvalidArgumentError(
+                f"{name} has been removed for ever; only if you want it back, start it with an empty data directory"
+            )
         raise InvalidArgumentError(
             f"there is no node {name!r}; there are {listed([each.name for each in nodes.values()])}"
         )

@@ -30,7 +30,7 @@ from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.config.addresses import join
 from rewind_node.config.options import HttpOptions
 from rewind_node.exits import AddressUnavailableError
-from rewind_node.health.readiness import reasons_not_ready
+from rewind_node.health.readiness import reasons_not_ready, vanished_peers
 from rewind_node.health.status import status
 from rewind_node.keys.certificates import read_certificate
 from rewind_node.state import NOT_CURRENT, State, is_map_current
@@ -194,9 +194,24 @@ def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
     return {
         "ready": not reasons,
         "reasons": reasons,
+        "vanished": vanished_peers(state),
         **({"status": status(state)} if with_status else {}),
         "metrics": state.metrics.snapshot(),
         "tokens": list(state.map.access.tokens.values()) if state.map else [],
         "tokens_behind": "" if is_map_current(state) else NOT_CURRENT,
         "appended": {**appended, state.me.id: [state.metrics.events_appended, state.now_us]},
+    }
+
+
+def snapshot_when_removed(reason: str) -> dict[str, Any]:
+    """Return the snapshot of a removed node that waits. It has no tokens, because it would not learn of revocations."""
+    return {
+        "ready": False,
+        "reasons": [reason],
+        "removed": reason,
+        "status": {},
+        "metrics": {"counters": {}, "gauges": {}, "histograms": {}},
+        "tokens": [],
+        "tokens_behind": reason,
+        "appended": {},
     }

@@ -5,6 +5,7 @@ and events come from *lookups*, which are queries to the node.
 
 GET /livez           200 while the node's loop runs: its last snapshot is younger than 5 s
 GET /readyz          200 while the node is ready; else 503 with the reasons, one per line
+GET /readyz?peers    the same, and 503 for a minute after another node has vanished without shutting down
 GET /metrics         for Prometheus
 GET /api/status      the cluster as this node sees it
 GET /api/throughput  the cluster's events per second over the last hour
@@ -138,6 +139,11 @@ class State:
             return f"the node's loop has not reported for {self.age_s:.1f} s"
         return ""
 
+    @property
+    def service_error(self) -> str:
+        """The reason why the node has no status and no events to show: it is not alive, or was removed."""
+        return self.liveness_error or (self.snapshot or {}).get("removed", "")
+
 
 class Application:
     """The ASGI application. It serves from `state`, and requests events from `node`."""
@@ -187,6 +193,8 @@ class Application:
             reasons = [self._state.liveness_error]
         elif not snapshot["ready"]:
             reasons = [str(reason) for reason in snapshot["reasons"]] or ["not ready"]
+        elif "peers" in request.query_params:
+            reasons = snapshot.get("vanished", [])  # During an in-place upgrade the node may be an older version.
         return self._probe(request, reasons, "not ready")
 
     def _probe(self, request: Request, reasons: list[str], public_text: str) -> Response:
@@ -209,10 +217,8 @@ class Application:
         body = {**document, "age_ms": int(state.status_age_s * 1000)}
         is_old = state.status_age_s > SNAPSHOT_AGE_MAX_S or not state.has_had_status
         # A stale status is still returned, but not with a 200, so that nobody mistakes it for the current one.
-        if liveness_error := state.liveness_error or (
-            "the node's loop has not reported its status in time" if is_old else ""
-        ):
-            return JSONResponse({**body, "error": liveness_error}, HTTPStatus.SERVICE_UNAVAILABLE)
+        if error := state.service_error or ("the node's loop has not reported its status in time" if is_old else ""):
+            return JSONResponse({**body, "error": error}, HTTPStatus.SERVICE_UNAVAILABLE)
         return JSONResponse(body)
 
     async def _throughput(self, request: Request) -> Response:
@@ -235,8 +241,8 @@ class Application:
 
     @asynccontextmanager
     async def _browsing_slot(self) -> AsyncIterator[None]:
-        if self._state.liveness_error:
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, self._state.liveness_error)
+        if self._state.service_error:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, self._state.service_error)
         if self._browsing.locked():
             raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, BUSY, {"Retry-After": "1"})
         try:

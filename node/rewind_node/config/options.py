@@ -64,6 +64,7 @@ class NodeOptions:
     http_cert: Path | None = None
     http_key: Path | None = None
     metrics_open: bool = False
+    wait_when_removed: bool = False
     original: bool = False  # The node runs although its data directory was reported as a copy of another.
 
     def __post_init__(self) -> None:
@@ -142,11 +143,13 @@ def _labels(value: object) -> dict[str, str]:
         pairs = [_text(text).strip().partition("=") for text in texts]
     labels: dict[str, str] = {}
     for key, equals, text in pairs:
-        if not equals or not CONTEXT_NAME.match(key) or not LABEL_VALUE.match(_text(text)):
+        if not equals or not CONTEXT_NAME.match(key) or not (text == "" or LABEL_VALUE.match(_text(text))):
             raise ValueError(f"{key + equals + str(text)!r} is not KEY=VALUE, for example zone=west")
         if key in labels:
             raise ValueError(f"the label {key!r} is given twice")
         labels[key] = text
+    # A template such as `zone=$(ZONE)` leaves the value empty on a machine that has no zone.
+    labels = {key: text for key, text in labels.items() if text}
     if len(labels) > LABELS_MAX:
         raise ValueError(f"{len(labels)} labels are more than {LABELS_MAX}")
     return labels
@@ -243,7 +246,9 @@ OPTIONS = (
     ),
     _option("partitions", _integer(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is bootstrapped now."),
     _option("replication_factor", _replication_factor, "N", "Copies of each partition, as far as there are nodes."),
-    _option("label", _labels, "KEY=VALUE", "The node's location, for example zone=west; repeatable.", "labels"),
+    _option(
+        "label", _labels, "KEY=VALUE", "The node's location, as in zone=west; zone= is none. Repeatable.", "labels"
+    ),
     _option(
         "election_timeout_ms", _integer(*ELECTION_TIMEOUT_MS_RANGE), "MS", "Silence after which a leader is replaced."
     ),
@@ -260,6 +265,7 @@ OPTIONS = (
     _option("http_cert", _path, "FILE", "A certificate with its chain, in PEM: HTTP speaks TLS. Read again on change."),
     _option("http_key", _path, "FILE", "The key of that certificate, in PEM."),
     _option("metrics_open", _switch, "", "Answer /metrics without TLS and without a token."),
+    _option("wait_when_removed", _switch, "", "Once removed from the cluster, wait for SIGTERM; do not exit with 8."),
     _option("original", _switch, "", "Use a data directory that was reported as a copy. The other one must not run."),
 )
 DEFAULTS = {row.name: row.default for row in fields(NodeOptions)}

@@ -126,6 +126,7 @@ class PeerReport:
     moved: dict[str, str]  # the addresses that differ from the map's, by node ID
     unheard: frozenset[str]
     deletions: DeletionsReport
+    ready_us: int | None = None  # when the node last reported that it was ready, in this report or an earlier one
 
     @property
     def supports_lookups(self) -> bool:

@@ -3,6 +3,10 @@
 A node is ready when it holds every replica that it is meant to have or to take over, and the leaders have confirmed
 that these have caught up. Orchestrators stop the next node on this signal. So readiness needs the leaders' explicit
 confirmations (`rewind_node.trackers.in_sync`), which expire. But it does not fail because another node is down.
+
+`/readyz?peers` also fails for a minute after another node has vanished. An orchestrator asks only a node's own machine
+whether it is ready. If that machine loses power, the node counts as ready until the machine is given up, and a second
+node may be stopped meanwhile. The survivors know better, so they report the loss as their own.
 """
 
 from rewind_cluster.control_records import NodeState
@@ -18,6 +22,7 @@ from rewind_node.state import State
 from rewind_node.trackers.in_sync import FRESH_US
 
 NOT_ADDED = "this node is not a member of the cluster yet: the leader of partition 0 has to add it"
+VANISHED_US = 60_000_000  # Kubernetes gives a silent machine up after 50 s, and checks for that every 5 s.
 
 
 def reasons_not_ready(state: State) -> list[str]:
@@ -38,6 +43,34 @@ def reasons_not_ready(state: State) -> list[str]:
         for repair in state.repairs.values()
     ]
     return lines if state.joining else lines + _replica_reasons(state)
+
+
+def vanished_peers(state: State) -> list[str]:
+    """Return a line for each node that was ready within the last minute, and has fallen silent without shutting down.
+
+    The minute counts from the node's last report as ready, so one that keeps crashing as it starts does not renew it.
+    """
+    current = state.peers.current_reports(state.now_us)
+    return [
+        f"node {state.name_of(node)} has vanished without shutting down: stop no other node now"
+        for node, report in state.peers.reports.items()
+        if node not in current
+        and report.status.state != "draining"
+        and report.ready_us is not None
+        and state.now_us - report.ready_us < VANISHED_US
+        and not _is_decommissioned(state, node)
+    ]
+
+
+def _is_decommissioned(state: State, node: str) -> bool:
+    """Return whether a node has handed everything over. It may exit before this node learns of its removal."""
+    cluster_map = state.cluster_map
+    is_empty = cluster_map.is_empty(node) and node not in _control_voters(state)
+    return is_empty and cluster_map.state(node) is NodeState.LEAVING
+
+
+def _control_voters(state: State) -> set[str]:
+    return {member.node for member in state.membership(CONTROL).members.values() if member.voter}
 
 
 def confirmation_lifetime_us(state: State) -> int:
@@ -116,7 +149,7 @@ def _takeover_reasons(state: State) -> list[str]:
     if cluster_map.state(me.id) is NodeState.LEAVING:
         return []
     lines = []
-    control_voters = {member.node for member in state.membership(CONTROL).members.values() if member.voter}
+    control_voters = _control_voters(state)
     for other in cluster_map.nodes.values():
         if other.id == me.id or (other.name != me.name and cluster_map.successor(other.id) != me.id):
             continue

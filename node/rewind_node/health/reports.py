@@ -76,6 +76,10 @@ def receive(state: State, sender: str, received: PeerReport) -> None:
         if row.role == "leader" and (row.in_sync is None or row.voters is None) and _exists(state, row.partition):
             voters = [member.node for member in state.membership(row.partition).members.values() if member.voter]
             received.status.replicas[number] = infer_in_sync(row, previous.status.replicas if previous else (), voters)
+    if not received.reasons:
+        received.ready_us = received.heard_us
+    elif previous is not None:
+        received.ready_us = previous.ready_us
     state.peers.reports[sender] = received
     state.last_backup.adopt(received.status.backup, state.wall_us)
     if received.status.backup_problem is not None:

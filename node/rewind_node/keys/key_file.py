@@ -73,11 +73,16 @@ def read_keys(path: Path) -> tuple[ClusterKey, ...]:
     return read_key_file(path).keys
 
 
+def new_text() -> str:
+    """Return the text of a new key file."""
+    return _text([ClusterKey.of(new_secret())], "", 1)
+
+
 def make(path: Path) -> str:
     """Write the key of a new cluster, and return the next step."""
     if os.path.lexists(path):
         raise UsageError(f"{path} exists and is left as it is; choose another name, or begin to change it with --add")
-    write_secret_file(path, _text([ClusterKey.of(new_secret())], "", 1))
+    write_secret_file(path, new_text())
     return (
         f"{path} is written, for its owner only. Keep a copy outside the cluster.\n"
         "A cluster key goes to each node, as --key. A backup key goes to `rewind backup`, as --backup-key."

@@ -32,17 +32,21 @@ TimedEvent = tuple[datetime, str, str, dict[str, Any]]  # when, stream, type, da
 
 
 def write_events(path: Path, seed: int = SEED) -> int:
-    """Write about 20,000 events of 1,500 streams as JSON lines; return how many."""
+    """Write the `event_lines` to a file; return how many."""
+    lines = event_lines(seed)
+    path.write_text("".join(lines), encoding="utf-8")
+    return len(lines)
+
+
+def event_lines(seed: int = SEED) -> list[str]:
+    """Return about 20,000 events of 1,500 streams as JSON lines."""
     random = Random(seed)  # noqa: S311 - these are not secrets
     events = [timed for number in range(ACCOUNTS) for timed in _account(number, random)]
     events += [timed for number in range(ORDERS) for timed in _order(number, random)]
     # The sort is stable and the times of one stream ascend, so that each stream keeps its order.
     events.sort(key=lambda timed: timed[0])
-    with path.open("w", encoding="utf-8") as file:
-        for when, stream, kind, data in events:
-            event = {"stream": stream, "type": kind, "data": data, "time": when.isoformat()}
-            file.write(json.dumps(event, ensure_ascii=False, separators=(",", ":")) + "\n")
-    return len(events)
+    rows = ({"stream": stream, "type": kind, "data": data, "time": at.isoformat()} for at, stream, kind, data in events)
+    return [json.dumps(row, ensure_ascii=False, separators=(",", ":")) + "\n" for row in rows]
 
 
 def _times(random: Random, count: int) -> list[datetime]:

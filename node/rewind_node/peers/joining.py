@@ -18,8 +18,8 @@ from rewind_node.storage.layout import TAGGED_ENTRIES
 SEEDS_WAIT_US = 500_000  # seeds that have not answered this long after the first are assumed to be down
 
 REMOVED = (
-    "the cluster has removed this node for ever, and other nodes have its data: to add this machine again, start it "
-    "with an empty --data-dir, and with running members as --seeds"
+    "the cluster has removed this node for ever, and other nodes have its data: stop it for good (on Kubernetes, lower "
+    "`replicas`), and only then delete its data; started with an empty --data-dir, it would join again as a new node"
 )
 
 

@@ -153,10 +153,14 @@ def test_an_import_does_not_bring_events_back(run, store, tmp_path, command, rea
 
 def test_a_long_wait_for_deletions_does_not_keep_idle_nodes_throttled(monkeypatch):
     start, pauses = datetime.now(UTC), []
-    monkeypatch.setattr(deletions, "time", SimpleNamespace(sleep=pauses.append))
+    monkeypatch.setattr(deletions, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
     store = SimpleNamespace(deletions=lambda: Deletions(start + timedelta(seconds=sum(pauses)), (), start))
 
     deletions.wait_until_gone(store, store.deletions(), start + timedelta(minutes=10))
 
     assert len(pauses) * BUSY_US / 1e6 < 0.2 * sum(pauses)
     assert max(pauses) <= 5
+
+    pauses.clear()
+    found = deletions.wait_until_gone(store, store.deletions(), start + timedelta(minutes=10), 30)
+    assert found.gone_before == start + timedelta(seconds=30)

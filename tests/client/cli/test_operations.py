@@ -44,6 +44,8 @@ class Operated:
         self.map_index = 8
         self.work: list[str] = []
         self.nodes: dict[str, dict[str, Any]] = {}  # the status fields of a node, by name
+        self.removed: set[str] = set()
+        self.unknown: set[str] = set()  # names of nodes that never joined
         self.partition_work: dict[int, str] = {}
         self._plain = self.cluster.status
         self.cluster.status = self.status
@@ -55,12 +57,15 @@ class Operated:
             return [StatusIs(message.request, self._plain())]
         if not isinstance(message, Operate) or node.id != self.cluster.leader(0):
             return None if not isinstance(message, Operate) else [Failed(message.request, Code.NOT_LEADER, "", "", 0)]
+        if unknown := self.unknown.intersection(message.arguments.get("node", "").split(",")):
+            return [Failed(message.request, Code.INVALID, f"there is no node {min(unknown)!r}; there are more", "", 0)]
         if self.refusal:
             return [Failed(message.request, Code.INVALID, self.refusal, "", 0)]
         return [OperateDone(message.request, self.lines, self.result)]
 
     def status(self) -> dict[str, Any]:
         reported = self._plain()
+        reported["nodes"] = [row for row in reported["nodes"] if row["name"] not in self.removed]
         for row in reported["nodes"]:
             row.update({"labels": {"zone": "a"}, "duty": "active", "work": None, "leads": 1, "replicas": 4})
             row.update({"bytes": 41 * 10**9, "room": 310 * 10**9, "level": self.level, "version": "0.2"})
@@ -166,7 +171,9 @@ def test_a_node_that_does_not_know_the_request_is_named_and_not_asked(run: Run, 
 def test_wait_ignores_a_status_from_before_the_operation(
     run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks = iter(({"map_index": 7}, {"nodes": {"node-2": {"duty": "leaving"}}, "map_index": 8}, {"nodes": {}}))
+    looks = iter(
+        ({"map_index": 7}, {"nodes": {"node-2": {"duty": "leaving"}}, "map_index": 8}, {"removed": {"node-2"}})
+    )
 
     def look_again(_: float) -> None:
         vars(operated).update(next(looks))
@@ -182,13 +189,56 @@ def test_wait_ignores_a_status_from_before_the_operation(
 
 def test_wait_covers_each_of_several_nodes(run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch) -> None:
     operated.nodes = {"node-2": {"duty": "leaving"}}
-    looks = iter([lambda: None, operated.nodes.clear])
+    looks = iter([lambda: None, lambda: operated.removed.add("node-2")])
     monkeypatch.setattr(operations.time, "sleep", lambda _: next(looks)())
 
     ended = run("node", "remove", "node-3,node-2", "--wait")
 
     assert (ended.code, ended.err) == (0, "Done.\n")
     assert next(looks, None) is None
+
+
+@pytest.mark.parametrize(("verb", "duty"), [("remove", "leaving"), ("drain", "drained")])
+def test_a_wait_for_what_is_cancelled_meanwhile_fails(run, operated, monkeypatch, verb, duty):
+    leader = next(row["leader"] for row in operated.status()["partitions"])
+    operated.nodes = {leader: {"duty": duty}}
+    monkeypatch.setattr(operations.time, "sleep", lambda _: operated.nodes.clear())
+
+    ended = run("node", verb, leader, "--wait")
+
+    assert (ended.code, f"of {leader} was cancelled meanwhile" in ended.err) == (1, True)
+
+
+def test_a_wait_that_times_out_fails_and_says_what_is_left_and_how_to_go_on(run, operated):
+    operated.nodes, operated.work = {"node-2": {"duty": "leaving"}}, ["node-2 waits for room"]
+
+    removal = run("node", "remove", "node-2", "--wait", "--timeout", "0.01")
+    balance = run("balance", "--wait", "--timeout", "0.01")
+
+    text = "rewind: not done after 0.01 s (node-2 waits for room). The work continues: repeat the command to wait again"
+    assert (removal.code, removal.err) == (1, f"{text}, or cancel it: rewind node undrain node-2\n")
+    assert (balance.code, balance.err) == (1, f"{text}\n")
+    assert [each.verb for each in operated.asked] == ["node remove", "balance"]
+
+
+@pytest.mark.parametrize("flags", ["--timeout 5", "--wait --timeout 0", "--wait --timeout -1", "--wait --timeout nan"])
+def test_a_wrong_timeout_is_refused_before_anything_changes(run, operated, flags):
+    assert run("node", "remove", "node-2", *flags.split()).code == 2
+    assert operated.asked == []
+
+
+def test_nodes_that_never_joined_are_skipped_only_on_request(run, operated):
+    operated.unknown = {"node-8", "node-9"}
+
+    assert run("node", "remove", "node-9").code == 1
+    none = run("node", "remove", "node-9", "--missing-ok", "--wait")
+    some = run("node", "remove", "node-8,node-2,node-9", "--missing-ok")
+    operated.refusal = "node-2 cannot go"
+    refused = run("node", "remove", "node-2", "--missing-ok")
+
+    assert (none.code, none.err) == (0, "There is no node node-9, so it is not removed.\n")
+    assert (some.code, refused.code) == (0, 1)
+    assert [each.arguments["node"] for each in operated.asked if not each.dry_run] == ["node-9", "node-2", "node-2"]
 
 
 def test_an_interrupt_stops_the_wait_and_says_that_the_work_continues(

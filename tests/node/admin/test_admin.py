@@ -15,7 +15,7 @@ import pytest
 from http_by_hand import WAIT_MAX_S, application, request, snapshot
 from starlette.types import ASGIApp
 
-from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind
+from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind, snapshot_when_removed
 from rewind_node.admin.routes import State
 from rewind_node.exits import AddressUnavailableError
 
@@ -64,6 +64,26 @@ def test_a_node_that_does_not_serve_is_alive_and_says_what_it_waits_for(app: ASG
 
     assert answer(app, "/livez")[0] == 200
     assert answer(app, "/readyz") == (503, "partition 1 has no leader\npartition 2 has no leader\n")
+
+
+def test_a_vanished_peer_fails_only_the_probe_that_asks_about_peers(app: ASGIApp, state: State) -> None:
+    state.take(snapshot())
+    before = answer(app, "/readyz?peers")
+    state.take({**snapshot(), "vanished": ["node n2 has vanished"]})
+
+    assert before == answer(app, "/readyz") == answer(app, "/livez") == (200, "ok\n")
+    assert answer(app, "/readyz?peers") == answer(app, "/readyz?peers=1") == (503, "node n2 has vanished\n")
+
+
+def test_a_removed_node_that_waits_is_alive_and_serves_nothing(app: ASGIApp, state: State) -> None:
+    state.take(snapshot())
+    state.take(snapshot_when_removed("it was removed"))
+
+    assert answer(app, "/livez") == (200, "ok\n")
+    assert "rewind_ready 0.0" in answer(app, "/metrics")[1]
+    for path in ("/readyz", "/readyz?peers", "/api/status", "/api/contexts", "/api/streams?context=default"):
+        code, body = answer(app, path)
+        assert (code, "it was removed" in body) == (503, True), path
 
 
 def test_a_loop_that_hangs_is_noticed_after_five_seconds(app: ASGIApp, state: State, clock: Clock) -> None:

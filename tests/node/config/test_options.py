@@ -69,6 +69,14 @@ def test_every_option_can_stand_in_the_file_in_toml_s_own_types(tmp_path: Path) 
     )
 
 
+def test_an_empty_label_is_no_label(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text('[label]\nzone = ""\n')
+
+    assert resolve(GIVEN, {"REWIND_LABEL": "zone=,rack=7"}).labels == {"rack": "7"}
+    assert resolve({**GIVEN, "label": ("zone=",)}, {}).labels == {}
+    assert resolve({**GIVEN, "config": tmp_path / "node.toml"}, {}).labels == {}
+
+
 def test_labels_come_from_repeated_flags_or_one_variable() -> None:
     by_flag = resolve({**GIVEN, "label": ("zone=west", "rack=7=b")}, {})
     by_variable = resolve({**GIVEN, "label": ()}, {"REWIND_LABEL": "zone=west, rack=7=b"})

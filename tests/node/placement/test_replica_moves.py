@@ -381,7 +381,7 @@ def test_a_node_that_stays_down_is_replaced_and_exits_when_it_returns(elastic):
     elastic.until(lambda: gone.node_id in elastic.await_leader(CONTROL).state.map.removed, 60_000)
     gone.start()
 
-    with pytest.raises(RemovedNodeError, match="start it with an empty --data-dir"):
+    with pytest.raises(RemovedNodeError, match=r"stop it for good .* only then delete its data"):
         elastic.turns(5000)
 
 

@@ -35,6 +35,7 @@ LEVEL_TOO_HIGH = "level too high"
 UNSETTLED = "cluster does not settle"
 FALSELY_WELL = "all is well without reason"
 FALSELY_READY = "ready without data"
+WRONGLY_VANISHED = "lost node reported wrongly"
 NEVER_WELL = "cluster does not report health"
 ELASTIC = (
     REPLICA_ID_TWICE,
@@ -50,6 +51,7 @@ ELASTIC = (
     UNSETTLED,
     FALSELY_WELL,
     FALSELY_READY,
+    WRONGLY_VANISHED,
     NEVER_WELL,
 )
 # Of backups, and of a cluster that was restored or recovered.

@@ -5,9 +5,11 @@
 * Ready, with no delay: no earlier node of the same name still votes where this one is to take its place.
 * Ready for `DELAY_US`: each replica of the node that votes has the entries that were committed before that time, if
   its leader could reach it.
+* Vanished: a node that last told another that it was ready, and has died since, fails the other's `/readyz?peers` after
+  `NOTICE_US`. No node does so after it has announced its shutdown, or for longer than `VANISHED_MAX_US`.
 
-The truth comes from hosts, disks, the network and the replicas' Raft state, never from reports or health code. Asking a
-node for its status is slow, so nodes are asked only while the truth is bad.
+The truth comes from hosts, disks, the network and the replicas' Raft state, never from health code, and from reports
+only to know what a node was told. Asking for a status is slow, so nodes are asked only while the truth is bad.
 """
 
 from collections.abc import Iterator
@@ -18,12 +20,15 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.raft import Raft
+from rewind_node.health.readiness import vanished_peers
 from rewind_node.health.status import reasons_not_ready, status
-from simulator.findings import FALSELY_READY, FALSELY_WELL, Finding
+from simulator.findings import FALSELY_READY, FALSELY_WELL, WRONGLY_VANISHED, Finding
 from simulator.host import Host
 from simulator.world import World
 
 DELAY_US = 10_000_000  # as the manual states; the nodes' own limits leave room for clocks that are a tenth too slow
+NOTICE_US = 6_000_000
+VANISHED_MAX_US = 60_000_000
 SAMPLE_US = 250_000
 POLL_US = 10_000  # at a node with a new disk: far more often than any probe
 ASK_US = 2_000_000  # a node that has reported a problem is asked again so much later, or when the truth changes
@@ -87,6 +92,7 @@ class Health:
         for host in world.hosts:
             if host.node is None or host.paused:
                 continue
+            self._check_vanished(host)
             if weaknesses and (asks_all or host in claimants) and not attention(host):
                 claims += [(FALSELY_WELL, host, weakness) for weakness in weaknesses]
             if (lagging := list(self._lagging(host, groups))) and is_ready(host):
@@ -108,6 +114,27 @@ class Health:
         owed = next(self._owed(host), None)
         if owed is not None and is_ready(host):
             self._note(FALSELY_READY, host, owed, "with a new disk")
+
+    def _check_vanished(self, host: Host) -> None:
+        assert host.node is not None
+        state = host.node.state
+        running = {other.node_id for other in self._world.hosts if other.up}
+        dead = {node: report for node, report in state.peers.reports.items() if node not in running}
+        named = [line.split()[1] for line in vanished_peers(state)] if dead else []
+        for node, report in dead.items():
+            name, silent_us = state.name_of(node), state.now_us - report.heard_us
+            is_over = report.status.state == "draining" or silent_us > VANISHED_MAX_US
+            was_needed = not report.status.reasons and state.cluster_map.state(node) is not NodeState.LEAVING
+            has_namesake = sum(state.name_of(other) == name for other in state.peers.reports) > 1
+            if is_over and name in named and not has_namesake:
+                text = f"{host.name} says that {name} has vanished, which shut down or has been gone for long"
+            elif was_needed and NOTICE_US < silent_us < VANISHED_MAX_US and name not in named:
+                text = f"{host.name} does not say that {name} has vanished"
+            else:
+                continue
+            self._found.setdefault(
+                WRONGLY_VANISHED, Finding(WRONGLY_VANISHED, f"{self._world.now_us / 1e6:.3f} s: {text}")
+            )
 
     def _note(self, kind: str, host: Host, weakness: Weakness, when: str) -> None:
         if kind not in self._found:

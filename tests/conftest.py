@@ -25,6 +25,8 @@ GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread neighbourin
 LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
 LONG_SHARE = 0.7  # long tests start within this fraction of the run, so that no core idles at the end
 
+pytest.register_assert_rewrite("client_lab", "consensus", "node_cores", "node_storage")  # their asserts show values
+
 # A machine that is shared by others is slow at times, which says nothing about the code under test.
 settings.register_profile("rewind", deadline=None, print_blob=True)
 settings.load_profile("rewind")

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 import pydantic
 import pytest
-from app_domain import CODEC, Added, Rang, append
+from app_examples.domain import CODEC, Added, Rang, append
 
 from rewind import ALL, Event, InvalidArgument
 from rewind.app import Codec, Erased, UndecodableEvent

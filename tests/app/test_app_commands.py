@@ -10,7 +10,20 @@ from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
-from app_domain import CODEC, WAIT_S, Added, Rang, RefusedError, add, append, commands_on, count, evolve, refuse, until
+from app_examples.domain import (
+    CODEC,
+    WAIT_S,
+    Added,
+    Rang,
+    RefusedError,
+    add,
+    append,
+    commands_on,
+    count,
+    evolve,
+    refuse,
+    until,
+)
 
 import rewind
 from rewind import EventsDeleted, InvalidArgument, Match

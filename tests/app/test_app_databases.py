@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from app_domain import CODEC, LOG, WAIT_S, Added, append, logged, record, stored, until
+from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, logged, record, stored, until
 from freezegun import freeze_time
 
 import rewind

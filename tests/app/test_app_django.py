@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import django
 import psycopg
 import pytest
-from app_domain import CODEC, WAIT_S, Added, append, refuse, until
+from app_examples.domain import CODEC, WAIT_S, Added, append, refuse, until
 from django.conf import settings
 from django.db import IntegrityError, connections, models, transaction
 

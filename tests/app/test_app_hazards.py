@@ -13,7 +13,21 @@ from typing import Any
 
 import pydantic
 import pytest
-from app_domain import CODEC, LOG, WAIT_S, Added, add, append, commands_on, evolve, logged, record, ring, stored, until
+from app_examples.domain import (
+    CODEC,
+    LOG,
+    WAIT_S,
+    Added,
+    add,
+    append,
+    commands_on,
+    evolve,
+    logged,
+    record,
+    ring,
+    stored,
+    until,
+)
 
 import rewind
 from rewind import InvalidArgument, Match
@@ -24,7 +38,7 @@ PAST = datetime(2020, 1, 1, tzinfo=UTC)
 LATE_WORKER = """
 import sys, threading, rewind
 from datetime import UTC, datetime
-from app_domain import Timers, commands_on, ring
+from app_examples.domain import Timers, commands_on, ring
 timers = Timers(commands_on(rewind.connect(sys.argv[1])), {"t": ring}, sys.argv[2], prefix="")
 threading.Thread(target=lambda: threading.main_thread().join() or print(timers.fire_due(datetime.now(UTC)))).start()
 """

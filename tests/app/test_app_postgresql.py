@@ -8,7 +8,7 @@ from functools import partial
 import psycopg
 import pytest
 import sqlalchemy
-from app_domain import CODEC, WAIT_S, append, until
+from app_examples.domain import CODEC, WAIT_S, append, until
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 

@@ -8,7 +8,19 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
-from app_domain import CODEC, WAIT_S, Added, Rang, RefusedError, add, append, commands_on, evolve, refuse, until
+from app_examples.domain import (
+    CODEC,
+    WAIT_S,
+    Added,
+    Rang,
+    RefusedError,
+    add,
+    append,
+    commands_on,
+    evolve,
+    refuse,
+    until,
+)
 
 import rewind
 from rewind import InvalidArgument

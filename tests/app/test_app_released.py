@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 from uuid import UUID
 
 import pytest
-from app_domain import Added, Rang, add, commands_on, refuse, ring
+from app_examples.domain import Added, Rang, add, commands_on, refuse, ring
 
 from rewind import Match, NewEvent
 from rewind.app import Timer, Timers

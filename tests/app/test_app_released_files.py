@@ -13,7 +13,7 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
-from app_domain import CODEC, LOG, Added, Rang, commands_on, logged, record, ring, stored
+from app_examples.domain import CODEC, LOG, Added, Rang, commands_on, logged, record, ring, stored
 
 import rewind
 from rewind.app import PendingTimer, Projection, Timer, Timers, sqlite

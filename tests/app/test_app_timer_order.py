@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from app_domain import CODEC, Added, commands_on, evolve, refuse, ring, until
+from app_examples.domain import CODEC, Added, commands_on, evolve, refuse, ring, until
 
 import rewind
 from rewind import InvalidArgument, NewEvent

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
-from app_domain import CODEC, Added, Rang, commands_on, evolve, refuse, ring, until
+from app_examples.domain import CODEC, Added, Rang, commands_on, evolve, refuse, ring, until
 from freezegun import freeze_time
 
 import rewind

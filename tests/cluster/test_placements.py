@@ -2,7 +2,7 @@
 
 import msgpack
 import pytest
-from placed_cluster import PlacedCluster, node
+from consensus.placed_cluster import PlacedCluster, node
 
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord

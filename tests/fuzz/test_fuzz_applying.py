@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fuzzing.borrowed import store as machines
 from fuzzing.stored import ANY_BODIES, COLUMN, GROUP_RECORDS
 from fuzzing.strategies import NUMBERS, UINT_MAX, VALUES, search
 from hypothesis import given
 from hypothesis import strategies as st
+from node_storage.engines import LmdbMachine
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.cluster_map import ClusterMap
@@ -152,7 +152,7 @@ def test_any_entry_yields_a_storable_state_or_is_corrupt(entry: Entry) -> None:
 @given(committed())
 def test_no_entry_fails_lmdb(entry: Entry) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        machine = machines.LmdbMachine(Path(directory), 1 << 20)
+        machine = LmdbMachine(Path(directory), 1 << 20)
         try:
             store = Store(machine.engine)
             index = EventIndex(1, store, 0)

@@ -9,8 +9,7 @@ from uuid import UUID
 
 import msgpack
 import pytest
-from fuzzing.borrowed import fake_cluster
-from fuzzing.borrowed import lab as laboratory
+from client_lab.lab import Lab
 from fuzzing.strategies import (
     NUMBERS,
     RAW_VALUES,
@@ -147,7 +146,7 @@ def node_messages() -> st.SearchStrategy[list[bytes]]:
 @search(120)
 @given(st.data())
 def test_no_message_from_a_node_crashes_the_client_and_every_call_finishes_in_time(data: st.DataObject) -> None:
-    lab = laboratory.Lab(fake_cluster, nodes=3, seeds=3).connect()
+    lab = Lab(nodes=3, seeds=3).connect()
     core = lab.core
     read = StreamRead(
         lab.calls.origin,
@@ -205,7 +204,7 @@ def test_any_chunk_becomes_events_in_order_or_a_rewind_error(chunks: list[bytes]
 
 def test_answers_that_cannot_be_shown_or_counted_break_the_connection_only() -> None:
     for answer in ({"0": 1}, [1, 2, "leader", float("inf")], [1, 12, msgpack.unpackb(nested(1020))], [1, {}], [[], 0]):
-        lab = laboratory.Lab(fake_cluster).connect()
+        lab = Lab().connect()
         for node in lab.cluster.nodes:
             node.hears.clear()
         append = lab.append("s")
@@ -222,7 +221,7 @@ def test_answers_that_cannot_be_shown_or_counted_break_the_connection_only() -> 
 
 @pytest.mark.parametrize("address", ["_h:1", "", "h h:1", "*:1", "h"])
 def test_a_map_with_an_invalid_address_breaks_the_connection_only(address: str) -> None:
-    lab = laboratory.Lab(fake_cluster).connect()
+    lab = Lab().connect()
     known = dict(lab.core.routing.addresses)
     message = MapIs(0, "cluster-1", UINT_MAX, [[0, 1]], [["n", "n", address]], [], [])
 
@@ -235,7 +234,7 @@ def test_a_map_with_an_invalid_address_breaks_the_connection_only(address: str) 
 
 
 def test_a_node_whose_clock_is_at_its_maximum_gets_deadlines_that_can_be_sent() -> None:
-    lab = laboratory.Lab(fake_cluster).connect()
+    lab = Lab().connect()
 
     lab.core.received("host-1:7070", [CLIENT_CODEC.encode(Pong(0, UINT_MAX))], lab.now_us)
     again = lab.append("s")

@@ -10,7 +10,6 @@ from typing import Any
 import msgpack
 import pytest
 import structlog
-from fuzzing.borrowed import core
 from fuzzing.stored import ANY_BODIES
 from fuzzing.strategies import (
     EMPTIES,
@@ -29,6 +28,7 @@ from fuzzing.strategies import (
 )
 from hypothesis import given
 from hypothesis import strategies as st
+from node_cores.cluster import Cluster, Host, TestClient, events_named, places
 
 from rewind_cluster.batches import AppendRun, pack_runs
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
@@ -95,14 +95,14 @@ def quiet_logs() -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
 
 
-def started(seed: int = 1) -> tuple[core.Cluster, core.TestClient]:
-    cluster = core.Cluster(3, partitions=PARTITIONS, seed=seed).start()
+def started(seed: int = 1) -> tuple[Cluster, TestClient]:
+    cluster = Cluster(3, partitions=PARTITIONS, seed=seed).start()
     client = cluster.client()
-    client.append(STREAM, core.events_named("first"), 0)
+    client.append(STREAM, events_named("first"), 0)
     return cluster, client
 
 
-def check_serving(cluster: core.Cluster) -> None:
+def check_serving(cluster: Cluster) -> None:
     """Assert that the cluster still accepts an append, after an election if need be, and reads it."""
     client = cluster.client("afterwards")
     cluster.heal()
@@ -112,7 +112,7 @@ def check_serving(cluster: core.Cluster) -> None:
         cluster.await_leader(partition)
         version = client.version(stream)
 
-        assert core.places(client.append(stream, core.events_named(f"event {version}"), version))[0][0] == version + 1
+        assert places(client.append(stream, events_named(f"event {version}"), version))[0][0] == version + 1
         assert client.version(stream) == version + 1
 
 
@@ -120,8 +120,8 @@ def check_serving(cluster: core.Cluster) -> None:
 
 STREAM_NAMES = st.one_of(st.sampled_from([STREAM, "{a}b", "a" * 255, "a" * 256, "", "\0"]), st.text(max_size=5))
 EVENTS = st.one_of(
-    st.just(core.events_named("a")),
-    mutations(st.just(core.events_named("a", "b"))),
+    st.just(events_named("a")),
+    mutations(st.just(events_named("a", "b"))),
     st.binary(max_size=20),
     RAW_VALUES,
     st.lists(RAW_VALUES, min_size=3, max_size=5).map(raw_array),
@@ -152,7 +152,7 @@ def append_runs(draw: st.DrawFn) -> AppendRun:
         draw(st.lists(st.one_of(st.integers(-1, 3), st.integers(-1, UINT_MAX)), min_size=length, max_size=length)),
         counts,
         parts,
-        draw(st.one_of(st.just(core.events_named(*names)), EVENTS)),
+        draw(st.one_of(st.just(events_named(*names)), EVENTS)),
     )
 
 
@@ -261,7 +261,7 @@ def test_metadata_with_a_false_huge_length_is_refused_cheaply() -> None:
 def test_a_run_whose_event_count_is_wrong_is_refused_append_by_append() -> None:
     cluster, client = started()
     partition = cluster.partition_of(STREAM)
-    run = AppendRun(2, b"", [STREAM] * 3, [-1] * 3, None, None, core.events_named("a", "b"))
+    run = AppendRun(2, b"", [STREAM] * 3, [-1] * 3, None, None, events_named("a", "b"))
 
     send_run(cluster, client, run)
     replies = [client.answer(partition, number) for number in run.sequences]
@@ -311,13 +311,13 @@ def test_a_refusal_of_the_longest_cluster_id_can_be_read_by_its_sender(send_peer
     assert all(len(message.text) < 300 for message in refusals)
 
 
-def send_run(cluster: core.Cluster, client: core.TestClient, run: AppendRun) -> None:
+def send_run(cluster: Cluster, client: TestClient, run: AppendRun) -> None:
     partition = cluster.partition_of(STREAM)
     batch = AppendBatch(partition, DEFAULT, client.session(partition), 1, 1, client.deadline_us, 0)
     client.send(cluster.await_leader(partition), batch, *pack_runs([run]))
 
 
-def append_raw(cluster: core.Cluster, client: core.TestClient, packed: bytes, count: int = 1) -> list[Any]:
+def append_raw(cluster: Cluster, client: TestClient, packed: bytes, count: int = 1) -> list[Any]:
     """Send possibly invalid packed events as one append, and return the answer."""
     partition = cluster.partition_of(STREAM)
     client.sequences[partition] += 1
@@ -330,13 +330,13 @@ def append_raw(cluster: core.Cluster, client: core.TestClient, packed: bytes, co
 
 
 def stranger_hello(
-    cluster: core.Cluster, node: list[Any], cluster_id: str | None = None, nonce: bytes = b"its-nonce"
+    cluster: Cluster, node: list[Any], cluster_id: str | None = None, nonce: bytes = b"its-nonce"
 ) -> PeerHello:
     own = cluster.hosts[0].core.state.cluster_id if cluster_id is None else cluster_id
     return PeerHello([1], own, node, nonce, list(cluster.seeds), PARTITIONS, 3, None, 0)
 
 
-def member_hello(cluster: core.Cluster, host: core.Host) -> PeerHello:
+def member_hello(cluster: Cluster, host: Host) -> PeerHello:
     me = NodeInfo(host.node_id, host.name, host.address, host.peer_address, host.address, {})
     return stranger_hello(cluster, me, nonce=host.core.state.nonce)
 
@@ -345,7 +345,7 @@ def odd_node() -> list[Any]:
     return NodeInfo("x" * 32, "nx", "h:1", "h:2", "h:3", {})
 
 
-def deliver(host: core.Host, route: bytes, frames: list[bytes]) -> None:
+def deliver(host: Host, route: bytes, frames: list[bytes]) -> None:
     host.receive_queue.append(lambda node: node.peer_protocol.received(route, frames))
 
 
@@ -412,7 +412,7 @@ def raft_frames(cluster_id: str) -> st.SearchStrategy[list[bytes]]:
 PEER_HEADERS = header_frames(PEER_CODEC)
 
 
-def peer_frames(cluster: core.Cluster) -> st.SearchStrategy[list[bytes]]:
+def peer_frames(cluster: Cluster) -> st.SearchStrategy[list[bytes]]:
     """Draw messages of nodes, most of them nearly valid."""
     own = cluster.hosts[0].core.state.cluster_id
     cluster_ids = st.one_of(st.just(own), st.text(max_size=4))

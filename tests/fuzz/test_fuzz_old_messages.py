@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 import structlog
-from appends_by_hand import AppendPart, AppendRequest, answers_by_number
-from fuzzing.borrowed import core
 from fuzzing.strategies import LONG
+from node_cores.cluster import Cluster, Host, TestClient, events_named
+from raw_protocol.appends import AppendPart, AppendRequest, answers_by_number
 
 from rewind_cluster.protocol.client_messages import AppendsDone, Code, Hello
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello
@@ -23,15 +23,15 @@ def quiet_logs() -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
 
 
-class RecordingCluster(core.Cluster):
+class RecordingCluster(Cluster):
     """A cluster whose network records the messages between nodes, and replays them on request."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(3, partitions=1, seed=seed)
-        self.recorded: list[tuple[core.Host, str, list[bytes]]] = []
+        self.recorded: list[tuple[Host, str, list[bytes]]] = []
         self.leaders: dict[tuple[int, int], str] = {}  # by partition and term: never two
 
-    def send_link(self, host: core.Host, address: str, frames: list[bytes]) -> None:
+    def send_link(self, host: Host, address: str, frames: list[bytes]) -> None:
         self.recorded.append((host, address, frames))
         if len(self.recorded) > KEPT_MAX:
             del self.recorded[KEPT_MAX // 3 : -KEPT_MAX // 3]
@@ -50,18 +50,18 @@ class RecordingCluster(core.Cluster):
             if route is not None and receiver is not None and receiver.node is not None:
                 receiver.receive_queue.append(lambda node, r=route, f=frames: node.peer_protocol.received(r, f))
 
-    def committed(self, host: core.Host, partition: int) -> list[bytes]:
+    def committed(self, host: Host, partition: int) -> list[bytes]:
         raft = host.core.state.replicas[partition].raft
         return [raft.log.entry(index).data for index in range(1, raft.commit + 1)]
 
 
-def is_of_another_process(sender: core.Host, frames: list[bytes]) -> bool:
+def is_of_another_process(sender: Host, frames: list[bytes]) -> bool:
     """Return whether a message is the hello of an earlier process of the sender."""
     message = PEER_CODEC.decode(frames[0])
     return isinstance(message, PeerHello) and (sender.node is None or message.nonce != sender.node.state.nonce)
 
 
-def isolate(cluster: RecordingCluster, host: core.Host | None) -> None:
+def isolate(cluster: RecordingCluster, host: Host | None) -> None:
     """Cut a host off from both others."""
     cluster.heal()
     for other in cluster.hosts:
@@ -69,14 +69,14 @@ def isolate(cluster: RecordingCluster, host: core.Host | None) -> None:
             cluster.cut(host, other)
 
 
-def send(client: core.TestClient, host: core.Host, sequence: int) -> None:
+def send(client: TestClient, host: Host, sequence: int) -> None:
     """Send an append of one event to a node, whether it leads or not, and wait for nothing."""
     client.send(host, Hello([1], "", client.name, 0, {}, None))
-    request = AppendRequest(sequence, True, (AppendPart(STREAM, -1, core.events_named(f"event {sequence}")),))
+    request = AppendRequest(sequence, True, (AppendPart(STREAM, -1, events_named(f"event {sequence}")),))
     client.send_append(host, 1, [request], epoch=sequence)
 
 
-def answers(client: core.TestClient) -> dict[int, list[Any]]:
+def answers(client: TestClient) -> dict[int, list[Any]]:
     """Return each append's successful answer, or else its last one."""
     by_sequence: dict[int, list[Any]] = {}
     for _, message, _ in client.received:
@@ -147,7 +147,7 @@ class FuzzRun:
             case _:
                 cluster.heal()
 
-    def send(self, host: core.Host, *, again: bool) -> None:
+    def send(self, host: Host, *, again: bool) -> None:
         if again and self.sequence:
             send(self.client, host, self.choose.randint(1, self.sequence))
             return
@@ -172,7 +172,7 @@ def test_replayed_messages_do_no_harm(seed: int) -> None:
     check(story.cluster, story.client)
 
 
-def check(cluster: RecordingCluster, client: core.TestClient) -> None:
+def check(cluster: RecordingCluster, client: TestClient) -> None:
     """Assert that all replicas have committed the same, that it holds what was acknowledged, and nothing twice."""
     for partition in (0, 1):
         leader = cluster.await_leader(partition)

@@ -10,10 +10,10 @@ import pytest
 import structlog
 import zmq
 from fuzzing.strategies import NUMBERS, RAW_VALUES, SCALARS, TEXTS, VALUES, mutations, nested, refusal, search
-from http_by_hand import application, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
-from segments_by_hand import put_segment, run_of, segments_of
+from node_cores.http_api import application, snapshot
+from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.nodes import ADDRESS

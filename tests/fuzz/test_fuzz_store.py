@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fuzzing.borrowed import store
 from fuzzing.strategies import search
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -21,6 +20,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from msgspec.structs import replace
+from node_storage.engines import LmdbMachine, MemoryMachine
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
@@ -273,6 +273,6 @@ class StoreModel(RuleBasedStateMachine):
 def test_a_store_behaves_like_dictionaries_that_are_saved_at_each_commit(engine: str) -> None:
     class Machine(StoreModel):
         def make(self, path: Path) -> Any:
-            return store.MemoryMachine() if engine == "memory" else store.LmdbMachine(path, SMALL_MAP_BYTES)
+            return MemoryMachine() if engine == "memory" else LmdbMachine(path, SMALL_MAP_BYTES)
 
     run_state_machine_as_test(Machine, settings=settings(search(40), stateful_step_count=STEPS))

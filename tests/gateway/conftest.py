@@ -1,6 +1,5 @@
-"""Fixtures for the gateway and for `rewind group push`. Helpers are imported by name, also those of `processes/`."""
+"""Fixtures for the gateway and for `rewind group push`."""
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from itertools import count
@@ -8,11 +7,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-sys.path.insert(0, str(Path(__file__).parents[1] / "processes"))
-
-from gateways import Caller, Program, in_thread
+from gateways.running import Caller, Program, in_thread
 
 import rewind
 from rewind_node.testing import MemoryCluster

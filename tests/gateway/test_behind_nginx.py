@@ -14,8 +14,8 @@ from itertools import count, islice
 from pathlib import Path
 
 import pytest
-from gateways import JSON, Caller, new
-from real_cluster import RealCluster, eventually
+from gateways.running import JSON, Caller, new
+from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind_node.local.demo import free_port_base

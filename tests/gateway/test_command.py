@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import trustme
-from gateways import JSON, Caller, answer_of, new
-from keyed_cluster import command, key_command
-from real_cluster import eventually
+from gateways.running import JSON, Caller, answer_of, new
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import command, key_command
 
 from rewind import NewEvent
 

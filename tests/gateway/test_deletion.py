@@ -3,8 +3,8 @@
 from datetime import timedelta
 
 import pytest
-from gateways import new
-from real_cluster import eventually
+from gateways.running import new
+from real_nodes.cluster import eventually
 
 from rewind import NewEvent
 from rewind.gateway import memory as accounting

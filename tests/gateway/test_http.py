@@ -7,7 +7,7 @@ import re
 from contextlib import ExitStack, closing
 
 import pytest
-from gateways import DESCRIPTION, JSON, Caller, in_thread, new
+from gateways.running import DESCRIPTION, JSON, Caller, in_thread, new
 
 from rewind import NewEvent, errors
 from rewind.gateway.problems import STATUS_BY_ERROR

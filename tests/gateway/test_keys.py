@@ -7,10 +7,10 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from gateways import Caller, in_thread, new
-from keyed_cluster import KeyedCluster, command, key_command
-from real_cluster import eventually
-from workers import Worker, receipts
+from gateways.running import Caller, in_thread, new
+from gateways.workers import Worker, receipts
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 
 import rewind
 from rewind import NewEvent

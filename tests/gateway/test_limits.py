@@ -5,8 +5,8 @@ import socket
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from gateways import JSON, Caller, answer_of, in_thread, new
-from real_cluster import eventually
+from gateways.running import JSON, Caller, answer_of, in_thread, new
+from real_nodes.cluster import eventually
 
 from rewind import NewEvent
 from rewind.gateway import stores

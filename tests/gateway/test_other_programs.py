@@ -10,9 +10,9 @@ from contextlib import closing
 from importlib.util import find_spec
 
 import pytest
-from gateways import Caller, Program, fitting, new
-from guide import GUIDE, environment, examples
-from real_cluster import eventually
+from gateways.guide import GUIDE, environment, examples
+from gateways.running import Caller, Program, fitting, new
+from real_nodes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from gateways import JSON, Caller, answer_of, in_thread
-from real_cluster import eventually
-from workers import Worker, places, receipts
+from gateways.running import JSON, Caller, answer_of, in_thread
+from gateways.workers import Worker, places, receipts
+from real_nodes.cluster import eventually
 
 import rewind
 from rewind import NewEvent

@@ -8,9 +8,9 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from gateways import Caller
-from real_cluster import eventually
-from workers import Worker, places, receipts
+from gateways.running import Caller
+from gateways.workers import Worker, places, receipts
+from real_nodes.cluster import eventually
 
 from rewind import NewEvent
 from rewind.gateway.limits import MB

@@ -16,9 +16,9 @@ from itertools import product
 from random import Random
 
 import pytest
-from gateways import Caller
+from gateways.running import Caller
 from planted.plant import Change, Plant, planted
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind import NewEvent

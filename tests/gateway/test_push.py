@@ -8,10 +8,10 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
-from gateways import fitting
-from keyed_cluster import command
-from pushed_services import Service, append_numbers, attempts, parked, pushing, wait_until_settled
-from real_cluster import eventually
+from gateways.pushed_services import Service, append_numbers, attempts, parked, pushing, wait_until_settled
+from gateways.running import fitting
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import command
 
 from rewind import NewEvent
 

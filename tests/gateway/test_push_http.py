@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 import trustme
 import uvicorn
-from pushed_services import Service, append_numbers, parked, pushing, wait_until_settled
+from gateways.pushed_services import Service, append_numbers, parked, pushing, wait_until_settled
 from starlette.requests import Request
 from starlette.responses import Response
 

@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 
 import msgpack
 import pytest
-from gateways import DESCRIPTION, JSON, Caller, new
+from gateways.running import DESCRIPTION, JSON, Caller, new
 
 import rewind
 from rewind import NewEvent

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
-from gateways import JSON, Caller, in_thread, new
-from keyed_cluster import KeyedCluster
-from real_cluster import eventually
+from gateways.running import JSON, Caller, in_thread, new
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import KeyedCluster
 
 from rewind.gateway.service import ServiceConnection, parse_service
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import pytest
-from gateways import Caller, Subscription
+from gateways.running import Caller, Subscription
 
 from rewind import NewEvent
 from rewind.core.base.rows import EventList

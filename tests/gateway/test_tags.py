@@ -9,7 +9,7 @@ from threading import Barrier
 from uuid import uuid4
 
 import pytest
-from gateways import Caller, fitting, new
+from gateways.running import Caller, fitting, new
 
 import rewind
 

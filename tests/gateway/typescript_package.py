@@ -14,10 +14,10 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-from gateways import Program, in_thread
-from guide import environment
-from keyed_cluster import KeyedCluster
-from real_cluster import RealCluster, eventually
+from gateways.guide import environment
+from gateways.running import Program, in_thread
+from real_nodes.cluster import RealCluster, eventually
+from real_nodes.keyed_cluster import KeyedCluster
 
 import rewind
 from rewind.app import Codec, Commands

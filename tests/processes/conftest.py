@@ -1,11 +1,6 @@
-"""Fixtures for the tests with real processes: clusters, single programs, and file systems of a few megabytes.
-
-The helpers are modules in this folder, which is not a package. Its path is added here, so that tests and helpers
-import them by name.
-"""
+"""Fixtures for the tests with real processes: clusters, single programs, and file systems of a few megabytes."""
 
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,11 +8,8 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from real_cluster import RealCluster
-from real_program import RealProgram
+from real_nodes.cluster import RealCluster
+from real_nodes.program import RealProgram
 
 import rewind
 from rewind_node.local.demo import free_port_base

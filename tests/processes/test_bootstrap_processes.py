@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from real_cluster import RealCluster, eventually
-from real_program import RealProgram, flags_of
+from real_nodes.cluster import RealCluster, eventually
+from real_nodes.program import RealProgram, flags_of
 
 import rewind
 from rewind import NewEvent

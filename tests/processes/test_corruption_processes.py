@@ -4,9 +4,9 @@ import time
 from collections.abc import Callable
 
 import pytest
-from raw_protocol import RawClient
-from real_cluster import WAIT_MAX_S, RealCluster, eventually
-from recorded import Record, RecordedStore
+from raw_protocol.sockets import RawClient
+from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.recorded import Record, RecordedStore
 
 import rewind
 from rewind import NewEvent

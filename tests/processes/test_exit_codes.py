@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from real_program import RealProgram, flags_of
+from real_nodes.program import RealProgram, flags_of
 
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import HOST

@@ -11,10 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from append_load import append_load
-from keyed_cluster import command
-from real_cluster import WAIT_MAX_S, RealCluster, eventually
-from recorded import Record, RecordedStore
+from real_nodes.append_load import append_load
+from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.keyed_cluster import command
+from real_nodes.recorded import Record, RecordedStore
 
 import rewind
 from rewind import NewEvent

@@ -7,8 +7,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from keyed_cluster import command
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind import NewEvent

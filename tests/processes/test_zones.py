@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from append_load import append_load
-from real_cluster import WAIT_MAX_S, RealCluster, eventually
-from recorded import Record
+from real_nodes.append_load import append_load
+from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.recorded import Record
 
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import LocalNode

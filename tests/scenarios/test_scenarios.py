@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from scenarios.record import record
+from record_scenarios import record
 from scenarios.scenario import SECTION, Scenario, all_scenarios
 from scenarios.script import ExpectationError, Script
 from scenarios.selection import ScriptError

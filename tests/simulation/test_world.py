@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from membership_steps import learners
+from consensus.membership_steps import learners
 from simulator.faults.kinds import apply, draw_faults, heal_all
 from simulator.randomness import source
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import click
 import pytest
-from both_shells import PAUSE_S
+from client_lab.both_shells import PAUSE_S
 
 import rewind
 from rewind import NewEvent

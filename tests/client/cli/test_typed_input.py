@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
 import pytest
-from both_shells import PAUSE_S
+from client_lab.both_shells import PAUSE_S
 
 import rewind
 from rewind import InvalidArgument, NewEvent

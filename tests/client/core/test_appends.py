@@ -4,7 +4,8 @@ from itertools import count
 from typing import Any
 
 import pytest
-from appends_by_hand import unpack_batch
+from fakes.cluster import NODE_CLOCK_AHEAD_US
+from raw_protocol.appends import unpack_batch
 
 from rewind import ANY, NewEvent
 from rewind.core.appends.writer import Writer
@@ -72,14 +73,14 @@ def test_no_more_numbers_than_the_window_are_unsettled(lab: Any) -> None:
     assert [append.result.version for append in appends] == list(range(2, SESSION_WINDOW + 502))
 
 
-def test_a_deadline_is_sent_in_the_nodes_time(lab: Any, fake_cluster: Any) -> None:
+def test_a_deadline_is_sent_in_the_nodes_time(lab: Any) -> None:
     lab.run(lab.append("s"))
     lab.leading().hears.clear()
 
     lab.run(lab.append("s", timeout=3.0))
 
     (batch,) = lab.leading().appends()
-    assert batch.deadline_us == lab.now_us + fake_cluster.NODE_CLOCK_AHEAD_US + 3_000_000
+    assert batch.deadline_us == lab.now_us + NODE_CLOCK_AHEAD_US + 3_000_000
 
 
 def test_after_a_refusal_with_a_hint_all_go_to_the_named_leader_at_once_and_in_order(lab: Any) -> None:

@@ -13,6 +13,8 @@ from rewind.errors import (
 )
 from rewind_cluster.protocol.client_messages import (
     Code,
+    Failed,
+    OpenSession,
 )
 
 
@@ -157,11 +159,11 @@ def test_without_a_leader_an_append_is_surely_not_written(lab: Any) -> None:
     assert f"no leader of partition {append.partition} is within reach; {leader.address}: " in str(append.error)
 
 
-def test_a_session_that_cannot_be_opened_for_want_of_space_is_reported_as_such(lab: Any, fake_cluster: Any) -> None:
-    refuse = fake_cluster.Failed
+def test_a_session_that_cannot_be_opened_for_want_of_space_is_reported_as_such(lab: Any) -> None:
+    refuse = Failed
     lab.leading().answer = lambda message, _: (
         [refuse(message.request, Code.STORAGE_FULL, "disk space is below the reserve", "", 0)]
-        if isinstance(message, fake_cluster.OpenSession)
+        if isinstance(message, OpenSession)
         else None
     )
 

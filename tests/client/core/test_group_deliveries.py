@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from group_lab import add, positions
+from client_lab.groups import add, positions
 
 from rewind.core.groups.claim import ISOLATION_US, UNPARKED_RETRY_US
 from rewind.core.groups.member import REPLAYS_MAX

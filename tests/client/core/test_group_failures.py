@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from group_lab import add, positions
+from client_lab.groups import add, positions
 
 SECOND_US = 1_000_000
 

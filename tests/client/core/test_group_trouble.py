@@ -5,7 +5,7 @@ import threading
 from typing import Any
 
 import pytest
-from group_lab import add, positions, sent_messages
+from client_lab.groups import add, positions, sent_messages
 
 from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.groups.claim import LEASE_TRUST_US

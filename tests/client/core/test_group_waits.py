@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from group_lab import add, positions
+from client_lab.groups import add, positions
 
 from rewind.blocking.group import Delivery
 from rewind.core.groups.member import FULL_US

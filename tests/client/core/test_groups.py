@@ -3,7 +3,7 @@
 from collections import Counter
 from typing import Any
 
-from group_lab import add, places, positions, sent_messages
+from client_lab.groups import add, places, positions, sent_messages
 
 from rewind.core.feed import NOW
 from rewind.core.groups.member import REVOKE_TIMEOUT_US

@@ -3,7 +3,7 @@
 from typing import Any
 from uuid import UUID
 
-from appends_by_hand import unpack_batch
+from raw_protocol.appends import unpack_batch
 
 from rewind import ANY, NewEvent
 from rewind.errors import AccessDenied, OutcomeUnknown, Overloaded, Unavailable

@@ -240,7 +240,7 @@ def test_nothing_is_waited_for_where_nothing_is_held(lab: Any) -> None:
 def test_what_a_filter_takes_out_behind_the_last_event_is_waited_for(
     make_lab: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, partitions: int
 ) -> None:
-    monkeypatch.setattr("fake_ranges.MESSAGE_POSITIONS", 5)
+    monkeypatch.setattr("fakes.ranges.MESSAGE_POSITIONS", 5)
     lab = make_lab(partitions=partitions).connect()
     add(lab, "wanted")
     for number in range(60):
@@ -257,7 +257,7 @@ def test_what_a_filter_takes_out_behind_the_last_event_is_waited_for(
 def test_an_event_that_is_held_takes_no_room_from_what_is_waited_for(one: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rewind.core.feed.WINDOWS_BYTES", 20_000)
     monkeypatch.setattr("rewind.core.feed.WINDOW_BYTES_MIN", 20_000)
-    monkeypatch.setattr("fake_ranges.MESSAGE_POSITIONS", 1)
+    monkeypatch.setattr("fakes.ranges.MESSAGE_POSITIONS", 1)
     add(one, "s", kind="A", data=bytes(30_000))
     add(one, "s", 10, kind="B")
     watcher = one.subscribe(types=["A"], eager=False)

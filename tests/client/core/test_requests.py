@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from fakes.cluster import NODE_CLOCK_AHEAD_US, FakeCluster
 
 from rewind.core.base import request_types
 from rewind.errors import (
@@ -76,10 +77,10 @@ def test_seeds_that_cannot_be_reached_are_named(make_lab: Callable[..., Any]) ->
     assert "10 s" in str(request.error)
 
 
-def test_a_node_of_another_cluster_is_left_alone(make_lab: Callable[..., Any], fake_cluster: Any) -> None:
+def test_a_node_of_another_cluster_is_left_alone(make_lab: Callable[..., Any]) -> None:
     lab = make_lab(seeds=1).connect()
     stranger = lab.cluster.nodes[2]
-    stranger.cluster = fake_cluster.FakeCluster([node.address for node in lab.cluster.nodes], cluster_id="other")
+    stranger.cluster = FakeCluster([node.address for node in lab.cluster.nodes], cluster_id="other")
 
     lab.drop(stranger)
     lab.settle()
@@ -180,14 +181,14 @@ def test_any_replica_answers_a_read_that_may_be_old(lab: Any) -> None:
     assert asked == {"node-1", "node-2", "node-3"}
 
 
-def test_a_read_that_may_be_old_is_refused_soon_by_a_replica_that_stays_behind(lab: Any, fake_cluster: Any) -> None:
+def test_a_read_that_may_be_old_is_refused_soon_by_a_replica_that_stays_behind(lab: Any) -> None:
     behind = lab.cluster.nodes[0]
     refused_after_us = []
 
     def wait_in_vain(message: Any, _: Any) -> Any:
         if not isinstance(message, GetVersion):
             return None
-        refused_after_us.append(message.deadline_us - fake_cluster.NODE_CLOCK_AHEAD_US - lab.now_us)
+        refused_after_us.append(message.deadline_us - NODE_CLOCK_AHEAD_US - lab.now_us)
         return [Failed(message.request, Code.NOT_READY, "the deadline passed", "", 0)]
 
     behind.answer = wait_in_vain
@@ -198,11 +199,11 @@ def test_a_read_that_may_be_old_is_refused_soon_by_a_replica_that_stays_behind(l
     assert max(refused_after_us) <= 1_000_000
 
 
-def test_a_read_that_only_the_leader_may_answer_waits_there_until_its_deadline(lab: Any, fake_cluster: Any) -> None:
+def test_a_read_that_only_the_leader_may_answer_waits_there_until_its_deadline(lab: Any) -> None:
     lab.ask(version_of(lab, timeout=8.0))
 
     (asked,) = [each for node in lab.cluster.nodes for each in node.hears if isinstance(each, GetVersion)]
-    assert asked.deadline_us - fake_cluster.NODE_CLOCK_AHEAD_US - lab.now_us > 7_000_000
+    assert asked.deadline_us - NODE_CLOCK_AHEAD_US - lab.now_us > 7_000_000
 
 
 def test_a_read_that_may_be_old_leaves_a_silent_replica(lab: Any) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 from uuid import UUID
 
 import pytest
+from client_lab.threads import in_a_thread
 from freezegun import freeze_time
-from threads_by_hand import in_a_thread
 
 import rewind
 from rewind import NewEvent

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from threads_by_hand import CallInThread, in_a_thread
+from client_lab.threads import CallInThread, in_a_thread
 
 import rewind
 from rewind import NewEvent

@@ -10,7 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from threads_by_hand import in_a_thread
+from client_lab.threads import in_a_thread
+from fakes.server import FakeServer
 
 import rewind
 from rewind import NewEvent
@@ -30,9 +31,9 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.fixture
-def other_server(server: Any, fake_cluster: Any) -> Iterator[Any]:
+def other_server() -> Iterator[Any]:
     """Serve another cluster."""
-    made = type(server)(fake_cluster, nodes=1)
+    made = FakeServer(nodes=1)
     made.cluster.id = "cluster-2"
     yield made
     made.close()

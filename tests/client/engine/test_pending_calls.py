@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from threads_by_hand import in_a_thread, submit_with_callback
+from client_lab.threads import in_a_thread, submit_with_callback
 
 import rewind
 from rewind import NewEvent

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import zmq
-from restartable_router import RestartableRouter
+from fakes.restartable_router import RestartableRouter
 
 from rewind.core.base.connection import Traffic
 from rewind.core.pool.connections import Work

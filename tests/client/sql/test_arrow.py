@@ -10,7 +10,7 @@ import pandas as pd
 import polars as pl
 import pyarrow as pa
 import pytest
-from both_shells import PAUSE_S
+from client_lab.both_shells import PAUSE_S
 from hypothesis import example, given
 from hypothesis import strategies as st
 

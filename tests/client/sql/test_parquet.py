@@ -12,7 +12,7 @@ from itertools import count
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from both_shells import PAUSE_S
+from client_lab.both_shells import PAUSE_S
 
 from rewind import ALL, NewEvent
 from rewind.arrow import SCHEMA

@@ -6,7 +6,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
 from planted.plant import Change, Plant, planted
 
 import rewind

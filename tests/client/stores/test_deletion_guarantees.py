@@ -10,7 +10,7 @@ from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
-from both_shells import PAUSE_S, AsyncioShell, BlockingShell
+from client_lab.both_shells import PAUSE_S, AsyncioShell, BlockingShell
 
 import rewind
 from rewind import ALL, ANY, NO_STREAM, EventsDeleted, GroupBehind, NewEvent, WrongExpectedVersion

@@ -6,7 +6,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import ALL, ContextNotFound, EventsDeleted, InvalidArgument, NewEvent

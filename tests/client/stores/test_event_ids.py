@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID, uuid4
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import NO_STREAM, NewEvent

@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
-from threads_by_hand import in_a_thread, submit_with_callback
+from client_lab.both_shells import AsyncioShell, BlockingShell
+from client_lab.threads import in_a_thread, submit_with_callback
 
 import rewind
 from rewind import ANY, NOW, NewEvent

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from uuid import uuid4
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import ANY, NewEvent

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from threads_by_hand import in_a_thread
+from client_lab.threads import in_a_thread
 
 import rewind
 from rewind import NewEvent

@@ -5,7 +5,7 @@ import threading
 from typing import Any
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
 
 from rewind import NewEvent
 

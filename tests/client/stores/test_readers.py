@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import ANY, NewEvent, ProtocolError

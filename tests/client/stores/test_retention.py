@@ -12,7 +12,7 @@ from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
-from both_shells import PAUSE_S
+from client_lab.both_shells import PAUSE_S
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, NewEvent

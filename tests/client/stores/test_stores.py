@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from typing import Any
 
 import pytest
-from threads_by_hand import submit_with_callback
+from client_lab.threads import submit_with_callback
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
-from threads_by_hand import submit_with_callback
+from client_lab.both_shells import AsyncioShell, BlockingShell
+from client_lab.threads import submit_with_callback
 
 import rewind
 from rewind import ANY, NOW, NewEvent

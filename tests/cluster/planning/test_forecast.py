@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from placed_cluster import PlacedCluster, node
+from consensus.placed_cluster import PlacedCluster, node
 
 from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.errors import InvalidArgumentError

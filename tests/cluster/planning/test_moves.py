@@ -4,7 +4,7 @@ from itertools import islice
 from random import Random
 
 import pytest
-from placed_cluster import PlacedCluster, node
+from consensus.placed_cluster import PlacedCluster, node
 
 from rewind_cluster.control_records import NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.planning.layout import Layout

@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from placed_cluster import PlacedCluster, node
+from consensus.placed_cluster import PlacedCluster, node
 
 from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap

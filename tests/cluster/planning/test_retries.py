@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from placed_cluster import PlacedCluster, node
+from consensus.placed_cluster import PlacedCluster, node
 
 from rewind_cluster.control_records import NodeState, StateChange
 from rewind_cluster.planning.forecast import remarks_on

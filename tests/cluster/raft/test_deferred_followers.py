@@ -15,7 +15,7 @@ REPLY_TIMEOUT_MS = REPLY_TIMEOUT_US // 1000
 
 @pytest.fixture
 def group(make_group: Any) -> Any:
-    """Return a group of three whose followers nobody reads, led by 1, which needs 2 and keeps 3 in reserve."""
+    """Return a group of three whose followers nobody reads, led by 1, which needs 2 and defers 3."""
     return unread(make_group(3))
 
 
@@ -82,7 +82,7 @@ def test_who_answers_first_after_a_heartbeat_is_needed_from_then_on(group: Any) 
     assert holders(group, append(group)) == [1, 3]
 
 
-def test_a_follower_in_reserve_that_begins_to_listen_gets_everything_at_once(group: Any) -> None:
+def test_a_deferred_follower_that_begins_to_listen_gets_everything_at_once(group: Any) -> None:
     append(group)
 
     group.raft(3).listen(group.now_us + HEARTBEAT_MS * 1000, group.now_us)
@@ -136,7 +136,7 @@ def test_a_read_asks_the_reserve_at_once_when_the_needed_followers_connection_dr
 
 
 def test_a_read_round_in_flight_does_not_give_a_new_listener_a_stale_commit_index(group: Any) -> None:
-    """Its heartbeat names what the follower is known to have, which a follower in reserve would take for all."""
+    """Its heartbeat names what the follower is known to have, which a deferred follower would take for all."""
     acknowledged = append(group)
     group.raft(1).read()
     group[1].turn()
@@ -165,7 +165,7 @@ def test_a_follower_that_catches_up_from_its_leaders_disk_is_not_held_up(make_gr
     assert group.raft(3).log.last_index == group.raft(1).log.last_index
 
 
-def test_leadership_goes_to_a_follower_in_reserve_without_delay(group: Any) -> None:
+def test_leadership_goes_to_a_deferred_follower_without_delay(group: Any) -> None:
     append(group)
 
     assert group.raft(1).transfer(3, group.now_us)

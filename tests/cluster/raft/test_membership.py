@@ -5,7 +5,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from membership_steps import demote, learners, promote, remove
+from consensus.membership_steps import demote, learners, promote, remove
 
 from rewind_cluster.errors import ChangeRefusedError, DamagedError, InvalidArgumentError, NotLeaderError
 from rewind_cluster.raft.elections import Role

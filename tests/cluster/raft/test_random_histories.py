@@ -20,7 +20,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from membership_steps import demote, promote
+from consensus.membership_steps import demote, promote
 
 from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.errors import ChangeRefusedError, InvalidArgumentError, NotLeaderError

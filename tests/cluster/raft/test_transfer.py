@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from membership_steps import remove
+from consensus.membership_steps import remove
 
 from rewind_cluster.errors import NotLeaderError
 from rewind_cluster.raft.elections import Role

@@ -29,7 +29,7 @@ from deploy_files import (
     pod_variables,
     resource,
 )
-from fake_kubernetes import documents, merged
+from fakes.kubernetes import documents, merged
 
 from rewind_node.config.options import resolve
 

@@ -21,9 +21,9 @@ from deploy_files import (
     reading_through_gateway,
     resource,
 )
-from fake_kubernetes import documents
-from real_cluster import WAIT_MAX_S
-from s3_server import BUCKET, running_s3_server, s3_variables
+from fakes.kubernetes import documents
+from real_nodes.cluster import WAIT_MAX_S
+from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 
 IMAGE = "rewind"
 IMAGE_MB_MAX = 250

@@ -29,7 +29,7 @@ from deploy_files import (
     unit_start,
     unit_words,
 )
-from real_cluster import eventually
+from real_nodes.cluster import eventually
 
 HOSTS = ("a.example", "b.example", "c.example")
 CLONE = (f"--volume={ROOT}:/clone:ro", "--workingdir=/clone")

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from http_by_hand import application, request
+from node_cores.http_api import application, request
 
 from rewind_cluster.access.keys import new_secret
 from rewind_cluster.protocol.client_messages import Code, FindContext, Hello, Refused

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from appends_by_hand import AppendPart, AppendRequest, pack_batch
+from raw_protocol.appends import AppendPart, AppendRequest, pack_batch
 
 from rewind_cluster.protocol.client_messages import (
     CLIENT_CODEC,

@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from http_by_hand import WAIT_MAX_S, application, request, snapshot
+from node_cores.http_api import WAIT_MAX_S, application, request, snapshot
 from starlette.types import ASGIApp
 
 from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind, snapshot_when_removed

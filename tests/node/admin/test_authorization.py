@@ -4,7 +4,7 @@ import asyncio
 import base64
 
 import pytest
-from http_by_hand import application, request, snapshot
+from node_cores.http_api import application, request, snapshot
 
 from rewind_cluster.access.users import Token, token_digest
 from rewind_node.admin.lookup_client import LOG_INTERVAL_S, LOG_LINES_MAX, LookupClient

@@ -10,9 +10,9 @@ from uuid import UUID
 import msgpack
 import msgspec
 import pytest
-from appends_by_hand import AppendPart, AppendRequest, run_of
-from groups_by_hand import Member
-from http_by_hand import request
+from node_cores.http_api import request
+from raw_protocol.appends import AppendPart, AppendRequest, run_of
+from raw_protocol.groups import Member
 
 from rewind_cluster import feature_levels
 from rewind_cluster.batches import pack_runs

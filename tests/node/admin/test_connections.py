@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
-from http_by_hand import LIVEZ, OK, WAIT_MAX_S, Http, application, snapshot, until_closed
+from node_cores.http_api import LIVEZ, OK, WAIT_MAX_S, Http, application, snapshot, until_closed
 
 from rewind_cluster.access.tls import Certificate, read_certificate
 from rewind_node.admin import connections

@@ -4,7 +4,7 @@ import asyncio
 import os
 
 import pytest
-from http_by_hand import request
+from node_cores.http_api import request
 
 from rewind_node.admin import routes
 from rewind_node.admin.lookup_client import LookupClient

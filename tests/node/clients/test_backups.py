@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster import feature_levels
 from rewind_cluster.backups.entries import split_entries

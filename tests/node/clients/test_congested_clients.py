@@ -1,7 +1,7 @@
 """A client with a full send queue gets no further events until it has read, and is served otherwise."""
 
 import pytest
-from ranges_by_hand import Subscriber, append_parts
+from raw_protocol.ranges import Subscriber, append_parts
 
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.client_messages import Code, GetVersion, LogIs, ReadLog, ReadStream, StreamIs, VersionIs

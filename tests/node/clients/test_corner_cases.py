@@ -2,8 +2,8 @@
 
 import msgpack
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from unknown_peers import peer_hello, send_as_peer, stranger
+from node_cores.unknown_peers import peer_hello, send_as_peer, stranger
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.names import APPEND_EVENTS_MAX

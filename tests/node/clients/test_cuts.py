@@ -1,8 +1,8 @@
 """Resolved timestamps: the rows of `Cut`, that the promise survives failures, and what it costs."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from corruption_by_hand import flip
+from node_storage.corruption import flip
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster import feature_levels
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, microseconds

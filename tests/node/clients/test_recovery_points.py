@@ -5,7 +5,7 @@ from concurrent.futures import Future
 from itertools import count
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind.backup.run import Backup, Policy

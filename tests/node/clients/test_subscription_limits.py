@@ -1,7 +1,7 @@
 """Subscription backpressure, budgets and limits, and the handling of invalid messages."""
 
 import pytest
-from ranges_by_hand import Subscriber, append_parts
+from raw_protocol.ranges import Subscriber, append_parts
 
 from rewind_cluster.protocol.client_messages import Code, GetVersion, Refused, VersionIs
 from rewind_cluster.protocol.ranges import (

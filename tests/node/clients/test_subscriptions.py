@@ -1,8 +1,8 @@
 """Subscriptions through a whole cluster of node cores: catch-up and then live events, without a gap."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from ranges_by_hand import Subscriber
+from raw_protocol.appends import AppendPart, AppendRequest
+from raw_protocol.ranges import Subscriber
 
 from rewind_cluster.protocol.client_messages import Code, GetVersion, HelloRequired, Ping, VersionIs
 from rewind_cluster.protocol.ranges import SIGN_OF_LIFE_INTERVAL_US, EventsAre, Unsubscribe

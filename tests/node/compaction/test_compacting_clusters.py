@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from corruption_by_hand import on_disk
+from node_storage.corruption import on_disk
 from planted.compaction_scripts import CONTEXT, PARTITION, SCRIPTS, SECRET, up_to
 from planted.compaction_scripts import lab as make_lab
 

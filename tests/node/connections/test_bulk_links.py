@@ -1,7 +1,7 @@
 """Bulk links: urgent messages do not queue behind large appends on a slow network."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, RaftBatch

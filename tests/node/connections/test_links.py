@@ -1,8 +1,8 @@
 """Nodes that dial each other under two addresses, because seeds are spelled otherwise than advertised."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from unknown_peers import peer_hello, send_as_peer, stranger
+from node_cores.unknown_peers import peer_hello, send_as_peer, stranger
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.nodes import NodeInfo

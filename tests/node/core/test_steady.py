@@ -1,7 +1,7 @@
 """The steady state of whole nodes: who takes its short steps, the messages that they send, and failed writes."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.errors import DamagedError

@@ -1,7 +1,7 @@
 """The status lines about operations in progress, and about blocked ones."""
 
 import pytest
-from placed_cluster import PlacedCluster, node
+from consensus.placed_cluster import PlacedCluster, node
 
 from rewind_cluster import feature_levels
 from rewind_cluster.planning.operations import changes_for

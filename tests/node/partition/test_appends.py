@@ -1,6 +1,6 @@
 """Appends through a cluster of node cores: exactly-once guarantees 1 to 4, and when appends are refused."""
 
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.protocol.client_messages import Code
 

@@ -1,9 +1,9 @@
 """Corruption in a deposed leader's uncommitted entries is repaired from the entries committed in their place."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from corruption_by_hand import chain, flip, on_disk
 from msgspec.structs import replace
+from node_storage.corruption import chain, flip, on_disk
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import ProtocolError

@@ -1,7 +1,7 @@
 """Full disks and corrupt data."""
 
 import pytest
-from corruption_by_hand import flip
+from node_storage.corruption import flip
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_node.health.status import status

@@ -1,7 +1,7 @@
 """Appends are answered when they are committed, before their leader applies them, whatever comes between."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import AppendsDone, Code, Failed, OpenSession

@@ -7,8 +7,8 @@ and once a claim is granted no later request under an older epoch is accepted. I
 import random
 
 import pytest
-from groups_by_hand import CONTEXT, GROUP
-from ranges_by_hand import append_parts
+from raw_protocol.groups import CONTEXT, GROUP
+from raw_protocol.ranges import append_parts
 
 from rewind_cluster.protocol.client_messages import Code, Failed, Hello
 from rewind_cluster.protocol.group_messages import ClaimGroup, ClaimIs, SettledIs, SettleGroup

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from groups_by_hand import CONTEXT, GROUP, Member, Operator
+from raw_protocol.groups import CONTEXT, GROUP, Member, Operator
 
 from rewind_cluster.names import slot
 from rewind_cluster.protocol.client_messages import Code, CreateContext

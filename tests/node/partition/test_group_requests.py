@@ -5,7 +5,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from groups_by_hand import CONTEXT, GROUP, Member, Operator
+from raw_protocol.groups import CONTEXT, GROUP, Member, Operator
 
 from rewind_cluster.names import TYPES_MAX
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Code, CreateContext, Refused

@@ -1,9 +1,9 @@
 """Consumer groups at the cores of whole clusters: claims, fencing, settling, and what survives."""
 
 import pytest
-from groups_by_hand import CONTEXT, GROUP, Member, Operator
 from msgspec.structs import astuple
-from ranges_by_hand import append_parts
+from raw_protocol.groups import CONTEXT, GROUP, Member, Operator
+from raw_protocol.ranges import append_parts
 
 from rewind_cluster.group_records import Claim, pack_operation
 from rewind_cluster.protocol.client_messages import Code

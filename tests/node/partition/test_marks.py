@@ -1,9 +1,9 @@
 """Tracking marks: set with their events or not at all, once, and the same on each replica whatever happens to it."""
 
 import pytest
-from corruption_by_hand import flip
 from msgspec.structs import replace
-from runs_by_hand import answers, run_of, send
+from node_storage.corruption import flip
+from raw_protocol.runs import answers, run_of, send
 
 from rewind_cluster import feature_levels
 from rewind_cluster.batches import pack_runs, unpack_runs

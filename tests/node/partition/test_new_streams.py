@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from runs_by_hand import answers, run_of, send
+from raw_protocol.runs import answers, run_of, send
 
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import Code, CreateContext

@@ -1,7 +1,7 @@
 """A deposed leader's answers: OPEN (in doubt) for requests in its log, NOT_LEADER for the others."""
 
 import pytest
-from groups_by_hand import CONTEXT, GROUP
+from raw_protocol.groups import CONTEXT, GROUP
 
 from rewind_cluster.protocol.client_messages import Code, ContextIs, CreateContext, OpenSession
 from rewind_cluster.protocol.group_messages import ClaimGroup, DeleteGroup, ReplayParked, ResetGroup, SettleGroup

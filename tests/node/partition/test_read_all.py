@@ -1,7 +1,7 @@
 """Reading a context by position: every range, filter and direction, from the store and from memory alike."""
 
 import pytest
-from ranges_by_hand import append_parts, read_all
+from raw_protocol.ranges import append_parts, read_all
 from simulator.run import python_readers
 
 from rewind_cluster.protocol.client_messages import Code, Failed

@@ -1,7 +1,7 @@
 """The reader verifies the index: missing, duplicate or misplaced rows are corruption, never a shorter stream."""
 
 import pytest
-from runs_by_hand import answers, run_of, send
+from raw_protocol.runs import answers, run_of, send
 
 from rewind_cluster.columns import unpack_events
 from rewind_cluster.errors import DamagedError

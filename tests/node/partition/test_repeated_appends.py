@@ -3,7 +3,7 @@
 from uuid import UUID
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.protocol.client_messages import Code

@@ -1,10 +1,10 @@
 """Corruption found at awkward moments must not harm the cluster or lose a vote."""
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from corruption_by_hand import chain, flip, flip_last_key, on_disk
 from msgspec.structs import replace
-from unknown_peers import peer_hello, send_as_peer
+from node_cores.unknown_peers import peer_hello, send_as_peer
+from node_storage.corruption import chain, flip, flip_last_key, on_disk
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.errors import DamagedError

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from runs_by_hand import answers, run_of, send
+from raw_protocol.runs import answers, run_of, send
 
 from rewind_cluster.batches import BATCH_BYTES_MAX, AppendRun, pack_runs
 from rewind_cluster.columns import Events, pack_events, unpack_events

@@ -3,7 +3,7 @@
 import itertools
 
 import pytest
-from membership_steps import learners
+from consensus.membership_steps import learners
 
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.nodes import NodeInfo

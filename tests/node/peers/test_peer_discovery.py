@@ -1,7 +1,7 @@
 """Nodes that come back under other addresses: they find each other, and the map says where each is."""
 
 import pytest
-from unknown_peers import peer_hello, send_as_peer
+from node_cores.unknown_peers import peer_hello, send_as_peer
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.nodes import NodeInfo

@@ -4,11 +4,11 @@ Each script checks after every step that no disk has a word whose deletion count
 """
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest, run_of
-from corruption_by_hand import flip
 from histories.remembering_engine import RememberingEngine
+from node_storage.corruption import flip
 from planted.gone import PLANTS
 from planted.plant import planted
+from raw_protocol.appends import AppendPart, AppendRequest, run_of
 
 from rewind_cluster import feature_levels
 from rewind_cluster.batches import pack_runs

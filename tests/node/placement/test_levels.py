@@ -2,7 +2,7 @@
 
 import msgpack
 import pytest
-from corruption_by_hand import flip
+from node_storage.corruption import flip
 
 from rewind_cluster import feature_levels
 from rewind_cluster.entry import EntryKind

@@ -3,8 +3,8 @@
 import copy
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest
-from corruption_by_hand import flip
+from node_storage.corruption import flip
+from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster import feature_levels
 from rewind_cluster.clock import COUNTER_BITS, microseconds

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from corruption_by_hand import flip
+from node_storage.corruption import flip
 from planted.plant import Change, Plant, planted
 from planted.split_sites import DEFAULT, EXPIRING, ORDERED, Site, short_intervals
 from simulator.run import python_readers

@@ -12,13 +12,10 @@ from random import Random
 
 import pytest
 from chaos import disks
+from node_storage import defragmenting_writer as writer
 
 from rewind_node.storage.data_directory import SHARD, DataDirectory
 from rewind_node.storage.lmdb_reader import LOCK_FILE
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-import defragmenting_writer as writer
 
 KILLS = int(os.environ.get("DEFRAG_KILLS", "3"))
 KILLS_PER_STORE = 5  # A store that kept growing would soon be killed before each switch.

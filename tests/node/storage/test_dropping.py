@@ -4,7 +4,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from segments_by_hand import put_segment, run_of, segments_of
+from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_node.storage import dropping
 from rewind_node.storage.layout import U16, pack_state

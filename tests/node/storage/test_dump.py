@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from segments_by_hand import put_segment, segments_of
+from node_storage.segments import put_segment, segments_of
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from segments_by_hand import put_segment, run_of, segments_of
+from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError

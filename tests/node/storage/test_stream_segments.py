@@ -5,7 +5,7 @@ from typing import Any
 from zlib import crc32
 
 import pytest
-from segments_by_hand import put_segment, run_of, segments_of
+from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS

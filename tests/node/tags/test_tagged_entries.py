@@ -2,8 +2,8 @@
 
 import msgpack
 import pytest
-from corruption_by_hand import flip
-from ranges_by_hand import events_in
+from node_storage.corruption import flip
+from raw_protocol.ranges import events_in
 
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import Entry

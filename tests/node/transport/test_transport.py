@@ -11,7 +11,7 @@ import pytest
 import structlog
 import structlog.testing
 import zmq
-from restartable_router import TIMEOUT_MS, RestartableRouter
+from fakes.restartable_router import TIMEOUT_MS, RestartableRouter
 
 from rewind_node.connections.frames import BULK_SUFFIX
 from rewind_node.transport.send_queues import HEADERS_BYTES_MAX

@@ -2,22 +2,17 @@
 
 import os
 import socket
-import sys
 from collections.abc import Iterator
 from functools import cache
-from pathlib import Path
 from unittest.mock import patch
 from uuid import uuid4
 
 import botocore.session
 import pytest
-from s3_server import BUCKET, S3Server, running_s3_server, s3_variables, use_only
+from fakes.s3 import DATA, PATH, running_fake_s3
+from real_nodes.s3_server import BUCKET, S3Server, running_s3_server, s3_variables, use_only
 
 from rewind_cluster.backups import s3_failures
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_s3 import DATA, PATH, running_fake_s3
 
 shared_loader = cache(botocore.session.create_loader)  # Loading the description of S3 would be most of each test.
 

@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from datetime import datetime
 
 import pytest
-from keyed_cluster import KeyedCluster, command, key_command
-from real_cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 
 import rewind
 from rewind_cluster.backups.chains import chains_in

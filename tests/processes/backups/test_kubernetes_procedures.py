@@ -11,7 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from fake_kubernetes import DEPLOY, FakeKubernetes
+from fakes.kubernetes import DEPLOY, FakeKubernetes
 
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.prepared import read_prepared

@@ -11,7 +11,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from keyed_cluster import command
+from real_nodes.keyed_cluster import command
 
 import rewind
 

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from keyed_cluster import KeyedCluster, command, key_command
-from real_cluster import WAIT_MAX_S, RealCluster, eventually
-from real_program import flags_of
-from s3_server import BUCKET
+from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.keyed_cluster import KeyedCluster, command, key_command
+from real_nodes.program import flags_of
+from real_nodes.s3_server import BUCKET
 
 import rewind
 from rewind import NewEvent

@@ -6,7 +6,7 @@ import re
 
 import pytest
 from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
-from fake_s3 import DATA, PATH, URL, refusal
+from fakes.s3 import DATA, PATH, URL, refusal
 
 from rewind.backup.purging import Purge
 from rewind.cli import program

@@ -10,7 +10,7 @@ import ssl
 import pytest
 import trustme
 from botocore.utils import ContainerMetadataFetcher
-from fake_s3 import DATA, PATH, URL, refusal, running_fake_s3
+from fakes.s3 import DATA, PATH, URL, refusal, running_fake_s3
 
 from rewind_cluster.backups.errors import RepositoryError
 from rewind_cluster.backups.urls import open_repository

@@ -1,13 +1,11 @@
 """A gevent program whose other greenlets keep running during an append. The test drives it line by line."""
 
 import sys
-from pathlib import Path
 
 import gevent
 import gevent.monkey
 
 gevent.monkey.patch_all()
-sys.path.insert(0, str(Path(__file__).parents[2] / "load"))
 
 from rewind_user import close_stores, shared_store  # noqa: E402 - gevent comes first
 

@@ -8,7 +8,7 @@ from typing import Any, Self
 from uuid import uuid4
 
 import pytest
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from real_cluster import WAIT_MAX_S
+from real_nodes.cluster import WAIT_MAX_S
 
 import rewind
 from rewind import Condition, Match, NewEvent

@@ -12,8 +12,8 @@ from eventsourcing.persistence import ProgrammingError
 from eventsourcing.projection import EventSourcedProjectionRunner
 from eventsourcing.tests import projection
 from eventsourcing_cases import *  # noqa: F403 - for pytest to collect
-from keyed_cluster import KeyedCluster
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
+from real_nodes.keyed_cluster import KeyedCluster
 
 import rewind
 

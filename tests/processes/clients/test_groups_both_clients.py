@@ -6,7 +6,7 @@ from typing import Any, Self
 from uuid import uuid4
 
 import pytest
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind import ANY, NOW, NewEvent

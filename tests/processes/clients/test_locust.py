@@ -1,13 +1,14 @@
 """The Locust user of `tests/load` against a real cluster."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
 
 import rewind
 
@@ -41,7 +42,10 @@ def test_locust_users_load_a_cluster_and_every_append_they_count_is_there(served
 
 def test_an_append_that_waits_does_not_hold_up_other_greenlets(served: RealCluster) -> None:
     program = [sys.executable, str(Path(__file__).with_name("green_program.py")), served.servers]
-    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    environment = os.environ | {"PYTHONPATH": str(LOAD)}
+    with subprocess.Popen(
+        program, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         try:

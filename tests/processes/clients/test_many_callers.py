@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
 
 import rewind
 from rewind import NewEvent

@@ -4,9 +4,9 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 import pytest
-from both_shells import AsyncioShell, BlockingShell
-from keyed_cluster import command
-from real_cluster import WAIT_MAX_S, RealCluster
+from client_lab.both_shells import AsyncioShell, BlockingShell
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind import NewEvent

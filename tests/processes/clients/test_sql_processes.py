@@ -12,8 +12,8 @@ from contextlib import ExitStack
 import duckdb
 import pyarrow.parquet as pq
 import pytest
-from keyed_cluster import command
-from real_cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind import NewEvent, arrow

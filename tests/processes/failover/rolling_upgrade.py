@@ -9,8 +9,8 @@ import sys
 from contextlib import ExitStack
 
 import pytest
-from keyed_cluster import command
-from real_cluster import eventually
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind_cluster import feature_levels

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import count, permutations
 
 import pytest
-from app_domain import (
+from app_examples.domain import (
     CODEC,
     LOG,
     WAIT_S,
@@ -27,7 +27,7 @@ from app_domain import (
     stored,
     until,
 )
-from keyed_cluster import command
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind.app import Erased, Projection, Timer, Timers, sqlite

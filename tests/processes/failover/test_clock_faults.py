@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from chaos.clocks import Clock, compile_shim
-from raw_protocol import RawClient
-from real_cluster import RealCluster
+from raw_protocol.sockets import RawClient
+from real_nodes.cluster import RealCluster
 
 import rewind
 from rewind_cluster.clock import COUNTER_BITS

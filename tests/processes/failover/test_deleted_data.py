@@ -10,8 +10,8 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from keyed_cluster import command
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind import NewEvent

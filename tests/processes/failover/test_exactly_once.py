@@ -6,9 +6,9 @@ The test does by hand what the client library does after a lost reply, so that t
 from uuid import uuid4
 
 import pytest
-from appends_by_hand import AppendPart, AppendRequest, pack_batch
-from raw_protocol import RawClient
-from real_cluster import RealCluster, eventually
+from raw_protocol.appends import AppendPart, AppendRequest, pack_batch
+from raw_protocol.sockets import RawClient
+from real_nodes.cluster import RealCluster, eventually
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.names import slot

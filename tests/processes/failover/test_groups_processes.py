@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from failover.group_worker import POISON
-from real_cluster import RealCluster, eventually
+from real_nodes import group_worker
+from real_nodes.cluster import RealCluster, eventually
+from real_nodes.group_worker import POISON
 
 import rewind
 from rewind import NewEvent
@@ -25,7 +26,7 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
 
-WORKER = Path(__file__).with_name("group_worker.py")
+WORKER = group_worker.__file__
 STREAMS = 40
 TURNS = 2 * int(os.environ.get("SOAK_KILLS", "2"))
 TURN_S = 4.0
@@ -45,7 +46,7 @@ class Workers:
         self.path.touch()
 
     def start(self, client: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, str(WORKER), self._url, self._group, str(self.path), client, str(self._max_attempts)]
+        command = [sys.executable, WORKER, self._url, self._group, str(self.path), client, str(self._max_attempts)]
         worker = subprocess.Popen(dying_with_this_process(command))
         self._running.append(worker)
         return worker

@@ -4,10 +4,10 @@ import asyncio
 import signal
 
 import pytest
-from append_load import append_load
-from raw_protocol import RawClient
-from real_cluster import RealCluster
-from recorded import Record, RecordedAsyncStore, Recorder, now_us
+from raw_protocol.sockets import RawClient
+from real_nodes.append_load import append_load
+from real_nodes.cluster import RealCluster
+from real_nodes.recorded import Record, RecordedAsyncStore, Recorder, now_us
 
 import rewind
 from rewind import NewEvent

@@ -4,8 +4,8 @@ import json
 import shutil
 
 import pytest
-from keyed_cluster import command
-from real_cluster import eventually
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind import NewEvent

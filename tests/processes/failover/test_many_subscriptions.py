@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable
 
 import pytest
-from real_cluster import WAIT_MAX_S, RealCluster
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 
 import rewind
 from rewind import AsyncStore, AsyncSubscription, NewEvent

@@ -11,8 +11,8 @@ from itertools import count, islice
 
 import pytest
 from chaos.clocks import Clock, compile_shim
-from keyed_cluster import command
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
+from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind import NewEvent

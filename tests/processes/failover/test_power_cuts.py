@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from append_load import append_load
-from real_cluster import RealCluster
-from recorded import Record
+from real_nodes.append_load import append_load
+from real_nodes.cluster import RealCluster
+from real_nodes.recorded import Record
 
 pytestmark = pytest.mark.processes
 

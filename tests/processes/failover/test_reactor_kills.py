@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from random import Random
 
 import pytest
-from app_domain import WAIT_S
-from app_stock import ORDERS, STOCK, Ordered, Withdrawn, plant_missing_receipt, run_reactor
+from app_examples.domain import WAIT_S
+from app_examples.stock import ORDERS, STOCK, Ordered, Withdrawn, plant_missing_receipt, run_reactor
 
 import rewind
 from rewind_node.testing import MemoryCluster

@@ -10,8 +10,8 @@ import time
 
 import click
 import pytest
-from real_cluster import RealCluster
-from watching import TYPES, AsyncWatcher, Load, Watcher, WatchSpec, check, watching
+from real_nodes.cluster import RealCluster
+from real_nodes.watching import TYPES, AsyncWatcher, Load, Watcher, WatchSpec, check, watching
 
 import rewind
 

@@ -14,7 +14,7 @@ from itertools import count
 from typing import Any
 
 import pytest
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
 
 import rewind
 

@@ -14,7 +14,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind.app import Commands

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind_node.local.parent_death import dying_with_this_process

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from real_cluster import RealCluster
+from real_nodes.cluster import RealCluster
 
 import rewind
 from rewind import NewEvent

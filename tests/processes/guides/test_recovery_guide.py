@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from keyed_cluster import KeyedCluster, command
-from real_cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.keyed_cluster import KeyedCluster, command
 
 import rewind
 from rewind import NewEvent

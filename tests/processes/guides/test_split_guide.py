@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from keyed_cluster import KeyedCluster, command, key_command
-from real_cluster import WAIT_MAX_S
+from real_nodes.cluster import WAIT_MAX_S
+from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 
 pytestmark = pytest.mark.processes
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from real_cluster import WAIT_MAX_S
+from real_nodes.cluster import WAIT_MAX_S
 
 pytestmark = pytest.mark.processes
 

@@ -4,8 +4,8 @@ import json
 import stat
 
 import pytest
-from keyed_cluster import KeyedCluster, command
-from real_cluster import eventually
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import KeyedCluster, command
 
 import rewind
 from rewind import NewEvent

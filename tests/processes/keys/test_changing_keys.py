@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from shutil import copy
 
 import pytest
-from keyed_cluster import KeyedCluster, command, key_command
-from real_cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 
 import rewind
 from rewind import NewEvent

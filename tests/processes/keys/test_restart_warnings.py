@@ -1,8 +1,8 @@
 """A real node whose files change under it goes on serving, and says that it must not be restarted."""
 
 import pytest
-from keyed_cluster import KeyedCluster
-from real_cluster import eventually
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import KeyedCluster
 
 pytestmark = pytest.mark.processes
 

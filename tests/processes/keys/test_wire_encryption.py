@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import pytest
-from keyed_cluster import KeyedCluster
-from real_cluster import eventually
+from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import KeyedCluster
 
 import rewind
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 import pytest
-from real_cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind.bench.latencies import merged

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from real_cluster import eventually
+from real_nodes.cluster import eventually
 
 pytestmark = pytest.mark.processes
 

@@ -9,11 +9,11 @@ from typing import Any, get_type_hints
 
 import msgpack
 import pytest
-from append_load import append_load
 from msgspec.structs import fields
-from raw_protocol import RawClient, RawPeer
-from real_cluster import RealCluster
-from recorded import Record
+from raw_protocol.sockets import RawClient, RawPeer
+from real_nodes.append_load import append_load
+from real_nodes.cluster import RealCluster
+from real_nodes.recorded import Record
 
 import rewind
 from rewind import NewEvent

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from append_load import append_load
-from keyed_cluster import KeyedCluster
-from real_cluster import WAIT_MAX_S, RealCluster, eventually
-from recorded import Record
+from real_nodes.append_load import append_load
+from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.keyed_cluster import KeyedCluster
+from real_nodes.recorded import Record
 
 import rewind
 from rewind import NewEvent

@@ -25,7 +25,7 @@ from rewind_node.storage.journal import Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
-NODE_PROGRAM = (sys.executable, "-P", str(Path(__file__).with_name("node_program.py")))
+NODE_PROGRAM = (sys.executable, str(Path(__file__).parents[1] / "chaos_node.py"))
 
 
 @dataclass(frozen=True, slots=True)

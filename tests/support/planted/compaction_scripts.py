@@ -1,6 +1,6 @@
 """Scripted runs of a small cluster that compacts a partition. Each asserts its outcome, and some plants break it.
 
-They take a `Cluster` of `tests/node/conftest.py`. After every millisecond the replicas are checked against the
+They take a `Cluster` of `node_cores.cluster`. After every millisecond the replicas are checked against the
 uncompacted log.
 """
 

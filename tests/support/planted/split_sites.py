@@ -1,6 +1,6 @@
 """Simulated clusters with a random workload and backups, which are restored with a split and compared.
 
-They take a `Cluster` of `tests/node/conftest.py`. All requests are sent as raw messages.
+They take a `Cluster` of `node_cores.cluster`. All requests are sent as raw messages.
 """
 
 import random
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
-from runs_by_hand import answers
+from raw_protocol.runs import answers
 from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind.core.base.rows import Filter, accept_chunk, accept_rows

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 
-from membership_steps import learners
+from consensus.membership_steps import learners
 from scenarios.replicas import Group, Replica
 from scenarios.wording import name_of, names_of
 

@@ -4,7 +4,7 @@ A command returns its outcome as lines. `expect` returns none and raises `Expect
 point of a scenario is asserted and not only recorded.
 """
 
-from membership_steps import demote, promote, remove
+from consensus.membership_steps import demote, promote, remove
 from scenarios.facts import ALL_FACTS, REPLICA_FACTS, follower_words, table
 from scenarios.replicas import Group, Replica
 from scenarios.selection import ScriptError, links_of, number_of, select, split_words

@@ -5,7 +5,7 @@
 
 from collections.abc import Iterable, Sequence
 
-from membership_steps import learners
+from consensus.membership_steps import learners
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.raft.membership import Membership

@@ -7,7 +7,7 @@ replica's store as a node would.
 from collections.abc import Sequence
 from random import Random
 
-from membership_steps import demote, learners, promote, remove
+from consensus.membership_steps import demote, learners, promote, remove
 
 from rewind_cluster.entry import HEADER_BYTES
 from rewind_cluster.errors import ClusterError

@@ -8,7 +8,7 @@ change (Ongaro, "bug in single-server membership changes", raft-dev, 2015).
 
 from typing import TYPE_CHECKING, Any
 
-from membership_steps import demote
+from consensus.membership_steps import demote
 
 from rewind_cluster.errors import ClusterError
 from simulator.faults import changes

@@ -12,7 +12,7 @@ from itertools import count
 from random import Random
 from typing import TYPE_CHECKING
 
-from runs_by_hand import run_of
+from raw_protocol.runs import run_of
 
 from rewind_cluster.batches import pack_runs
 from rewind_cluster.names import SLOTS, slot

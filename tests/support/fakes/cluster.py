@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from appends_by_hand import again, unpack_batch
-from fake_groups import FakeGroups, GroupRequest
-from fake_ranges import FakeFeeds, on_range
+from raw_protocol.appends import again, unpack_batch
 
+from fakes.groups import FakeGroups, GroupRequest
+from fakes.ranges import FakeFeeds, on_range
 from rewind_cluster.columns import ID_BYTES, unpack_events
 from rewind_cluster.names import SLOTS, slot
 from rewind_cluster.protocol.client_messages import (

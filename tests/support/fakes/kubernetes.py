@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any, Self
 
 import yaml
-from real_cluster import eventually
+from real_nodes.cluster import eventually
 
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalNode, readiness_problem
 from rewind_node.local.parent_death import dying_with_this_process
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = Path(__file__).parents[3] / "deploy"
 PODS = 3
 PROGRAMS = {"rewind-node": PROGRAM, "rewind": (sys.executable, "-P", "-m", "rewind")}
 DOCKERFILE = (DEPLOY / "container/Dockerfile").read_text("utf-8")

@@ -1,12 +1,11 @@
-"""`python node_program.py BUG ENTRIES run …`: a node with a planted bug, or one that copies its entries to a folder."""
+"""`python chaos_node.py BUG ENTRIES run …`: a node with a planted bug, or one that copies its entries to a folder."""
 
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))  # it is started by its path, so tests/support is not importable
-
 from chaos.deletions.entry_log import record_entries
 from chaos.plants import having
+
 from rewind_node.cli import main
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import os
 import re
 from pathlib import Path
 
-GUIDE = Path(__file__).parents[2] / "docs/develop/http.md"
+GUIDE = Path(__file__).parents[3] / "docs/develop/http.md"
 
 
 def examples(language: str, page: Path = GUIDE) -> list[str]:

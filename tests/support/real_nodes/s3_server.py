@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from real_cluster import eventually
 
+from real_nodes.cluster import eventually
 from rewind_node.local.local_cluster import HOST
 from rewind_node.local.parent_death import dying_with_this_process
 

@@ -6,9 +6,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from uuid import uuid4
 
-from recorded import Record, RecordedAsyncStore
-
 import rewind
+from real_nodes.recorded import Record, RecordedAsyncStore
 from rewind import NewEvent
 
 WAIT_MAX_S = 90.0

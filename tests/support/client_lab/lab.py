@@ -4,10 +4,10 @@ Messages take no time, but on lines that a test has slowed down.
 """
 
 import random
-from types import ModuleType
 from typing import Any
 
-from slow_link import SlowLink
+from fakes.cluster import FakeCluster
+from fakes.slow_link import SlowLink
 
 from rewind.calls.calls import Calls
 from rewind.core.appends.append import Append
@@ -61,11 +61,9 @@ class Watcher:
 class Lab:
     """`settle` lets everything happen that needs no time; `advance` and `run_until` let time pass."""
 
-    def __init__(
-        self, fake_cluster: ModuleType, *, nodes: int = 3, partitions: int = 4, seeds: int | list[str] = 1
-    ) -> None:
+    def __init__(self, *, nodes: int = 3, partitions: int = 4, seeds: int | list[str] = 1) -> None:
         addresses = [f"host-{number}:7070" for number in range(1, nodes + 1)]
-        self.cluster = fake_cluster.FakeCluster(addresses, partitions)
+        self.cluster = FakeCluster(addresses, partitions)
         given = addresses[:seeds] if isinstance(seeds, int) else seeds
         self.core = Core(given, "test", "tester", random.Random(7).random)
         self.calls = Calls(self.core.routing, 10_000_000)

@@ -4,9 +4,8 @@ import asyncio
 from dataclasses import dataclass
 from functools import partial
 
-from app_domain import WAIT_S
-
 import rewind
+from app_examples.domain import WAIT_S
 from rewind.app import AsyncCommands, AsyncReactor, Codec, Commands, Reactor, stream_commands
 
 ACK_INTERVAL_S = 2  # the longest, so that a kill loses many acknowledgements

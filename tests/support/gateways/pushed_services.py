@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler
 
-from real_cluster import eventually
+from real_nodes.cluster import eventually
 
 from rewind import NewEvent
 from rewind.gateway.push import PushOptions, push

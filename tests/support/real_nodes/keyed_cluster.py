@@ -6,8 +6,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import NamedTuple
 
-from real_cluster import RealCluster, eventually
-
+from real_nodes.cluster import RealCluster, eventually
 from rewind.cli.program import run
 from rewind_node.cli import execute
 from rewind_node.local.demo import free_port_base

@@ -10,9 +10,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from uuid import UUID, uuid4
 
-from real_cluster import eventually
-
 import rewind
+from real_nodes.cluster import eventually
 from rewind import Event, NewEvent
 
 TYPES = ("Opened", "Changed", "Closed")

@@ -1,14 +1,12 @@
 """Record the outcomes of all scenarios, or of those named, so that a change of behaviour shows in the diff.
 
-    python tests/support/scenarios/record.py [FILE…]
+    python tests/support/record_scenarios.py [FILE…]
 
 A file whose script or expectations fail is left unchanged, and the exit code is 1.
 """
 
 import sys
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[1]))  # what pytest's `pythonpath` does for the tests
 
 from scenarios.scenario import Scenario, all_scenarios
 from scenarios.script import ExpectationError

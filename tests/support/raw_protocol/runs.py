@@ -3,8 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from appends_by_hand import answers_by_number
-
+from raw_protocol.appends import answers_by_number
 from rewind_cluster.batches import AppendRun, pack_runs
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.protocol.client_messages import AppendBatch, AppendsDone, Code

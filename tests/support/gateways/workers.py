@@ -3,7 +3,7 @@
 import time
 from typing import Any
 
-from gateways import WAIT_S, Answer, Caller
+from gateways.running import WAIT_S, Answer, Caller
 
 
 def places(events: list[Any]) -> list[tuple[str, int, int]]:

@@ -10,8 +10,8 @@ from typing import Self
 
 from histories.checker import check
 from histories.logs import StoredLog, logs_of_dump
-from recorded import Record
 
+from real_nodes.recorded import Record
 from rewind_node.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 
 WAIT_MAX_S = 90.0  # generous, because other tests and programs share the machine

@@ -3,10 +3,11 @@
 import threading
 import time
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 import zmq
+
+from fakes.cluster import FakeCluster
 
 TURN_MS = 20
 
@@ -14,12 +15,12 @@ TURN_MS = 20
 class FakeServer:
     """Serves a fake cluster until it is closed. `do` runs a function on the serving thread, between messages."""
 
-    def __init__(self, fake_cluster: ModuleType, nodes: int = 3, partitions: int = 4) -> None:
+    def __init__(self, nodes: int = 3, partitions: int = 4) -> None:
         self._context = zmq.Context()
         self._routers = [self._context.socket(zmq.ROUTER) for _ in range(nodes)]
         ports = [router.bind_to_random_port("tcp://127.0.0.1") for router in self._routers]
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
-        self.cluster = fake_cluster.FakeCluster(self.addresses, partitions)
+        self.cluster = FakeCluster(self.addresses, partitions)
         self._work: list[tuple[Callable[[], Any], threading.Event]] = []
         self._stop = False
         self._thread = threading.Thread(target=self._run, daemon=True)

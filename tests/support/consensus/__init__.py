@@ -1,0 +1,1 @@
+"""Raft groups and the controller, without nodes around them."""

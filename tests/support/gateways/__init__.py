@@ -1,0 +1,1 @@
+"""Running gateways, and the programs on their other side."""

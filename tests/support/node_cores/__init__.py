@@ -1,0 +1,1 @@
+"""Clusters of the real node core on simulated time, network and disk."""

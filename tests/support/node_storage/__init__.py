@@ -1,0 +1,1 @@
+"""Storage engines under test, and hand-built contents for them."""

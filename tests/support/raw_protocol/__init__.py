@@ -1,0 +1,1 @@
+"""Messages of the clients' protocol, built and sent without the client library."""

@@ -5,7 +5,7 @@ import os
 import sys
 
 import pytest
-from keyed_cluster import KeyedCluster, command
+from real_nodes.keyed_cluster import KeyedCluster, command
 
 from rewind.cli.program import run
 

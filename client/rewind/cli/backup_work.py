@@ -8,7 +8,7 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -35,6 +35,7 @@ from rewind.cli.output import format_time, result_console, text_table
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
 from rewind_cluster.backups.chains import Chain
+from rewind_cluster.backups.clusters import Clusters
 from rewind_cluster.backups.errors import (
     BackupError,
     NewerFormatError,
@@ -297,6 +298,8 @@ def show_chains(options: Options, repository: Repository) -> None:
         result_console().print(text_table(COLUMNS, rows, right=("EVENTS", "FILES", "SIZE")))
         for line in _restore_lines(repository.url, summaries):
             click.echo(escape_text(line))
+        if len({summary.chain.cluster_id for summary in summaries}) > 1:
+            _warn_of_descendants(repository, "", printer.warn)
     if not summaries:
         click.echo(escape_text(f"There is no backup in {repository.url}."), err=True)
 
@@ -376,4 +379,18 @@ def verify_chains(
     with closing(ThreadedRuntime()) as runtime, closing(Printer(options)) as printer:
         audit = Audit(runtime, repository, cluster_id, keys, printer)
         passed = drive(audit.verify_restore(until_us) if latest or until_us else audit.verify_all())
+        if passed:
+            _warn_of_descendants(repository, cluster_id, printer.warn)
     return 0 if passed else EXIT_DAMAGED
+
+
+def _warn_of_descendants(repository: Repository, cluster_id: str, warn: Callable[[str], None]) -> None:
+    """Warn if a restore would refuse this cluster's backup, or with "" any cluster's, although it is intact."""
+    try:
+        clusters = Clusters(repository)
+    except BackupError as error:  # The credentials may cover only one cluster's folder.
+        warn(f"cannot check whether another cluster has replaced this one: {error}")
+        return
+    for each in [cluster_id] if cluster_id else clusters.newest_us:
+        if descendant := clusters.newer_descendant(each, 0, warn if cluster_id else lambda _: None):
+            warn(f"{descendant}: a restore of cluster {each} is refused without --force")

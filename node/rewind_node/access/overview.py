@@ -17,7 +17,7 @@ from rewind_cluster.status import KeyStatus, NodeKeys, Status
 from rewind_node.access.rotation import new_key, next_step
 from rewind_node.access.user_files import UserFiles, connections, named, renewal_lines
 from rewind_node.keys.key_usage import AccessReport
-from rewind_node.state import State
+from rewind_node.state import State, is_map_current
 
 _IF_OURS = "if that is the cluster to join; otherwise take the address out of `seeds`"
 _SEED_FAILURES = {
@@ -109,11 +109,16 @@ def _migration_lines(state: State, reports: dict[str, AccessReport]) -> Iterator
         yield f"{prefix}: {most.keyless} of {most.clients} clients have no credentials: {', '.join(most.keyless_named)}"
     if unlocked := [state.name_of(node) for node, report in reports.items() if report.in_file and not report.locked]:
         yield f"{prefix}: clients need no key at {named(unlocked)}: remove `insecure`"
-    keyed = {node for node, report in reports.items() if report.in_file}
-    if not state.cluster_map.access.secure and (
-        others := [state.name_of(node) for node in state.cluster_map.nodes.keys() - keyed]
-    ):
-        yield f"{prefix}: no key was reported by {named(others)}: start each node with one"
+    # An outdated map, as on a new node without a majority, may only lack the record that made the cluster secure.
+    if state.cluster_map.access.secure or not is_map_current(state):
+        return
+    others = state.cluster_map.nodes.keys() - {node for node, report in reports.items() if report.in_file}
+    # A node without a key sends no access report, but neither does one that is down.
+    keyless = {node for node in others if node == state.me.id or state.peers.is_up(node)}
+    if keyless:
+        yield f"{prefix}: no key was reported by {named(map(state.name_of, keyless))}: start each node with one"
+    if down := others - keyless:
+        yield f"{prefix}: waiting for a report from {named(map(state.name_of, down))}"
 
 
 def key_attention(state: State) -> list[str]:

@@ -75,6 +75,29 @@ def attention(
     return lines
 
 
+def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionStatus], cluster_id: str) -> list[str]:
+    """Return a line if partitions have no leader and too few voters left to elect one, with the ways out.
+
+    This node may itself be the one that is cut off, so a recovery is named last, with its condition.
+    """
+    down = {row["id"]: _name(row) for row in nodes if row["state"] == "down"}
+    stuck: list[int] = []
+    missing: set[str] = set()
+    for row in partitions:
+        voters = [replica["node_id"] for replica in row["replicas"] if replica["voter"]]
+        lost = [down[node] for node in voters if node in down]
+        if row["leader"] is None and lost and len(voters) - len(lost) < majority(len(voters)):
+            stuck.append(row["partition"])
+            missing.update(lost)
+    if not stuck:
+        return []
+    line = (
+        f"no majority in {partition_list(stuck)} without {listed(sorted(missing))}: start them, or check the network; "
+        f"only if their data is lost for good, use `rewind-node recover` on cluster {cluster_id}"
+    )
+    return [line]
+
+
 def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:
     """Return a note for a cluster of several nodes that is healthy although it cannot afford to lose one."""
     if replicas == 1 < len(nodes):

@@ -16,7 +16,14 @@ from rewind_cluster.protocol.peer_messages import ActivityReport, ReplicaReport
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.connections.peers import PeerReport, report_of
-from rewind_node.health.attention import SAFE_REPLICAS, DomainRisks, attention, domain_risks, redundancy_notes
+from rewind_node.health.attention import (
+    SAFE_REPLICAS,
+    DomainRisks,
+    attention,
+    domain_risks,
+    lost_majority,
+    redundancy_notes,
+)
 from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
 from rewind_node.health.deletions import deletions_attention, deletions_status
 from rewind_node.health.group_report import group_rows
@@ -61,6 +68,7 @@ def status(state: State) -> Status:
     replicas = cluster_map.settings.replicas if cluster_map else 0
     problems = [
         *key_attention(state),
+        *lost_majority(nodes, partitions, state.cluster_id),
         *attention(
             nodes,
             partitions,

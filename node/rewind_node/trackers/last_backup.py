@@ -6,6 +6,9 @@ It is kept in each node's own table, not in a log, so that a backup of an idle c
 Nodes also learn it from each other's reports, so a node that was down or has a new disk catches up.
 
 A *problem* that a run has found, such as damage, is kept and passed on in the same way. A later recovery point ends it.
+
+A restored or recovered cluster has a new ID and backups of its own, so its predecessor's recovery point does not count.
+It is kept as *inherited* for the metric alone, so that the alert on old backups still fires if backups never resume.
 """
 
 from contextlib import suppress
@@ -19,6 +22,7 @@ from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
 BACKUP_KEY = "backup"
+INHERITED_KEY = "backup-inherited"
 PROBLEM_KEY = "backup-problem"
 BREAK_US = 10_000_000  # The clock is read each second, so after a longer step the machine may have been restored.
 
@@ -32,11 +36,8 @@ class LastBackup:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        try:
-            stored = store.node_value(BACKUP_KEY)
-        except DamagedError:
-            stored = None  # The other nodes' reports replace it.
-        self._timestamp: int = U64.unpack(stored)[0] if stored else 0
+        self._timestamp = _stored_timestamp(store, BACKUP_KEY)
+        self._inherited = _stored_timestamp(store, INHERITED_KEY)
         self._problem: BackupProblemReport | None = None
         with suppress(DamagedError):
             if stored := store.node_value(PROBLEM_KEY):
@@ -56,6 +57,19 @@ class LastBackup:
         """Return the age of the recovery point in seconds, or None if there is none."""
         timestamp = self.timestamp(wall_us)
         return max(0, wall_us - microseconds(timestamp)) // 1_000_000 if timestamp else None
+
+    def metric_age_s(self, wall_us: int) -> int | None:
+        """Return `age_s` or, before this cluster's first backup, the age of the inherited recovery point."""
+        age_s = self.age_s(wall_us)
+        if age_s is None and 0 < microseconds(self._inherited) <= wall_us:
+            return (wall_us - microseconds(self._inherited)) // 1_000_000
+        return age_s
+
+    def start_over(self, restored_until: int, wall_us: int) -> None:
+        """Begin without a backup in a new cluster. `restored_until` is the timestamp of its restore, or 0."""
+        self._inherited, self._timestamp = max(self.timestamp(wall_us), restored_until), 0
+        self._store.put_node_value(INHERITED_KEY, U64.pack(self._inherited))
+        self._store.put_node_value(BACKUP_KEY, U64.pack(0))
 
     def record(self, timestamp: int, wall_us: int) -> None:
         """Keep a recovery point that a backup reports, capped at this node's wall clock."""
@@ -94,6 +108,14 @@ class LastBackup:
         if self.running_since_us is None or abs(wall_us - self._observed_us) > BREAK_US:
             self.running_since_us = wall_us
         self._observed_us = wall_us
+
+
+def _stored_timestamp(store: Store, key: str) -> int:
+    try:
+        stored = store.node_value(key)
+    except DamagedError:
+        return 0  # The other nodes' reports or the next backup replace it.
+    return int(U64.unpack(stored)[0]) if stored else 0
 
 
 def _capped(timestamp: int, wall_us: int) -> int:

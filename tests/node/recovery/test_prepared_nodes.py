@@ -7,7 +7,6 @@ import pytest
 from rewind_cluster import feature_levels
 from rewind_cluster.clock import microseconds
 from rewind_cluster.names import CONTROL
-from rewind_cluster.util.formatting import shown_time
 from rewind_node.config.options import Bootstrap
 from rewind_node.exits import ForeignClusterError, RemovedNodeError, UsageError
 from rewind_node.health.status import status
@@ -259,10 +258,8 @@ def test_restored_seeds_all_vote_from_the_start(site, backup):
     assert site.read("order") == ["a", "b"]
     assert status(site.hosts[0].state)["origin"]["kind"] == "restore"
     until_us, wall_us = microseconds(record.lineage.source.until), site.hosts[0].state.wall_us
-    assert status(site.hosts[0].state)["backup"] == {
-        "until": shown_time(until_us),
-        "age_s": (wall_us - until_us) // 1_000_000,
-    }
+    assert status(site.hosts[0].state)["backup"] is None
+    assert site.hosts[0].state.last_backup.metric_age_s(wall_us) == (wall_us - until_us) // 1_000_000
 
 
 def test_seeds_that_were_restored_to_different_times_wait_and_are_named(site, backup):

@@ -12,7 +12,6 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import ANY_VERSION, Code, CreateContext, GetVersion, Hello, Refused
-from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import RemovedNodeError
 from rewind_node.health.status import status
 from rewind_node.placement.controller import current_situation
@@ -363,7 +362,7 @@ def test_a_recovered_cluster_can_be_recovered_again_and_old_limits_never_rise(lo
     assert second.ancestors[0] == first.ancestors[0]
 
 
-def test_the_status_names_the_origin_and_the_old_clusters_last_backup_for_good(lone_survivor):
+def test_the_status_names_the_origin_for_good_and_only_the_metric_counts_the_old_clusters_backup(lone_survivor):
     site = lone_survivor
     backup_us = microseconds(Entry.decode(Store(site.hosts[0].engine).entry(CONTROL, 2)).timestamp)
     LastBackup(store := Store(site.hosts[0].engine)).record(backup_us << COUNTER_BITS, backup_us)
@@ -374,7 +373,9 @@ def test_the_status_names_the_origin_and_the_old_clusters_last_backup_for_good(l
     site.stop()
     site.start()
 
-    assert status(site.hosts[2].state)["backup"]["until"] == shown_time(backup_us)
+    survivor = site.hosts[0].state
+    assert [status(host.state)["backup"] for host in site.hosts] == [None] * 3
+    assert survivor.last_backup.metric_age_s(survivor.wall_us) == (survivor.wall_us - backup_us) // 1_000_000
     origin = status(site.hosts[2].state)["origin"]
 
     assert (origin["kind"], origin["source_cluster"], origin["lost"]) == ("recovery", site.old_id, ["n2", "n3"])
@@ -464,8 +465,7 @@ def test_a_backup_that_is_newer_than_the_survivor_wins(site):
 
     assert site.client().read("order", host=n1, fresh=False) == ["a", "b", "c"]
     assert record.lineage.source.recovered
-    restored_until = shown_time(microseconds(max(log[-1].last_timestamp for log in backup[1].values())))
-    assert [status(host.state)["backup"]["until"] for host in site.hosts] == [restored_until] * 3
+    assert [status(host.state)["backup"] for host in site.hosts] == [None] * 3
     assert record.lineage.source.until
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import structlog
 
+from rewind.cli import program
 from rewind_cluster.access.users import AuditEntry, ClientFile, User, UserChange, UserKey
 from rewind_cluster.backups.keys import read_backup_keys
 from rewind_cluster.backups.urls import open_repository
@@ -330,6 +331,21 @@ def test_a_standby_whose_cluster_was_replaced_says_so_and_is_refused(site, desce
     assert (code, descendant.cluster_id in line, "--force" in line) == (2, True, True)
     site.result(*switch_flags(site), "--force")
     site.assert_restored(site.names[-1].time_us)
+
+
+def test_verify_and_list_warn_of_a_backup_that_a_restore_would_refuse(site, descendant, capsys):
+    def warnings(verb, *flags):
+        assert program.run(["backup", verb, str(site.url), *flags]) == 0
+        return capsys.readouterr().err
+
+    old = site.history.cluster_id
+    before = warnings("verify", "--cluster", old)
+    descendant.grow_backup(1)
+
+    refused = f"a restore of cluster {old} is refused without --force"
+    assert "--force" not in before + warnings("verify", "--cluster", descendant.cluster_id)
+    for words in (["verify", "--cluster", old], ["verify", "--latest"], ["list"]):
+        assert warnings(*words).count(refused) == 1
 
 
 def test_a_descendant_without_a_recovery_point_is_named_but_does_not_block_the_switch(site, descendant, monkeypatch):

@@ -253,7 +253,7 @@ def test_an_earlier_time_has_all_that_was_acknowledged_and_no_effect_without_its
         restore(source.directory, cluster, "--backup-key", source.backup_key, "--until", until)
         with connect(cluster.serve(), cluster.key) as store:
             events = events_of(store)
-            assert store.status()["backup"]["until"] == until
+            assert (store.status()["origin"]["time"], store.status()["backup"]) == (until, None)
 
     streams = {event.stream for event in events}
     assert events == [event for event in all_events if microseconds(event.timestamp) <= until_us] != all_events

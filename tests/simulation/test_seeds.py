@@ -58,7 +58,7 @@ def steady_counts(seeds, monkeypatch):
     def counting_flush(steady):
         state = steady._state
         metrics[id(state.metrics)] = state.metrics
-        counts["left"] += len(state.steady_followers.keys() & state.touched.keys())
+        counts["left"] += len(steady._acknowledgements.keys() & state.touched.keys())
         return flush(steady)
 
     monkeypatch.setattr(SteadyReplicas, "flush", counting_flush)

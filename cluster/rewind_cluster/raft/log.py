@@ -21,6 +21,7 @@ from rewind_cluster.errors import DamagedError
 
 # The cache holds several loop iterations of a busy leader, so that followers that keep up never cause a disk read.
 CACHE_BYTES_MAX = 4 * 1024 * 1024
+EVICTED_PARTS = 128  # A full cache frees one of this many parts at once, so that not every append has to evict.
 
 
 class LogStore(Protocol):
@@ -51,7 +52,7 @@ class RaftLog:
         self.appended_bytes = 0  # The total since this process started, including entries truncated later.
         self._cache_bytes_max = cache_bytes_max
         self._commit = 0
-        self.truncated_from: int | None = None  # The driver must delete the stored entries from this index on.
+        self._truncated_from: int | None = None
         # The entries after `_last_taken`, which the driver has not taken for writing yet.
         self.unwritten: list[Entry] = []
         self.last_index = self.persisted = self._last_taken = store.last_index()
@@ -160,15 +161,19 @@ class RaftLog:
         self.persisted = min(self.persisted, first - 1)
         if first <= self._last_taken:
             self._last_taken = first - 1
-            self.truncated_from = first
+            self._truncated_from = first
         self.unwritten = [entry for entry in self.unwritten if entry.index < first]
 
-    def take_unwritten(self) -> tuple[int | None, list[Entry]]:
-        """Return the pending writes and forget them: the index to truncate from, if any, and the entries to append."""
-        truncated_from, self.truncated_from = self.truncated_from, None
+    def take_truncation(self) -> int | None:
+        """Return the index from which the driver must delete the stored entries, if any, and forget it."""
+        truncated_from, self._truncated_from = self._truncated_from, None
+        return truncated_from
+
+    def take_unwritten(self) -> list[Entry]:
+        """Return the entries that the driver must append to the store, after any truncation, and forget them."""
         entries, self.unwritten = self.unwritten, []
         self._last_taken = self.last_index
-        return truncated_from, entries
+        return entries
 
     def mark_persisted(self, index: int) -> None:
         """Record that the entries up to `index` are durable."""
@@ -188,7 +193,8 @@ class RaftLog:
 
     def _evict(self) -> None:
         evictable = min(self._commit, self.persisted)
-        while self._cache_bytes > self._cache_bytes_max and self.first_cached <= evictable:
+        bytes_max = self._cache_bytes_max - self._cache_bytes_max // EVICTED_PARTS
+        while self._cache_bytes > bytes_max and self.first_cached <= evictable:
             self.first_cached = self._uncache(self.first_cached)
 
     def evict_through(self, index: int) -> None:

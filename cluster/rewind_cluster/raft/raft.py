@@ -257,8 +257,11 @@ class Raft(Elector):
             return _NOTHING
         self.has_output = False
         log, written = self.log, self._written_state
-        reads = [] if self._leadership is None else self._send(self._leadership)
-        truncate_from, entries = log.take_unwritten()
+        reads = []
+        if (leadership := self._leadership) is not None:
+            confirmed = self._advance_rounds(leadership)
+            reads = confirmed if self._send(leadership) else []
+        truncate_from, entries = log.take_truncation(), log.take_unwritten()
         early, late = self._outbox.drain()
         token = PersistenceToken(self.term, self.vote, log.last_index, log.last_term)
         output = Output(token, early, late, reads, truncate_from, entries, bool(entries) or truncate_from is not None)
@@ -328,25 +331,31 @@ class Raft(Elector):
     def _on_append(self, sender: ReplicaId, append: Append) -> None:
         if not self._follow(sender, append.term):
             return
-        self._answer_append(sender, accept(self.log, self.memberships, append, full=self.storage_full), append.commit)
+        reply = accept(self.log, self.memberships, append, full=self.storage_full)
+        self._learn_commit(append.commit, reply)
+        self._outbox.queue_append_reply(sender, reply)
 
-    def _answer_append(self, leader: ReplicaId, reply: AppendReply, leader_commit: int) -> None:
-        """Queue the reply to an append, and adopt its commit index as far as the logs are known to match."""
-        self._leader_commit, self._leader_heard_us = max(self._leader_commit, leader_commit), self._now_us
+    def _learn_commit(self, leader_commit: int, reply: AppendReply) -> None:
+        """Adopt the commit index of an append, as far as our reply shows the logs to match."""
+        self._leader_heard_us = self._now_us
+        if leader_commit > self._leader_commit:
+            self._leader_commit = leader_commit
         if not reply.rejected:
             self._commit_to(min(leader_commit, reply.index))
-        self._outbox.queue_append_reply(leader, reply)
 
     def _on_heartbeat(self, sender: ReplicaId, heartbeat: Heartbeat) -> None:
         if not self._follow(sender, heartbeat.term):
             return
         if heartbeat.commit > self.log.last_index:
             raise DamagedError(f"entry {heartbeat.commit} was acknowledged, yet the log ends at {self.log.last_index}")
+        self._learn_heartbeat(heartbeat)
+        if heartbeat.round:
+            self._answer_heartbeat(sender, heartbeat.round)
+
+    def _learn_heartbeat(self, heartbeat: Heartbeat) -> None:
         self._commit_to(heartbeat.commit)
         if self._leader_heard_us:  # Only an append shows how far a restarted follower lags.
             self._leader_heard_us = self._now_us
-        if heartbeat.round:
-            self._answer_heartbeat(sender, heartbeat.round)
 
     def _answer_heartbeat(self, leader: ReplicaId, round_number: int) -> None:
         self._outbox.queue_heartbeat_reply(leader, HeartbeatReply(self.term, round_number, self.listens(self._now_us)))
@@ -369,18 +378,21 @@ class Raft(Elector):
             self._become_follower(term)
         return self._leadership if term == self.term else None
 
-    def _send(self, leadership: Leadership, *, is_steady: bool = False) -> list[tuple[int, int]]:
-        """Send the leader's messages, and return the reads that can be served."""
+    def _advance_rounds(self, leadership: Leadership) -> list[tuple[int, int]]:
+        """Begin a requested read-index round, and return the reads that can be served."""
         if leadership.rounds.requested:
             leadership.rounds.begin()
         confirmed = leadership.confirmed_round() if leadership.rounds.pending else None
+        return [] if confirmed is None else [(confirmed, self.commit)]
+
+    def _send(self, leadership: Leadership) -> bool:
+        """Queue the leader's messages; return False if that has found corruption."""
         try:
-            if not (is_steady and leadership.stream(self.commit, self._now_us)):
-                leadership.messages(self.commit, self._now_us)
+            leadership.messages(self.commit, self._now_us)
         except DamagedError as error:
             self._fail(error)
-            return []
-        return [] if confirmed is None else [(confirmed, self.commit)]
+            return False
+        return True
 
     def _advance_commit(self, leadership: Leadership) -> None:
         """Commit what a majority has, if it is of our term (Raft paper, section 5.4.2)."""
@@ -389,7 +401,7 @@ class Raft(Elector):
             return
         self._commit_to(agreed)
         leadership.committed(agreed)
-        if self.memberships.newest_index <= agreed and self.replica not in self.memberships.newest.voters:
+        if not leadership.is_voter and self.memberships.newest_index <= agreed:
             self._step_down_after_removal(leadership)
 
     def _step_down_after_removal(self, leadership: Leadership) -> None:

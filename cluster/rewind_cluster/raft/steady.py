@@ -1,19 +1,23 @@
-"""The steady state: short forms of `step` and `take`, for a group that only replicates entries and confirms reads.
+"""The steady state: short forms of `step`, `take` and `persisted`, for a group that only replicates and confirms reads.
 
 Each method checks its own precondition on the replica's current state. If that does not hold, it says so, and the
 driver calls the general method in its place. So there is no state to enter or to leave, and no other way for elections,
-probes, conflicts and changes of membership. The short forms decide nothing themselves:
+probes, conflicts and changes of membership. The short forms return their messages instead of queuing them, and leave
+the decisions to the general code:
 
 - `RaftLog.append` checks that an entry continues the log.
-- `Raft._answer_append` limits a follower's commit index, and queues its reply where a newer term drops it.
+- `Raft._learn_commit` limits a follower's commit index.
 - `Raft._advance_commit` counts the voters and checks the entry's term.
-- `Raft._send` begins and confirms ReadIndex rounds.
+- `Raft._advance_rounds` begins and confirms ReadIndex rounds.
+
+The driver may use them only while all outputs of `take` are durable.
 """
 
 from typing import TypeAlias
 
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.raft.leadership import Streamed
 from rewind_cluster.raft.messages import (
     NOBODY,
     TIMESTAMP_MAX,
@@ -28,36 +32,40 @@ from rewind_cluster.raft.messages import (
 from rewind_cluster.raft.outbox import Output
 from rewind_cluster.raft.raft import Raft
 
-# A steady replica's output: the fields `early`, `late`, `entries` and `reads` of `Output`.
-SteadyOutput: TypeAlias = tuple[list[Envelope], list[Envelope], list[Entry], list[tuple[int, int]]]
+# A steady leader's output: the messages to its streaming followers, and `early`, `entries` and `reads` of `Output`.
+SteadyOutput: TypeAlias = tuple[Streamed, list[Envelope], list[Entry], list[tuple[int, int]]]
 
 
 class SteadyRaft(Raft):
     """`Raft` with the short forms. A driver may mix them freely with the general methods."""
 
-    # The term, vote and leader at the last `take`. It is None if there was no leader, or no second voter.
-    _taken_under: tuple[int, ReplicaId, ReplicaId] | None = None
+    _taken_term = 0  # This is `led_term` at the last `take`, or 0 if there was no second voter.
 
-    def step_follower(self, sender: ReplicaId, message: InlineMessage, now_us: int) -> bool:
-        """Handle a heartbeat of our leader, or entries that continue our log; return False to leave it to `step`."""
-        if message.term != self.term or sender != self.leader or self.led_term or self.quarantined:
-            return False
-        log, self._now_us, self.has_output = self.log, now_us, True
-        if type(message) is InlineAppend:
-            if message.prev_index != log.last_index or not message.prev_term == log.last_term == self.term:
-                return False
-            if self.storage_full or not self._extend_log(message.entries):
-                return False
-            self._hear_leader(sender)
-            self._answer_append(sender, AppendReply(self.term, log.last_index, False, 0, 0, False), message.commit)
-            return True
-        if type(message) is Heartbeat and message.commit <= log.last_index:
-            self._on_heartbeat(sender, message)
-            return True
-        return False
+    # A follower's steps. They need `has_output` to be False, so that term, vote and log have all been taken.
+
+    def step_append(
+        self, sender: ReplicaId, append: InlineAppend, now_us: int
+    ) -> tuple[list[Entry], AppendReply] | None:
+        """Accept entries of our leader that continue our log, or return None to leave the message to `step`.
+
+        The driver writes and syncs the returned entries. It sends the reply if `persisted_steady` then allows it.
+        """
+        log, term = self.log, self.term
+        if self.has_output or append.term != term or sender != self.leader or self.led_term or self.quarantined:
+            return None
+        if append.prev_index != log.last_index or not append.prev_term == log.last_term == term:
+            return None
+        if self.storage_full or not append.entries or not self._extend_log(append.entries):
+            self.has_output = True  # Some entries may have been appended. `step` will skip them.
+            return None
+        reply, self._now_us = AppendReply(term, log.last_index, False, 0, 0, False), now_us
+        self._hear_leader(sender)
+        self._learn_commit(append.commit, reply)
+        self.has_output = False
+        return log.take_unwritten(), reply
 
     def _extend_log(self, frames: list[bytes]) -> bool:
-        """Append ordinary entries of this term, and return False at any other. `step` will skip those before it."""
+        """Append ordinary entries of this term, and return False at any other."""
         try:
             for frame in frames:
                 entry = Entry.decode(frame)
@@ -70,6 +78,23 @@ class SteadyRaft(Raft):
             return False  # The general way finds out whether the message or the log is at fault.
         return True
 
+    def step_heartbeat(self, sender: ReplicaId, heartbeat: Heartbeat, now_us: int) -> HeartbeatReply | None:
+        """Handle a heartbeat of our leader and return the reply, or return None to leave the message to `step`.
+
+        The driver sends the reply if it has a round, and `is_in_term` still holds.
+        """
+        if self.has_output or heartbeat.term != self.term or sender != self.leader or self.led_term or self.quarantined:
+            return None
+        if heartbeat.commit > self.log.last_index:
+            return None
+        self._now_us = now_us
+        self._hear_leader(sender)
+        self._learn_heartbeat(heartbeat)
+        self.has_output = False
+        return HeartbeatReply(self.term, heartbeat.round, self.listens(now_us))
+
+    # A leader's steps.
+
     def step_leader(self, sender: ReplicaId, message: InlineMessage, now_us: int) -> bool:
         """Handle a follower's reply of our term; return False to leave it to `step`.
 
@@ -78,7 +103,7 @@ class SteadyRaft(Raft):
         leadership = self._leadership
         if leadership is None or message.term != self.term or sender not in leadership.followers:
             return False
-        if self.memberships.newest_index > self.commit or self.replica not in self.memberships.newest.voters:
+        if self.memberships.newest_index > self.commit or not leadership.is_voter:
             return False
         self._now_us = now_us
         if type(message) is AppendReply:
@@ -95,25 +120,43 @@ class SteadyRaft(Raft):
 
     def take(self) -> Output:
         """Return what is to be sent and written since the last call."""
-        replicates = self.leader != NOBODY and len(self.memberships.newest.voters) > 1
-        self._taken_under = (self.term, self.vote, self.leader) if replicates else None
+        self._taken_term = self.led_term if len(self.memberships.newest.voters) > 1 else 0
         return super().take()
 
     def take_steady(self, now_us: int) -> SteadyOutput | None:
-        """Like `take`, if there is nothing to write but entries at the log's end. Otherwise return None.
+        """Like `take`, for a leader that has nothing to write but new entries. Otherwise return None.
 
-        All earlier outputs must be durable. The driver sends `early`, writes and syncs `entries`, and sends `late`,
-        with no step in between. It reports the sync to `RaftLog.mark_persisted` instead of `persisted`, because the
-        sync commits nothing: a majority needs a follower, and none has answered yet.
+        The driver sends the messages, writes and syncs the entries, and calls `persisted_steady`, with no step in
+        between. That sync commits nothing: a majority needs a follower, and none has answered yet.
         """
-        log, self._now_us = self.log, now_us
-        if (self.term, self.vote, self.leader) != self._taken_under:
+        leadership = self._leadership
+        if leadership is None or self.term != self._taken_term or self.memberships.changed:
             return None
-        if self.memberships.changed or log.truncated_from is not None:
+        if leadership.transferee != NOBODY or not self._outbox.is_empty:
             return None
-        reads = [] if self._leadership is None else self._send(self._leadership, is_steady=True)
-        if self.quarantined:
-            return None
+        self._now_us = now_us
+        reads = self._advance_rounds(leadership)
+        streamed = leadership.stream(self.commit, now_us)
+        early: list[Envelope] = []
+        if streamed is None:
+            if not self._send(leadership):
+                return None
+            streamed, early = [], self._outbox.drain()[0]
         self.has_output = False
-        early, late = self._outbox.drain()
-        return early, late, log.take_unwritten()[1], reads
+        return streamed, early, self.log.take_unwritten(), reads
+
+    # Both roles.
+
+    def is_in_term(self, term: int) -> bool:
+        """Return whether a reply that a short form has returned in `term` may still be sent."""
+        return term == self.term and not self.quarantined
+
+    def persisted_steady(self, term: int, index: int) -> bool:
+        """Record that a short form's entries up to `index` are durable, and return whether they may be acknowledged.
+
+        They may not after a newer term, whose leader may have replaced them, nor after a failed write.
+        """
+        if not self.is_in_term(term):
+            return False
+        self.log.mark_persisted(index)
+        return True

@@ -34,9 +34,7 @@ from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello, PeerRefused, PeerStatus, PeerWelcome
-from rewind_cluster.raft.messages import Envelope
-from rewind_cluster.raft.progress import NEVER_US, PROBE
-from rewind_cluster.raft.raft import Raft
+from rewind_cluster.raft.progress import NEVER_US, PROBE, Progress
 from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.config.options import Plan
 from rewind_node.connections.frames import BULK_SUFFIX, Frames
@@ -374,18 +372,17 @@ def check_versions(message: PeerHello, cluster_id: str) -> PeerRefused | None:
     return None
 
 
-def choose_link(peers: Peers, link: Link, raft: Raft, envelope: Envelope) -> Link:
+def choose_link(peers: Peers, link: Link, partition: int, progress: Progress | None) -> Link:
     """Return the link for a Raft `Append`: `link` itself, or its bulk link."""
-    progress = raft.progress(envelope.to)
     if progress is None or progress.state is PROBE:
         return link
     bulk = link.bulk
-    if bulk is not None and envelope.partition in bulk.partitions:
+    if bulk is not None and partition in bulk.partitions:
         return bulk
     if progress.inflight_bytes < BULK_BYTES:
         return link
     bulk = bulk or peers.open_bulk(link)
-    bulk.partitions.add(envelope.partition)
+    bulk.partitions.add(partition)
     return bulk
 
 

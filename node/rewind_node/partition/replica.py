@@ -268,20 +268,21 @@ class Replica(ABC):
         if self._reads:
             self._reads_left = self._serve_reads(now_us)
 
+    @property
+    def has_batch_to_apply(self) -> bool:
+        """Whether a follower has deferred so many entries that it should apply them now."""
+        return (
+            self.raft.commit - self.applied >= APPLY_ENTRIES_MIN
+            or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
+        )
+
     def end_turn(self, now_us: int) -> int:
         """Apply the entries that a follower deferred in order to acknowledge sooner.
 
         A small batch is deferred until it grows, or until a turn has nothing to acknowledge. Returns when this replica
         next needs a turn even if nothing arrives: the clock's time in microseconds, or 0 for at once.
         """
-        if (
-            self._apply_deferred
-            and not self.awaiting_sync
-            and (
-                self.raft.commit - self.applied >= APPLY_ENTRIES_MIN
-                or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
-            )
-        ):
+        if self._apply_deferred and not self.awaiting_sync and self.has_batch_to_apply:
             self._apply_deferred = False
             self._advance(now_us)
             if self._state_changed:
@@ -335,14 +336,16 @@ class Replica(ABC):
             self.quarantine(str(error))
             self._drop_unsynced()
 
-    def put_entries(self, entries: list[Entry]) -> None:
-        """Write a steady replica's new entries to the store, or quarantine it if that finds corruption."""
+    def put_entries(self, entries: list[Entry]) -> bool:
+        """Write a steady replica's new entries to the store; quarantine it and return False if it is corrupt."""
         try:
             if self.store.format < TAGGED_ENTRIES:
                 self._raise_format(entries)
             self._append_to_store(entries)
         except DamagedError as error:
             self.quarantine(str(error))
+            return False
+        return True
 
     def _append_to_store(self, entries: list[Entry]) -> None:
         self.store.append_entries(self.partition, entries)

@@ -90,14 +90,22 @@ def refusal_for(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) ->
     )
 
 
-def would_miss_tags(state: State, peer: NodeInfo) -> bool:
-    """Return whether a node could get tagged entries that it would apply without indexing them.
+def is_rolled_back(state: State, peer: NodeInfo) -> bool:
+    """Return whether a node is too old to be sent entries, even if it is a member.
 
-    Even a member can be that old, if it was down when the feature level rose and was rolled back afterwards.
+    A member can be that old if it was down when the feature level rose, and was rolled back afterwards.
     """
-    if peer.level >= feature_levels.V0_4 or state.map is None:
-        return False
-    return state.map.level >= feature_levels.V0_4 or state.store.format >= TAGGED_ENTRIES
+    return peer.level < _member_level_min(state)
+
+
+def _member_level_min(state: State) -> int:
+    if state.map is None:
+        return 0
+    if state.map.level >= feature_levels.V0_5:
+        return feature_levels.V0_5  # An older one would stop at that record, and go on serving with an outdated map.
+    if state.map.level >= feature_levels.V0_4 or state.store.format >= TAGGED_ENTRIES:
+        return feature_levels.V0_4  # An older one would apply tagged entries without indexing them.
+    return 0
 
 
 def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
@@ -108,15 +116,12 @@ def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
     """
     if state.map is None:
         return None
-    # A member that was rolled back below level 7 would stop at that record, and go on serving with an outdated map.
-    is_rolled_back = peer.level < feature_levels.V0_5 <= state.map.level or would_miss_tags(state, peer)
-    if peer.id in state.map.nodes and not is_rolled_back:
+    if peer.id in state.map.nodes and not is_rolled_back(state, peer):
         return None
     # An older program would also misread an even placement or a lineage, which apply before any level is logged.
     record = state.map.bootstrap_record
     level = max(state.map.level, feature_levels.V0_3 if record.is_even or record.lineage else feature_levels.FIRST)
-    if would_miss_tags(state, peer):
-        level = max(level, feature_levels.V0_4)
+    level = max(level, _member_level_min(state))
     if peer.level >= level:
         return None
     text = f"the cluster has level {level}, and this node's program only {peer.level}: upgrade it"

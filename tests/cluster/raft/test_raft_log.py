@@ -31,7 +31,7 @@ def chain(terms: list[int], after: Entry | None = None, body: bytes = b"body") -
 
 def write(log: RaftLog, store: Any) -> None:
     """Do what a driver does."""
-    truncate_from, entries = log.take_unwritten()
+    truncate_from, entries = log.take_truncation(), log.take_unwritten()
     if truncate_from is not None:
         del store.log[truncate_from - 1 :]
     store.log.extend(entry.data for entry in entries)
@@ -120,7 +120,7 @@ def test_what_was_never_handed_to_the_disk_is_not_truncated_there(memory_store: 
 
     log.truncate(2)
 
-    truncate_from, entries = log.take_unwritten()
+    truncate_from, entries = log.take_truncation(), log.take_unwritten()
     assert truncate_from is None
     assert [entry.index for entry in entries] == [1]
 

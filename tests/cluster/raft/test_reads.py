@@ -218,7 +218,7 @@ def test_a_turns_heartbeats_are_answered_once_with_the_highest_round(make_group:
 
     for number in (4, 6, 5):
         group.put(1, 2, Heartbeat(1, 1, number))
-        group.deliver(group.wire.pop())
+        group.raft(2).step(group.wire.pop(), group.now_us)
     group[2].turn()
 
     assert [envelope.message for envelope in group.take_sent()] == [HeartbeatReply(1, 6, True)]

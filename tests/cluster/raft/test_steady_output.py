@@ -1,11 +1,10 @@
-"""`SteadyRaft`: the short forms of `step` and `take`, and all that makes a replica refuse them."""
+"""`SteadyRaft`: the short forms of `step`, `take` and `persisted`, and all that makes a replica refuse them."""
 
 import pytest
 from msgspec.structs import replace
 
-from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.raft.deferred_followers import REPLY_TIMEOUT_US
-from rewind_cluster.raft.messages import Append, AppendReply, Envelope, Heartbeat, InlineAppend, ReplicaId, Vote
+from rewind_cluster.raft.messages import AppendReply, Envelope, Heartbeat, HeartbeatReply, ReplicaId, Vote, pack_inline
 from rewind_cluster.raft.options import RaftOptions
 
 
@@ -30,32 +29,47 @@ def step(group, sender, to, message):
 def next_append(group):
     """Propose an entry, and return the message that takes it to replica 2."""
     group.propose(1)
-    (envelope,), _, _, _ = group.raft(1).take_steady(group.now_us)
-    return envelope.message
+    ((_, message),), _, _, _ = group.raft(1).take_steady(group.now_us)
+    return message
 
 
 def test_a_leader_sends_its_entry_before_the_sync_and_to_the_needed_follower_only(group):
     entry = group.propose(1)
 
-    early, late, entries, _ = group.raft(1).take_steady(group.now_us)
+    streamed, early, entries, _ = group.raft(1).take_steady(group.now_us)
 
-    assert [(envelope.to, envelope.message.entries) for envelope in early] == [(2, (entry,))]
-    assert (late, entries) == ([], [entry])
+    assert [(progress.replica, message.entries) for progress, message in streamed] == [(2, [entry.data])]
+    assert (early, entries) == ([], [entry])
 
 
-def test_a_follower_acknowledges_after_the_sync(group):
-    append = next_append(group)
-    step(group, 1, 2, append)
+def test_a_paused_voter_gets_a_read_round_at_once(group):
+    leader = group.raft(1)
+    step(group, 3, 1, HeartbeatReply(1, 0, True))
+    step(group, 3, 1, AppendReply(1, leader.progress(3).match, False, 0, 0, True))
+    leader.take()
+    number = leader.read()
 
-    early, late, entries, _ = group.raft(2).take_steady(group.now_us)
+    streamed, _, _, _ = leader.take_steady(group.now_us)
 
-    assert (early, tuple(entries)) == ([], append.entries)
-    assert [envelope.message for envelope in late] == [AppendReply(1, entries[0].index, False, 0, 0, False)]
+    assert leader.progress(3).paused
+    assert [(progress.replica, message.round) for progress, message in streamed] == [(2, number), (3, number)]
+
+
+def test_a_follower_takes_entries_that_continue_its_log_and_counts_them_after_the_sync(group):
+    follower, append = group.raft(2), next_append(group)
+
+    entries, reply = follower.step_append(1, append, group.now_us)
+
+    assert [entry.data for entry in entries] == append.entries
+    assert reply == AppendReply(1, entries[0].index, False, 0, 0, False)
+    assert follower.log.persisted == reply.index - 1
+    assert follower.persisted_steady(reply.term, reply.index)
+    assert follower.log.persisted == reply.index
 
 
 def test_an_entry_is_committed_only_once_the_leader_has_it_on_disk_too(group):
     leader = group.raft(1)
-    index = next_append(group).entries[0].index
+    index = next_append(group).prev_index + 1
 
     step(group, 2, 1, AppendReply(1, index, False, 0, 0, False))
 
@@ -71,19 +85,29 @@ def test_the_time_for_a_reply_counts_from_the_entry_and_not_from_the_last_messag
 
 
 def test_a_newer_term_in_the_same_turn_drops_the_acknowledgement_and_is_written(group):
-    step(group, 1, 2, next_append(group))
+    follower = group.raft(2)
+    _, reply = follower.step_append(1, next_append(group), group.now_us)
+
     step(group, 3, 2, Heartbeat(2, 0, 0))
 
-    assert group.raft(2).take_steady(group.now_us) is None
-
-    output = group.raft(2).take()
-    assert (output.hard_state.term, len(output.entries), output.late) == (2, 1, [])
+    assert not follower.persisted_steady(reply.term, reply.index)
+    assert follower.take().hard_state.term == 2
 
 
-def test_a_vote_is_not_steady(group):
-    step(group, 3, 2, Vote(2, 99, 1, False, True))
+def test_a_follower_is_not_steady_until_its_new_term_is_taken(group):
+    follower, heartbeat = group.raft(2), Heartbeat(2, 0, 1)
+    step(group, 3, 2, heartbeat)
 
-    assert group.raft(2).take_steady(group.now_us) is None
+    assert follower.step_heartbeat(3, heartbeat, group.now_us) is None
+
+    follower.take()
+    assert follower.step_heartbeat(3, heartbeat, group.now_us) == HeartbeatReply(2, 1, False)
+
+
+def test_a_leader_that_owes_a_reply_to_a_vote_is_not_steady(group):
+    step(group, 3, 1, Vote(2, 99, 1, True, False))
+
+    assert group.raft(1).take_steady(group.now_us) is None
 
 
 def test_a_change_of_membership_is_not_steady_at_the_leader_nor_at_a_follower(group):
@@ -92,30 +116,12 @@ def test_a_change_of_membership_is_not_steady_at_the_leader_nor_at_a_follower(gr
 
     assert leader.take_steady(group.now_us) is None
 
-    step(group, 1, 2, next(envelope.message for envelope in leader.take().early if envelope.to == 2))
-    assert group.raft(2).take_steady(group.now_us) is None
-    assert group.raft(2).take().membership_changed
-
-
-def test_a_truncation_is_not_steady_even_under_a_known_leader(group):
-    follower, log = group.raft(2), group.raft(2).log
-    index, digest, timestamp = log.last_index, log.last_digest, log.last_timestamp
-    step(group, 1, 2, next_append(group))
-    step(group, 3, 2, Heartbeat(2, 0, 0))
-    group[2].turn()
-    noop = Entry.build(EntryKind.NOOP, term=2, index=index + 1, timestamp=timestamp + 1, previous_digest=digest)
-
-    step(group, 3, 2, Append(2, index, 1, 0, (noop,)))
-
-    assert follower.take_steady(group.now_us) is None
-    assert follower.take().truncate_from == index + 1
+    ((*_, append),), _ = pack_inline(envelope for envelope in leader.take().early if envelope.to == 2)
+    assert group.raft(2).step_append(1, append, group.now_us) is None
 
 
 def test_a_follower_that_has_lost_acknowledged_entries_is_not_steady(group):
-    step(group, 1, 2, Heartbeat(1, 99, 0))
-
-    assert group.raft(2).take_steady(group.now_us) is None
-    assert group.raft(2).take().damage
+    assert group.raft(2).step_heartbeat(1, Heartbeat(1, 99, 0), group.now_us) is None
 
 
 def test_a_sole_voter_is_never_steady_because_its_own_sync_commits(make_group):
@@ -126,29 +132,15 @@ def test_a_sole_voter_is_never_steady_because_its_own_sync_commits(make_group):
     assert group.raft(1).take_steady(group.now_us) is None
 
 
-def inline(append):
-    return InlineAppend(
-        append.term, append.prev_index, append.prev_term, append.commit, [e.data for e in append.entries]
-    )
-
-
-def test_a_follower_takes_entries_that_continue_its_log(group):
-    append = next_append(group)
-
-    assert group.raft(2).step_follower(1, inline(append), group.now_us)
-
-    _, late, entries, _ = group.raft(2).take_steady(group.now_us)
-    assert (tuple(entries), late[0].message.index) == (append.entries, append.entries[0].index)
-
-
 @pytest.mark.parametrize("obstacle", ["sender", "term", "gap", "damaged entry", "full disk", "quarantine"])
 def test_a_follower_leaves_any_other_append_to_the_general_step(group, obstacle):
-    follower, append = group.raft(2), inline(next_append(group))
+    follower, append = group.raft(2), next_append(group)
     last_index = follower.log.last_index
     follower.storage_full = obstacle == "full disk"
     if obstacle == "quarantine":
         follower.quarantine()
         step(group, 1, 2, Heartbeat(1, 0, 0))
+        follower.take()
     changes = {
         "term": {"term": 2},
         "gap": {"prev_index": last_index + 1},
@@ -156,7 +148,7 @@ def test_a_follower_leaves_any_other_append_to_the_general_step(group, obstacle)
     }
 
     sender, append = 3 if obstacle == "sender" else 1, replace(append, **changes.get(obstacle, {}))
-    assert not follower.step_follower(sender, append, group.now_us)
+    assert follower.step_append(sender, append, group.now_us) is None
 
     assert (follower.log.last_index, follower.take().late) == (last_index, [])
 
@@ -164,7 +156,7 @@ def test_a_follower_leaves_any_other_append_to_the_general_step(group, obstacle)
 @pytest.mark.parametrize("term", [0, 2])
 def test_a_leader_leaves_a_reply_of_another_term_to_the_general_step(group, term):
     leader = group.raft(1)
-    index = next_append(group).entries[0].index
+    index = next_append(group).prev_index + 1
     leader.log.mark_persisted(index)
 
     assert not leader.step_leader(2, AppendReply(term, index, False, 0, 0, False), group.now_us)

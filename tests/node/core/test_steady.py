@@ -122,7 +122,7 @@ def test_the_feature_level_decides_the_message(start, named, level, kind):
     assert {type(batch) for _, _, batch, _ in batches} == {kind}
 
 
-def test_a_member_that_was_rolled_back_is_refused_and_gets_no_inline_batch(start):
+def test_a_member_that_was_rolled_back_is_refused_and_gets_no_raft_message(start):
     cluster = start()
     old = cluster.hosts[2]
     old.crash()
@@ -132,7 +132,7 @@ def test_a_member_that_was_rolled_back_is_refused_and_gets_no_inline_batch(start
     old.start()
     cluster.turns(500)
 
-    assert {type(batch) for _, to, batch, _ in batches if to is old} == {RaftBatch}
+    assert [batch for _, to, batch, _ in batches if to is old] == []
     assert all(host.state.metrics.handshakes_refused["version"] for host in cluster.hosts[:2])
 
 

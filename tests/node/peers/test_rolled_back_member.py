@@ -1,9 +1,9 @@
-"""A member that is rolled back to 0.3.0 just as the feature level rises. It would not index tagged entries."""
+"""A member that is rolled back just as the feature level rises. It would not index tags, or have an outdated map."""
 
 import pytest
 
 from rewind_cluster.columns import Events, pack_events
-from rewind_cluster.feature_levels import V0_3, V0_4
+from rewind_cluster.feature_levels import V0_3, V0_4, V0_5
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, FetchEntries
 from rewind_cluster.tags import EMPTY_MAP, join_tags
@@ -18,24 +18,25 @@ def restart(host, level):
     host.start()
 
 
-@pytest.fixture
-def hosts(make_cluster, monkeypatch):
+@pytest.fixture(params=[(V0_3, V0_4), (V0_4, V0_5)], ids=str)
+def hosts(make_cluster, monkeypatch, request):
     """Return a leader with a tagged entry, and an old member that it had admitted before it knew the new level."""
+    before, after = request.param
     monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 1_000_000)
-    cluster = make_cluster(3, partitions=1, level=V0_3).start()
-    cluster.until(lambda: all(host.state.map.level == V0_3 for host in cluster.hosts))
+    cluster = make_cluster(3, partitions=1, level=before).start()
+    cluster.until(lambda: all(host.state.map.level == before for host in cluster.hosts))
     for host in cluster.hosts:
-        restart(host, V0_4)
-    cluster.until(lambda: any(host.state.map.level == V0_4 for host in cluster.hosts))
+        restart(host, after)
+    cluster.until(lambda: any(host.state.map.level == after for host in cluster.hosts))
     first = cluster.leader(0)
     leader, old = (host for host in cluster.hosts if host is not first)
     first.crash()
-    restart(leader, V0_4)
-    restart(old, V0_3)
+    restart(leader, after)
+    restart(old, before)
     cluster.until(lambda: leader.state.peers.is_up(old.node_id) and old.state.peers.is_up(leader.node_id))
     old.paused = True
     first.start()
-    cluster.until(lambda: leader.state.map.level == V0_4)
+    cluster.until(lambda: leader.state.map.level == after)
     first.core.drain()
     cluster.until(lambda: cluster.leader(1) is leader)
     assert cluster.client().append("s", TAGGED)[0] == Code.OK
@@ -44,12 +45,12 @@ def hosts(make_cluster, monkeypatch):
 
 
 def test_an_old_member_that_is_already_connected_gets_no_tagged_entry_until_it_is_upgraded(hosts):
-    _, old = hosts
+    leader, old = hosts
 
     old.cluster.turns(3000)
     assert old.state.replicas[1].index.position(1) == 0
 
-    restart(old, V0_4)
+    restart(old, leader.level)
     old.cluster.until(lambda: old.state.replicas[1].index.position(1) == 1)
 
 

@@ -20,7 +20,12 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import (
     NOBODY,
+    AppendReply,
     Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    InlineAppend,
+    InlineMessage,
     Message,
     ReplicaId,
     pack_envelope,
@@ -104,6 +109,7 @@ class Node:
         self.up = True
         self.holds_disk = False
         self.owed: list[Output] = []
+        self.replies: list[tuple[ReplicaId, AppendReply | HeartbeatReply]] = []  # of the short forms
         self.reads: list[tuple[int, int]] = []
         self.damage: DamagedError | None = None
         self.raft = self._load()
@@ -127,8 +133,8 @@ class Node:
 
     def turn(self) -> None:
         """Run one turn as a driver does, and the turns that follow from it."""
-        if not self.owed and not self.holds_disk and self._steady_turn():
-            return
+        if not self.owed and not self.holds_disk:
+            self._steady_turn()
         while True:
             output = self.raft.take()
             self.reads.extend(output.reads)
@@ -140,18 +146,35 @@ class Node:
                 return
             self.sync()
 
-    def _steady_turn(self) -> bool:
-        steady = self.raft.take_steady(self.group.now_us) if self.raft.has_output else None
-        if steady is None:
+    def step_steady(self, sender: ReplicaId, message: InlineMessage) -> bool:
+        """Handle a message with a short form of `step`, if one fits."""
+        raft, now_us = self.raft, self.group.now_us
+        if self.owed or self.holds_disk:
             return False
-        early, late, entries, reads = steady
-        self.reads.extend(reads)
-        self.group.send(early)
-        if entries or late:
-            self.disk.write([Output(entries=entries)], self.raft)
-            self.raft.log.mark_persisted(self.raft.log.last_index)
-            self.group.send(late)
-        return True
+        if type(message) is InlineAppend and (accepted := raft.step_append(sender, message, now_us)):
+            self.disk.write([Output(entries=accepted[0])], raft)
+            self.replies.append((sender, accepted[1]))
+            return True
+        if type(message) is Heartbeat and (reply := raft.step_heartbeat(sender, message, now_us)):
+            self.replies += [(sender, reply)] if reply.round else []
+            return True
+        return raft.step_leader(sender, message, now_us)
+
+    def _steady_turn(self) -> None:
+        raft = self.raft
+        replies, self.replies = self.replies, []
+        for leader, reply in replies:
+            if raft.persisted_steady(reply.term, reply.index if type(reply) is AppendReply else 0):
+                self.group.send([Envelope(PARTITION, self.replica, leader, reply)])
+        if raft.has_output and (steady := raft.take_steady(self.group.now_us)):
+            streamed, early, entries, reads = steady
+            self.reads.extend(reads)
+            self.group.send(
+                [unpack_inline((PARTITION, self.replica, to.replica, each)) for to, each in streamed] + early
+            )
+            if entries:
+                self.disk.write([Output(entries=entries)], raft)
+                raft.persisted_steady(raft.term, entries[-1].index)
 
     def sync(self) -> None:
         """Make durable what is owed, and send what waited for it."""
@@ -164,7 +187,7 @@ class Node:
 
     def crash(self) -> None:
         self.up = False
-        self.owed, self.reads = [], []
+        self.owed, self.replies, self.reads = [], [], []
 
     def restart(self) -> None:
         self.up, self.holds_disk = True, False
@@ -257,7 +280,7 @@ class Group:
         else:
             frame = PEER_CODEC.encode(InlineRaftBatch("", 0, False, pack_inline([envelope])[0], 0))
             (inline,) = PEER_CODEC.decode(frame).envelopes
-            if (raft.step_leader if raft.led_term else raft.step_follower)(envelope.sender, inline[-1], self.now_us):
+            if self.nodes[envelope.to].step_steady(envelope.sender, inline[-1]):
                 return
             copy = unpack_inline(inline)
         raft.step(copy, self.now_us)

@@ -236,7 +236,7 @@ class ModelReplica:
             entries = source.slice(first, min(source.last_index, first + count), 1 << 20)
             append = Append(entries[-1].term, first - 1, source.term_at(first - 1), 0, tuple(entries))
             accept(self.log, MembershipHistory(MEMBERS, 0), append, full=False)
-            self.store.append_entries(PARTITION, self.log.take_unwritten()[1])
+            self.store.append_entries(PARTITION, self.log.take_unwritten())
 
     def apply(self, count: int) -> None:
         """Apply up to `count` entries."""

@@ -73,7 +73,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                Raft._answer_append,
+                Raft._learn_commit,
                 """
                 - self._commit_to(min(leader_commit, reply.index))
                 + self._commit_to(min(leader_commit, reply.index, self.log.last_index))
@@ -115,7 +115,7 @@ PLANTS = (
             Change(  # This alone is harmless. A steady leader leaves it out, because its sync cannot make a majority.
                 SteadyReplicas.committed,
                 """
-                  replica.raft.log.mark_persisted(entries[-1].index)
+                  replica.raft.persisted_steady(entries[-1].term, entries[-1].index)
                 + if replica.raft.led_term:
                 +     replica.raft._advance_commit(replica.raft._leadership)
                 """,
@@ -162,17 +162,17 @@ PLANTS = (
         ("elections", "crashes", "cuts"),
         (
             Change(
-                Leadership._send_heartbeat,
+                Leadership._heartbeat,
                 """
                 - known = min(commit, progress.match)
                 + known = commit
                 """,
             ),
             Change(
-                Leadership._send_round_or_commit,
+                Leadership._round_or_commit,
                 """
-                - elif is_waiting and progress.commit_sent < min(commit, progress.match):
-                + elif is_waiting and progress.commit_sent < commit:
+                - if is_waiting and progress.commit_sent < min(commit, progress.match):
+                + if is_waiting and progress.commit_sent < commit:
                 """,
             ),
             Change(
@@ -180,7 +180,11 @@ PLANTS = (
                 """
                 - if heartbeat.commit > self.log.last_index:
                 + if False:
-                ...
+                """,
+            ),
+            Change(
+                Raft._learn_heartbeat,
+                """
                 - self._commit_to(heartbeat.commit)
                 + self._commit_to(min(heartbeat.commit, self.log.last_index))
                 """,
@@ -225,8 +229,8 @@ SHOWN_BY_TEST = {
         "test_a_new_leader_commits_no_entry_of_an_older_term_by_counting",
     ),
     "inline batch for an old node": (
-        NODE_TESTS,
-        "test_a_member_that_was_rolled_back_is_refused_and_gets_no_inline_batch",
+        "node/peers/test_rolled_back_member.py",
+        "test_an_old_member_that_is_already_connected_gets_no_tagged_entry_until_it_is_upgraded",
     ),
 }
 
@@ -242,8 +246,13 @@ PLANTS += (
         "if it crashes then, what was acknowledged stands on fewer replicas than a majority",
         1,
         ("crashes", "disks"),
-        SteadyReplicas._take,
-        "- envelopes += early\n+ envelopes += early + late",
+        SteadyReplicas.flush,
+        """
+        + for partition, (raft, node, leader, reply) in self._acknowledgements.items():
+        +     if link := state.peers.link_to(node):
+        +         self.batches[link].append((partition, raft.replica, leader, reply))
+          return envelopes
+        """,
     ),
     _plant(
         "steady entries without a sync",
@@ -252,7 +261,7 @@ PLANTS += (
         1,
         ("crashes", "disks"),
         SteadyReplicas.persist,
-        "- must_commit = True\n+ pass",
+        "- return bool(self._proposed or self._acknowledgements)\n+ return False",
     ),
     _plant(
         "steady reply after a newer term",
@@ -260,8 +269,8 @@ PLANTS += (
         "the newer leader may truncate the entries before they are written",
         1,
         ("elections",),
-        Elector._become_follower,
-        "- self._outbox.drop_replies()",
+        SteadyRaft.is_in_term,
+        "- return term == self.term and not self.quarantined\n+ return not self.quarantined",
     ),
     _plant(
         "steady reply after a failed write",
@@ -269,8 +278,8 @@ PLANTS += (
         "what was acknowledged stands on fewer replicas than a majority",
         1,
         ("disks",),
-        SteadyReplicas.committed,
-        "- if not replica.raft.quarantined:\n+ if True:",
+        SteadyRaft.is_in_term,
+        "- return term == self.term and not self.quarantined\n+ return term == self.term",
     ),
     _plant(
         "steady leader commits on its own sync",
@@ -280,7 +289,7 @@ PLANTS += (
         ("cuts", "crashes"),
         SteadyReplicas.committed,
         """
-          replica.raft.log.mark_persisted(entries[-1].index)
+          replica.raft.persisted_steady(entries[-1].term, entries[-1].index)
         + if replica.led_term:
         +     replica.raft._commit_to(entries[-1].index)
         """,
@@ -293,8 +302,8 @@ PLANTS += (
         ("cuts", "clocks"),
         SteadyRaft.take_steady,
         """
-        + if self._leadership is not None and self._leadership.committed_in_term:
-        +     reads = [(self._leadership.rounds.current, self.commit)]
+        + if leadership.committed_in_term:
+        +     reads = [(leadership.rounds.current, self.commit)]
           self.has_output = False
         """,
     ),
@@ -325,13 +334,14 @@ PLANTS += (
         "what is counted as held there is not",
         1,
         ("lossy", "cuts", "crashes"),
-        SteadyRaft.step_follower,
+        SteadyReplicas._step_follower,
         """
-          if message.prev_index != log.last_index or not message.prev_term == log.last_term == self.term:
-        -     return False
-        +     end = message.prev_index + len(message.entries)
-        +     self._outbox.queue_append_reply(sender, AppendReply(self.term, end, False, 0, 0, False))
+        + if type(message) is InlineAppend and message.term == raft.term and message.prev_index > raft.log.last_index:
+        +     end = AppendReply(raft.term, message.prev_index + len(message.entries), False, 0, 0, False)
+        +     if link := state.peers.link_to(node):
+        +         self.batches[link].append((replica.partition, raft.replica, sender, end))
         +     return True
+          return False
         """,
     ),
     _plant(

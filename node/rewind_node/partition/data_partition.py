@@ -159,9 +159,11 @@ class DataPartition(Replica):
             return True
         return appender.has_proposals and not self.raft.transferring
 
-    def held_until_us(self) -> int:
-        """Return when the group operations that wait are to be proposed."""
+    def next_proposal_us(self) -> int:
+        """Return when a leader next has records to propose. Group operations wait, so that they share an entry."""
         handler = self._group_handler
+        if self.wants_turn:
+            return 0
         if handler is None or not handler.unproposed or self.raft.transferring or self._snapshot_requested:
             return FOREVER_US
         return handler.due_us

@@ -87,6 +87,7 @@ class Replica(ABC):
         self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
         self._reads_left = False  # more reads are ready, and will be served in the next turn
+        self._has_new_round = False  # a read-index round has succeeded in this turn
         self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
         self.logged_bytes = 0  # counted since this replica was loaded
         self.reads_accepted = 0  # counted since this replica was loaded
@@ -132,9 +133,9 @@ class Replica(ABC):
         """Whether records are waiting to be proposed in the next turn."""
         return False
 
-    def held_until_us(self) -> int:
-        """Return when the records are to be proposed that a leader holds back."""
-        return FOREVER_US
+    def next_proposal_us(self) -> int:
+        """Return when a leader next has records to propose: 0 if it `wants_turn`, or when it holds some back."""
+        return 0 if self.wants_turn else FOREVER_US
 
     @abstractmethod
     def settle_refusals(self) -> None:
@@ -262,7 +263,9 @@ class Replica(ABC):
         self._apply_deferred = not self.led_term and not self.raft.listens(now_us)
         if self._apply_deferred:
             return
-        self._advance(now_us, with_checkpoint=self.logged_bytes - self._checkpoint_step_bytes >= CHECKPOINT_STEP_BYTES)
+        if self.applied < self.raft.commit or self._has_new_round:
+            is_step_due = self.logged_bytes - self._checkpoint_step_bytes >= CHECKPOINT_STEP_BYTES
+            self._advance(now_us, with_checkpoint=is_step_due)
         if self._state_changed:
             self.guard(self.put_state)
         if self._reads:
@@ -290,15 +293,14 @@ class Replica(ABC):
         if (
             self.awaiting_sync
             or self._reads_left
-            or (self.led_term and self.wants_turn)
             or (self.applied < self.raft.commit and self.damage is None and not self._apply_deferred)
         ):
             return 0
-        return min(self.raft.deadline_us, self.held_until_us()) if self.led_term else self.raft.deadline_us
+        return min(self.raft.deadline_us, self.next_proposal_us()) if self.led_term else self.raft.deadline_us
 
     def _advance(self, now_us: int, *, with_checkpoint: bool = True) -> None:
         """Apply committed entries, do the work that waited for them, and advance the checkpoint."""
-        self._applied_bytes = self.logged_bytes
+        self._applied_bytes, self._has_new_round = self.logged_bytes, False
         try:
             if self.applied < self.raft.commit and self.damage is None:
                 self._apply()
@@ -331,7 +333,7 @@ class Replica(ABC):
                     assert output.truncate_from > self.applied
                     self.store.truncate(self.partition, output.truncate_from)
                 if output.entries:
-                    self._append_to_store(output.entries)
+                    self.logged_bytes += self.store.append_entries(self.partition, output.entries)
         except DamagedError as error:
             self.quarantine(str(error))
             self._drop_unsynced()
@@ -341,16 +343,11 @@ class Replica(ABC):
         try:
             if self.store.format < TAGGED_ENTRIES:
                 self._raise_format(entries)
-            self._append_to_store(entries)
+            self.logged_bytes += self.store.append_entries(self.partition, entries)
         except DamagedError as error:
             self.quarantine(str(error))
             return False
         return True
-
-    def _append_to_store(self, entries: list[Entry]) -> None:
-        self.store.append_entries(self.partition, entries)
-        for entry in entries:
-            self.logged_bytes += len(entry.data)
 
     def _raise_format(self, entries: list[Entry]) -> None:
         """Raise the data format for compacted or tagged entries, even if this node's map lacks their feature level."""
@@ -482,6 +479,7 @@ class Replica(ABC):
 
     def confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
         """Give the reads that waited for these read-index rounds the index to wait for."""
+        self._has_new_round = True
         for number, index in rounds:
             self.reads_ready(number)
             for read in self._reads:

@@ -53,6 +53,7 @@ class Links:
         self._attempts: dict[str, ConnectionAttempts] = {}
         self._keyring_state = keyring.keys, keyring.stage
         self._by_address: dict[str, Link] = {}
+        self._sockets: set[object] = set()  # These are the sockets and monitors of all links.
         self._connected: set[Link] = set()  # The links whose handshake has succeeded.
         self._undiallable: set[str] = set()  # ZeroMQ has rejected these addresses, so they are not tried again.
 
@@ -134,10 +135,12 @@ class Links:
             raise
         self._poller.watch(socket)
         self._poller.watch(monitor)
+        self._sockets |= {socket, monitor}
         return Link(address, socket, monitor, endpoint)
 
     def _disconnect(self, link: Link) -> None:
         self._connected.discard(link)
+        self._sockets -= {link.socket, link.monitor}
         link.socket.disable_monitor()
         self._poller.close(link.monitor)
         self._poller.close(link.socket)
@@ -150,6 +153,8 @@ class Links:
         on_message: Callable[[str, Frames], None],
     ) -> None:
         """Call back with each link's events, in order: up, received messages, down."""
+        if ready.isdisjoint(self._sockets):
+            return
         for link in list(self._by_address.values()):
             dropped = link.monitor in ready and self._has_dropped(link, on_up)
             if dropped or link.socket in ready:

@@ -67,10 +67,10 @@ class RecordingStore(Store):
         super().__init__(engine)
         self._logs = logs
 
-    def append_entries(self, partition: int, entries: Sequence[Entry]) -> None:
+    def append_entries(self, partition: int, entries: Sequence[Entry]) -> int:
         """Record entries, and add them at the log's end."""
         self._logs.of(partition).record(entries)
-        super().append_entries(partition, entries)
+        return super().append_entries(partition, entries)
 
 
 class UncompactedLogs:

@@ -12,6 +12,7 @@ Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing lin
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import Generic, Protocol, TypeVar
 
 from rewind_cluster.entry import Entry
@@ -86,13 +87,14 @@ class Session:
     `owner` caches its client's ID for snapshots. It is not stored, so it is None until it is read from the log.
     """
 
-    __slots__ = ("_numbers", "last", "low", "owner", "runs")
+    __slots__ = ("_numbers", "last", "low", "owner", "runs", "unstored")
 
     def __init__(self) -> None:
         self.low = 1
         self.last = 0
         self.owner: str | None = None
         self.runs: deque[SessionRun] = deque()
+        self.unstored = 0  # No checkpoint has taken so many of the newest runs.
         self._numbers: SequenceRanges[SessionRun] | None = None  # built on demand, because only retries need it
 
     def add(self, run: SessionRun) -> None:
@@ -125,7 +127,7 @@ class SessionTable:
 
     def __init__(self, runs: Iterable[SessionRun] = ()) -> None:
         self._sessions: OrderedDict[int, Session] = OrderedDict()
-        self._put: dict[SessionKey, SessionRun] = {}
+        self._changed: dict[int, Session] = {}  # the sessions that have unstored runs
         self._deleted: list[SessionKey] = []
         for run in sorted(runs, key=lambda run: (run.index, run.offset)):
             session = self._sessions.setdefault(run.session, Session())
@@ -150,14 +152,15 @@ class SessionTable:
 
     def opened(self, index: int) -> None:
         """Apply a record that opens a session, and evict the least recently used beyond `SESSIONS_MAX`."""
-        session = self._sessions[index] = Session()
+        session = self._sessions[index] = self._changed[index] = Session()
         # A session's number is the index of this entry. An empty run stands for it in the store until it has appends.
-        opening = self._put[index, 0] = SessionRun(index, 0, 0, index, 0, session.low, [])
-        session.add(opening)
+        session.add(SessionRun(index, 0, 0, index, 0, session.low, []))
+        session.unstored = 1
         while len(self._sessions) > SESSIONS_MAX:
             evicted, evicted_session = self._sessions.popitem(last=False)
-            for run in evicted_session.runs:
-                self._drop((evicted, run.first_sequence))
+            self._changed.pop(evicted, None)
+            stored = islice(evicted_session.runs, len(evicted_session.runs) - evicted_session.unstored)
+            self._deleted += [(evicted, run.first_sequence) for run in stored]
 
     def settle(self, run: SessionRun) -> SessionRun | None:
         """Record how a run of a session's appends ended and return it, or None if the session has been evicted.
@@ -169,26 +172,29 @@ class SessionTable:
         if session is None:
             return None
         self._sessions.move_to_end(number)
-        self._put[number, run.first_sequence] = run
+        self._changed[number] = session
         session.add(run)
+        session.unstored += 1
         if low > session.low:
             session.low = low
             runs = session.runs
             # Forget the runs that lie wholly below the new low-water mark. The newest stays, so the session keeps a
             # row.
             while (oldest := runs[0]) is not run and oldest.first_sequence + oldest.count <= low:
-                self._drop((number, runs.popleft().first_sequence))
+                if len(runs) > session.unstored:
+                    self._deleted.append((number, oldest.first_sequence))
+                else:  # No checkpoint has taken it, so there is no row to delete.
+                    session.unstored -= 1
+                runs.popleft()
         return run
-
-    def _drop(self, key: SessionKey) -> None:
-        # A run that no checkpoint has taken yet is not in the store, so there is no row to delete.
-        if self._put.pop(key, None) is None:
-            self._deleted.append(key)
 
     def take_rows(self) -> tuple[list[SessionRun], list[SessionKey]]:
         """Return the runs to put into the store and the keys of those to delete, since the last call."""
-        put, deleted = list(self._put.values()), self._deleted
-        self._put, self._deleted = {}, []
+        put: list[SessionRun] = []
+        for session in self._changed.values():
+            put += islice(session.runs, len(session.runs) - session.unstored, None)
+            session.unstored = 0
+        deleted, self._changed, self._deleted = self._deleted, {}, []
         return put, deleted
 
 

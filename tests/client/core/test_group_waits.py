@@ -145,7 +145,7 @@ def test_delays_are_kept_from_the_end_of_an_upgrade_on(one: Any, make_worker: An
     add(one, "a")
     first = make_worker(one)
     give_back_first(one, first, 60)
-    before = dict(leader.state.timers)
+    before = dict(leader.state.retry_delays)
 
     leader.level = feature_levels.V0_3
     one.advance(2 * SECOND_US)

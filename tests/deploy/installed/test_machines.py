@@ -214,11 +214,13 @@ def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_
     operator.shell(*expect_backups)
     machines.wait_answered(alert_rules()["RewindBackupMissing"])
 
-    operator.shell(
+    back_up = partial(
+        operator.shell,
         f"set -a; {' '.join(words('Environment'))}; . {variables}; umask {mask}; cd /",
         f"setpriv --reuid={user} --regid={user} --clear-groups --no-new-privs "
         f"strace --follow-forks --output=/tmp/trace {' '.join(words('ExecStart'))}",
     )
+    back_up()
     chain = json.loads(operator.shell(f"/opt/rewind/bin/rewind --json backup list {BACKUPS}"))
     machines.wait_answered(BACKUP_AGE)
     for node in machines.nodes.values():
@@ -227,6 +229,8 @@ def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_
         chosen = f"URL={BACKUPS} ID={chain['cluster_id']} TIME={chain['until']}"
         node.shell("rm -r /var/lib/rewind", chosen, block("operate/restore.md", "machines"))
         machines.start(host)
+    operator.wait_for(events, f"{AS_OPERATOR}rewind --json read order-1")
+    back_up()
     machines.wait_well()
 
     assert words("ReadWritePaths") == [f"-{BACKUPS}"]

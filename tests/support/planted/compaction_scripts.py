@@ -145,9 +145,9 @@ def lab(cluster_type: Any) -> Iterator[Lab]:
     """Yield a lab whose snapshots are frequent and take several entries."""
     logs, append_entries = UncompactedLogs(), Store.append_entries
 
-    def record(store: Store, partition: int, entries: Any) -> None:
+    def record(store: Store, partition: int, entries: Any) -> int:
         logs.record(entries)
-        append_entries(store, partition, entries)
+        return append_entries(store, partition, entries)
 
     with (
         patch.object(Store, "append_entries", record),

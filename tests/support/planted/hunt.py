@@ -123,7 +123,9 @@ def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
 def _hunt_with_test(plant: Plant, file: str, test: str) -> Catch:
     """Run a test without a bug and with it. That takes a process of its own, because the caller may be a test too."""
     started = time.monotonic()
-    command = [sys.executable, "-c", RUN_TEST, plant.name, "-q", "-p", "no:cacheprovider", f"{TESTS / file}::{test}"]
+    # The plants have imported helpers before pytest could rewrite their asserts, which it would warn of.
+    options = ["-q", "-p", "no:cacheprovider", "--assert=plain"]
+    command = [sys.executable, "-c", RUN_TEST, plant.name, *options, f"{TESTS / file}::{test}"]
     output = subprocess.run(command, cwd=TESTS / "support", capture_output=True, text=True, check=True).stdout
     clean, found = (word == "True" for word in output.split()[-2:])
     seconds = round(time.monotonic() - started, 1)

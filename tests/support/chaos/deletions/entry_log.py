@@ -23,9 +23,9 @@ def record_entries(directory: Path) -> None:
     file = os.open(directory / f"{os.getpid()}{SUFFIX}", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
     append_entries = Store.append_entries
 
-    def record_and_append(store: Store, partition: int, entries: Sequence[Entry]) -> None:
+    def record_and_append(store: Store, partition: int, entries: Sequence[Entry]) -> int:
         os.write(file, b"".join(LENGTH.pack(len(each.data)) + each.data for each in entries if not each.horizon))
-        append_entries(store, partition, entries)
+        return append_entries(store, partition, entries)
 
     Store.append_entries = record_and_append  # type: ignore[method-assign] # in a test's own process
 

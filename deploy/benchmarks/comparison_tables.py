@@ -69,12 +69,12 @@ WITH_READERS = (
     Measure("delivery to those groups, median ms", FIVE_GROUPS, "delivery p50, ms"),
 )
 MEDIANS = (
-    Measure("one at a time, median ms", ONE, P50),
-    *(Measure(f"at {each.rate:,} a second, median ms", each, P50) for each in RATES),
+    Measure("one append at a time, median ms", ONE, P50),
+    *(Measure(f"at {each.rate:,} appends a second, median ms", each, P50) for each in RATES),
 )
 TAILS = (
-    Measure("one at a time, p99 ms", ONE, P99),
-    *(Measure(f"at {each.rate:,} a second, p99 ms", each, P99) for each in RATES),
+    Measure("one append at a time, p99 ms", ONE, P99),
+    *(Measure(f"at {each.rate:,} appends a second, p99 ms", each, P99) for each in RATES),
 )
 FAILOVERS = (Measure("slowest append when a leader is killed, ms", FAILOVER, "append max, ms"),)
 COSTS = tuple(
@@ -89,6 +89,8 @@ COSTS = tuple(
     )
     for who in ("servers", "clients")
 )
+# The columns of the first table. The other tables leave these figures out, so that each stands once.
+SUMMARY = (*THROUGHPUT[:4], THROUGHPUT[5], MEDIANS[0], MEDIANS[2])
 DRAWN = (*THROUGHPUT[:3], THROUGHPUT[5], MEDIANS[1], MEDIANS[3])
 
 
@@ -115,6 +117,7 @@ class Results:
 def tables_of(results: Results) -> dict[str, Table]:
     """Return the tables, by the names of their markers."""
     return {
+        "summary": _summary(results),
         "throughput": _figures(results, THROUGHPUT),
         "latency": _figures(results, (*MEDIANS, *TAILS, *WITH_READERS, *FAILOVERS)),
         "ratios": _ratios(results, (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)),
@@ -139,13 +142,32 @@ def _measured(results: Results, measures: Sequence[Measure]) -> list[Measure]:
     return [measure for measure in measures if any(value is not None for value in results.values(OURS, measure))]
 
 
+def _summary(results: Results) -> Table:
+    """Return the main medians, with a row for each store."""
+
+    def text(store: str, measure: Measure) -> str:
+        if results.falls_behind(store, measure.workload):
+            return FALLS_BEHIND
+        values = [value for value in results.values(store, measure) if value is not None]
+        return format_figure(median(values)) if values else "-"
+
+    measures = _measured(results, SUMMARY)
+    rows = [
+        [facts.title, facts.promises.partition(";")[0], *(text(store, each) for each in measures)]
+        for store, facts in results.facts.items()
+        if store in results.rounds
+    ]
+    return [["", "an acknowledged event is", *(each.title for each in measures)], *rows]
+
+
 def _figures(results: Results, measures: Sequence[Measure]) -> Table:
     def text(store: str, measure: Measure) -> str:
         if results.falls_behind(store, measure.workload):
             return FALLS_BEHIND
         return cell(value for value in results.values(store, measure) if value is not None)
 
-    rows = [[each.title, *(text(store, each) for store in results.rounds)] for each in _measured(results, measures)]
+    rest = [each for each in _measured(results, measures) if each not in SUMMARY]
+    rows = [[each.title, *(text(store, each) for store in results.rounds)] for each in rest]
     return [["", *(results.facts[store].title for store in results.rounds)], *rows]
 
 

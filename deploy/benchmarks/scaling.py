@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 from own_cluster import cpu_s_of, running
 from programs import exit_on_error, numbers, rotated, say
-from tables import OUTPUT, cell, conditions, publish
+from tables import OUTPUT, Table, cell, conditions, publish
 from workloads import RATES, SETTLE_S, SINGLES, Workload, clients_of, tasks_of
 
 from rewind.bench.figures import MeasuredRun, figures_of
@@ -26,6 +26,7 @@ from rewind_node.local.local_cluster import LocalCluster
 
 EVENT_BYTES = 256
 WARM_UP_S = 0.2
+IDLE = "an idle node, % of a core"
 
 
 @click.command(context_settings={"show_default": True})
@@ -59,12 +60,25 @@ def main(
             for count in rotated(partitions, number):
                 say(f"round {number + 1} of {rounds}: {count} partitions")
                 with running("scaling", count) as cluster:
-                    idle = {"an idle node, % of a core": _idle_percent(cluster, idle_seconds)}
+                    idle = {IDLE: _idle_percent(cluster, idle_seconds)}
                     found[count].append(_under_load(cluster, seconds, rate, under_way) | idle)
-        names = list(found[partitions[0]][0])
-        rows = [[str(count), *(cell(each[name] for each in found[count]) for name in names)] for count in partitions]
         measured = conditions(f"{rounds} rounds of {seconds:g} s", f"Before the run: {load.summary}")
-        publish("scaling", {"conditions": measured, "partitions": [["partitions", *names], *rows]}, found, output)
+        publish("scaling", {"conditions": measured, "partitions": table_of(found)}, found, output)
+
+
+def table_of(found: dict[int, list[dict[str, float]]]) -> Table:
+    """Return a row for each number. Of several, the figures under load are relative to the first's in that round."""
+    base = next(iter(found.values()))
+
+    def text(rounds: list[dict[str, float]], name: str) -> str:
+        if name == IDLE or len(found) == 1:
+            return cell(each[name] for each in rounds)
+        if rounds is base:
+            return "1"
+        return cell(each[name] / other[name] for each, other in zip(rounds, base, strict=True) if other[name])
+
+    rows = [[str(count), *(text(rounds, name) for name in base[0])] for count, rounds in found.items()]
+    return [["partitions", *base[0]], *rows]
 
 
 def _idle_percent(cluster: LocalCluster, seconds: float) -> float:

@@ -1,4 +1,4 @@
-"""Results as Markdown tables: printed, and written between the markers of a page such as RESULTS.md.
+"""Results as Markdown tables: printed, and written between the markers of RESULTS.md and the pages in `results/`.
 
 Only the text between `<!-- table: NAME -->` and `<!-- end -->` is replaced. Conclusions around it are written by hand.
 """
@@ -33,7 +33,7 @@ OUTPUT = click.option(
     "--output",
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
     callback=_check_folder,
-    help="A page whose marked tables are replaced, such as RESULTS.md here. Raw figures go beside it as JSON.",
+    help="A page such as RESULTS.md: marked tables in it and in results/ are replaced. Raw figures go beside it.",
 )
 
 
@@ -66,19 +66,25 @@ def conditions(*more: str) -> str:
 
 
 def publish(program: str, blocks: Mapping[str, Table | str], figures: object, page: Path | None) -> None:
-    """Print a program's tables. With a page, also put them between its markers, or at its end where it has none."""
+    """Print a program's tables. With a page, also write each where its marker is, or else at the page's end."""
     texts = {name: block if isinstance(block, str) else markdown(block) for name, block in blocks.items()}
     click.echo("\n\n".join(texts.values()))
     if page is None:
         return
-    content = page.read_text("utf-8") if page.exists() else ""
+    page.touch()
     for name, text in texts.items():
-        start = f"<!-- table: {program}/{name} -->"
-        marked = f"{start}\n\n{text}\n\n<!-- end -->"
-        old = re.search(f"{re.escape(start)}.*?<!-- end -->", content, re.DOTALL)
-        content = content[: old.start()] + marked + content[old.end() :] if old else f"{content}\n{marked}\n"
-    page.write_text(content, "utf-8")
+        _write_marked(page, f"<!-- table: {program}/{name} -->", text)
     raw = page.with_suffix(".json")
     by_program = json.loads(raw.read_text("utf-8")) if raw.exists() else {}
     lines = [f"{json.dumps(name)}: {json.dumps(each)}" for name, each in (by_program | {program: figures}).items()]
     raw.write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")
+
+
+def _write_marked(page: Path, start: str, text: str) -> None:
+    """Replace what follows the marker `start`, in the page and in the pages of one topic in `results/` beside it."""
+    marked = f"{start}\n\n{text}\n\n<!-- end -->"
+    pattern = re.compile(f"{re.escape(start)}.*?<!-- end -->", re.DOTALL)
+    contents = {each: each.read_text("utf-8") for each in (page, *page.parent.glob("results/*.md"))}
+    changed = {each: pattern.sub(lambda _: marked, old) for each, old in contents.items() if pattern.search(old)}
+    for each, content in (changed or {page: f"{contents[page]}\n{marked}\n"}).items():
+        each.write_text(content, "utf-8")

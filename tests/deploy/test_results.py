@@ -7,6 +7,7 @@ from typing import Any
 
 import compare
 import pytest
+import scaling
 from click.testing import CliRunner
 from compare import STORES
 from comparison_tables import Results, tables_of
@@ -39,7 +40,12 @@ def test_ratios_are_of_figures_of_the_same_round() -> None:
 
     tables = tables_of(found)
 
-    assert tables["throughput"][1][1:] == ["**3,000** (2,000 to 4,000)", "**1,000** (1,000 to 3,000)"]
+    assert [row[1:] for row in tables["summary"][1:]] == [
+        ["fsynced by two of three nodes", "3,000"],
+        ["received by two of three servers", "1,000"],
+    ]
+    assert tables["throughput"][1:] == [], "a figure of the summary stands nowhere else"
+    assert tables["latency"][1][1:] == ["**0.333** (0.250 to 0.500)", "**1** (0.333 to 1)"]
     assert tables["ratios"][1] == ["commands a second, 32 connections", "**2** (1 to 4)"]
     assert [row[1] for row in tables["stores"][1:]] == ["1.2.3", "1.2.3", "not installed; pip install it"]
 
@@ -50,7 +56,8 @@ def test_a_store_that_does_not_keep_a_rate_has_no_latency_there_or_above() -> No
 
     tables = tables_of(results(rewind=[ours], nats=[theirs]))
 
-    assert [row[2] for row in tables["latency"][1:]] == ["**1** (1 to 1)", FALLS_BEHIND, FALLS_BEHIND]
+    assert [row[2] for row in tables["latency"][1:]] == ["**1** (1 to 1)", FALLS_BEHIND]
+    assert [row[-1] for row in tables["summary"][1:]] == ["2", FALLS_BEHIND]
     assert [row[1] for row in tables["ratios"][1:]] == ["**2** (2 to 2)", "-", "-"]
 
 
@@ -68,10 +75,30 @@ def test_only_the_marked_tables_of_a_page_are_replaced(tmp_path: Path) -> None:
     assert json.loads(page.with_suffix(".json").read_text()) == {"a": [1], "b": [2]}
 
 
-def test_the_published_page_has_a_marker_for_each_table_of_the_comparison() -> None:
-    page = Path(compare.__file__).with_name("RESULTS.md").read_text("utf-8")
+def test_a_table_is_replaced_in_the_page_of_its_topic(tmp_path: Path) -> None:
+    page, topic = tmp_path / "RESULTS.md", tmp_path / "results" / "topic.md"
+    topic.parent.mkdir()
+    topic.write_text("<!-- table: a/x -->\nold\n<!-- end -->\n")
 
-    assert all(f"<!-- table: compare/{name} -->" in page for name in tables_of(results(rewind=[figures(1.0)])))
+    publish("a", {"x": "new \\1"}, [], page)
+
+    assert (page.read_text(), topic.read_text()) == ("", "<!-- table: a/x -->\n\nnew \\1\n\n<!-- end -->\n")
+
+
+def test_the_published_pages_have_each_table_of_the_comparison_once_and_are_all_listed() -> None:
+    folder = Path(compare.__file__).parent
+    first, topics = (folder / "RESULTS.md").read_text("utf-8"), list(folder.glob("results/*.md"))
+    text = first + "".join(topic.read_text("utf-8") for topic in topics)
+
+    assert {text.count(f"<!-- table: compare/{name} -->") for name in tables_of(results(rewind=[figures(1.0)]))} == {1}
+    assert [topic.name for topic in topics if f"(results/{topic.name})" not in first] == []
+
+
+def test_numbers_of_partitions_are_compared_within_a_round() -> None:
+    found = {3: [{"rate": 10.0}, {"rate": 40.0}], 16: [{"rate": 5.0}, {"rate": 20.0}]}
+
+    assert scaling.table_of(found)[1:] == [["3", "1"], ["16", "**0.500** (0.500 to 0.500)"]]
+    assert scaling.table_of({16: found[16]})[1] == ["16", "**12.50** (5 to 20)"]
 
 
 @pytest.mark.parametrize("store", STORES.values())
@@ -150,7 +177,7 @@ def test_a_rival_that_fails_sets_the_exit_code_after_the_results_are_printed(mon
     result = CliRunner().invoke(compare.main, ["--stores", "nats", "--workloads", "command"])
 
     assert (result.exit_code, "the results lack nats" in result.output) == (exit_code, bool(exit_code))
-    assert "| commands a second, 32 connections | **1,000**" in result.output
+    assert "| nothing | 1,000 |" in result.output
 
 
 def test_where_rewind_itself_fails_there_are_no_results() -> None:

@@ -27,7 +27,7 @@ def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
 
     assert result.returncode == 0, result.stderr
     text = (tmp_path / "RESULTS.md").read_text()
-    assert "| commands a second, 32 connections | **" in text
+    assert "| an acknowledged event is | commands a second, 32 connections |" in text
     assert (tmp_path / "RESULTS.svg").exists()
     rounds = json.loads((tmp_path / "RESULTS.json").read_text())["compare"]["rewind"]
     assert len(rounds) == 1

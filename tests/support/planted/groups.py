@@ -180,7 +180,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                PartitionClaim._enter,
+                PartitionClaim._enter_new,
                 """
                 - if self.window.add(held):
                 + if self.window.add(held) or True:

@@ -12,42 +12,32 @@ A blocked stream must not fill the window, so the events behind its first can be
 range of versions that is read again later. The cluster stores backlogs and retry delays only from feature level 5 on,
 which `reporting.keeps_waits` indicates. At a lower level the claim makes no backlogs.
 
-A poison event can crash its consumer, which then reports nothing. So when an owner is lost, the cluster *blames* the
-lowest position that is neither settled nor waiting: it counts a failed attempt for it. Three rules make that the right
-event:
-
-- A redelivery is first *announced* in a report, and waits for the cluster's confirmation. After the event's outcome,
-  nothing else is delivered until that is confirmed too.
-- A *suspect*, an event that may have crashed an earlier owner, is *isolated*: the member briefly delivers nothing else.
-- A new claim that has suspects briefly delivers all events one at a time, because any of them may have been the cause.
-
-An event whose copy may be outdated is read again just before its delivery, see `rewind.core.copies`.
+Three parts beside this module have rules of their own: `incoming` holds the ranges, `poison` makes sure that a crash is
+blamed on the right event, and `rereading` reads an event again if its copy may be outdated.
 
 Settlements under an old claim are fenced off, whatever the clocks say.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
-from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch
 from rewind.core.groups.failures import Blame
+from rewind.core.groups.incoming import IncomingRanges
 from rewind.core.groups.intervals import Intervals
+from rewind.core.groups.poison import ISOLATION_US, PoisonGuard
 from rewind.core.groups.report import ACK_INTERVAL_US, NEVER_US, Report, Reporting, encodable
-from rewind.core.groups.window import OPEN_BYTES_MAX, EventState, OpenEvent, Window, content_bytes
-from rewind.core.reading.rereader import REREAD_WAIT_US, CopyLease, Missing, Rereader
-from rewind.errors import EventsDeleted
+from rewind.core.groups.rereading import Rereading
+from rewind.core.groups.window import OPEN_BYTES_MAX, EventState, OpenEvent, Window
+from rewind.core.reading.rereader import CopyLease, Missing, Rereader
 from rewind.events import Event
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX, Attempt, Backlog, Delay, Park
 
 LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner without a confirmation for longer may have been replaced
-# A suspect is isolated, and a claim with suspects delivers serially, for this long. That covers some hundred events,
-# more than an owner settles between two reports.
-ISOLATION_US = 1_000_000
 UNPARKED_RETRY_US = 30_000_000  # retry interval for parking an event when the parked events are at their limit
 SLOW_US = 1_000_000  # a full window that settles fewer than `SLOW_EVENTS` in this time has its queues evicted
 SLOW_EVENTS = 100  # above this rate other streams soon get their turn, so eviction would not pay
@@ -125,31 +115,17 @@ class PartitionClaim:
         self.delivered = 0  # the number of events that the application holds
         self.scheduled_us = 0  # when the core will next process this claim
         self.full_since_us = 0  # since when the window has been full with nothing settled; 0 if it is not
-        self.reread: Request | None = None  # the request for outdated events, which delivery waits for
-        self.reread_until_us = NEVER_US  # the member's other claims wait for it too, until this time
-        self.is_overtaken = False  # an event has expired before its delivery
         self.is_suspended = False  # it has no feed and reads nothing, to save memory
-        self.reread_bytes = 0  # the content of the events that were last read again
-        self._rereader = rereader
+        self.rereading = Rereading(rereader)
         self._retries_go_alone = terms.retries_go_alone
-        self._reread_failed = False  # other claims do not wait for the repetition of a failed read
         self._max_attempts = terms.max_attempts
         self._on_consumed = on_consumed
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
         self._attempts = dict(granted.attempts)  # this and `_due_us` are for events that are not begun yet
         self._due_us = {each.position: terms.granted_us + each.delay_us for each in granted.delays}
-        has_suspects = self._attempts.keys() - self._due_us.keys() or granted.backlogs
-        # Until this time only one event is delivered at once. With suspects, the period starts at the first delivery.
-        self._serial_until_us = NEVER_US if has_suspects else 0
-        self._announcing = 0  # events whose redelivery is being announced to the cluster
-        self._unconfirmed: set[int] = set()  # outcomes that the cluster must confirm before the next delivery
-        self._suspects: deque[HeldEvent] = deque()  # suspects that wait to be isolated
-        self._isolated: HeldEvent | None = None
-        self._isolated_until_us = NEVER_US
-        self._batches: deque[Batch] = deque()
-        self._current: Batch | None = None  # the range whose events are being begun
-        self._events: Iterator[Event] = iter(())
-        self._upcoming: Event | None = None  # the next event of `_current`, which `_events` follow
+        has_suspects = bool(self._attempts.keys() - self._due_us.keys() or granted.backlogs)
+        self._poison = PoisonGuard[HeldEvent](has_suspects=has_suspects)
+        self._incoming = IncomingRanges()
         self._scanned = granted.checkpoint  # all events up to here were begun or found settled
         self._ready: deque[HeldEvent] = deque()
         self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap by due time, then position
@@ -161,13 +137,7 @@ class PartitionClaim:
 
     def put(self, batch: Batch) -> None:
         """Queue the next range. One without events only extends the previous range, or is settled at once."""
-        if batch.rows.count:
-            self._batches.append(batch)
-        elif self._batches:
-            self._batches[-1].through = batch.through
-        elif self._current is not None:
-            self._current.through = batch.through
-        else:
+        if not self._incoming.put(batch):
             self._skip_through(batch.through)
 
     @property
@@ -177,17 +147,17 @@ class PartitionClaim:
 
     def drop_copies(self) -> None:
         """Free the ranges, and the content of all open events. The feed must have ended."""
-        self._batches.clear()
-        self._current, self._events, self._upcoming = None, iter(()), None
-        self._rereader.clear()
-        self.reread_bytes = 0
+        self._incoming.clear()
+        self.rereading.clear()
         for held in self.window.open.values():
             self.window.drop_copy(held)
 
     def put_replay(self, event: Event, lease: CopyLease, now_us: int) -> None:
         """Queue a parked event for replay."""
         due_us = self._due_us.pop(event.position, 0)
-        self._enter(HeldEvent(event, event.position, lease, claim=self, replayed=True, due_us=due_us), now_us)
+        held = HeldEvent(event, event.position, lease, claim=self, replayed=True, due_us=due_us)
+        if self.window.add(held):
+            self._begin(held, now_us)
 
     def put_backlog(self, events: Sequence[Event], event_filter: Filter, lease: CopyLease, now_us: int) -> None:
         """Queue the next events of a backlog, as many as there is room for."""
@@ -235,23 +205,26 @@ class PartitionClaim:
 
     def take(self, now_us: int, *, in_batch: bool) -> HeldEvent | None:
         """Return the next event to deliver, or None. `in_batch`: the application's batch already has an event."""
+        poison, ready = self._poison, self._ready
         while not self._is_held_back(now_us) and not (in_batch and self.next_goes_alone):
-            if self._isolated is not None and self.is_isolating(now_us):
-                if self._isolated.state is not EventState.READY:
+            if poison.isolated is not None and poison.is_isolating(now_us):
+                suspect = poison.isolated
+                if suspect.state is not EventState.READY:
                     break
-                if self._is_current(self._isolated, now_us):
-                    self._ready.remove(self._isolated)
-                    self._isolated_until_us = now_us + ISOLATION_US
-                    return self._deliver(self._isolated, now_us)
+                if self._is_current(suspect, now_us):
+                    ready.remove(suspect)
+                    poison.isolate(suspect, now_us)
+                    return self._deliver(suspect, now_us)
                 continue
-            if not self._ready:
-                if self._suspects:
-                    self._isolated, self._isolated_until_us = self._suspects.popleft(), now_us + ISOLATION_US
-                    self._announce(self._isolated, now_us)
+            if not ready:
+                if poison.suspects:
+                    suspect = poison.suspects.popleft()
+                    poison.isolate(suspect, now_us)
+                    self._announce(suspect, now_us)
                 elif not self._begin_next(now_us):
                     break
-            if self._ready and self._is_current(self._ready[0], now_us):
-                return self._deliver(self._ready.popleft(), now_us)
+            if ready and self._is_current(ready[0], now_us):
+                return self._deliver(ready.popleft(), now_us)
         return None
 
     def _is_current(self, held: HeldEvent, now_us: int) -> bool:
@@ -269,16 +242,9 @@ class PartitionClaim:
 
     def _find_again(self, event: Event, now_us: int) -> tuple[Event, CopyLease] | Missing | None:
         """Return an event as it was read again, or None if the member has to read it or to end."""
-        try:
-            found = self._rereader.find(event, now_us)
-        except EventsDeleted:
-            if event.position in self.replaying:
-                return Missing.EXPIRED
-            self.is_overtaken = self.wants_reads = True
-            return None
+        found = self.rereading.find(event, now_us, is_replay=event.position in self.replaying)
         if found is None:
-            self.reread, self.wants_reads = self._rereader.request(event), True
-            self.reread_until_us = NEVER_US if self._reread_failed else now_us + REREAD_WAIT_US
+            self.wants_reads = True
         return found
 
     def check_upcoming(self, now_us: int) -> None:
@@ -287,22 +253,15 @@ class PartitionClaim:
             return
         if self._ready:
             self._is_current(self._ready[0], now_us)
-        elif (batch := self._current or self._next_range()) is not None and now_us >= batch.lease.until_us:
-            assert self._upcoming is not None
-            self._find_again(self._upcoming, now_us)
-
-    def reread_ended(self, request: Request, now_us: int) -> None:
-        """Resume delivery. If the request has failed, the next `take` makes another."""
-        self.reread, self.reread_until_us, self._reread_failed = None, NEVER_US, request.error is not None
-        if request.error is None:
-            self._rereader.accept(request, now_us)
-            self.reread_bytes = sum(map(content_bytes, request.result.events.values()))
+        elif (batch := self._incoming.current or self._incoming.open_next()) and now_us >= batch.lease.until_us:
+            assert self._incoming.upcoming is not None
+            self._find_again(self._incoming.upcoming, now_us)
 
     def _deliver(self, held: HeldEvent, now_us: int) -> HeldEvent:
         held.state = EventState.DELIVERED
         self.delivered += 1
-        if self._serial_until_us == NEVER_US:
-            self._serial_until_us = now_us + ISOLATION_US
+        if self._poison.serial_until_us == NEVER_US:
+            self._poison.serial_until_us = now_us + ISOLATION_US
         return held
 
     @property
@@ -310,7 +269,7 @@ class PartitionClaim:
         """Whether the next event must be a batch of its own, so that a failure can be attributed to it."""
         if self._ready:
             return self.goes_alone(self._ready[0])
-        return bool(self._suspects)
+        return bool(self._poison.suspects)
 
     def goes_alone(self, held: HeldEvent) -> bool:
         """Return whether an event must be a batch of its own."""
@@ -318,36 +277,22 @@ class PartitionClaim:
 
     def is_isolating(self, now_us: int) -> bool:
         """Return whether the member must deliver nothing but this claim's suspect."""
-        held = self._isolated
-        if held is None or now_us >= self._isolated_until_us or self.lost:
-            return False
-        return (
-            held.state in (EventState.ANNOUNCING, EventState.READY, EventState.DELIVERED)
-            or held.position in self._unconfirmed
-        )
+        return not self.lost and self._poison.is_isolating(now_us)
 
     def _is_held_back(self, now_us: int) -> bool:
         """Return whether delivery must pause: the claim is ending or in doubt, or a rule on poison events applies."""
         if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
             return True
-        if now_us < self._serial_until_us and (self.delivered or self._announcing):
-            return True
-        return bool(self._unconfirmed) or self.reread is not None or self.is_overtaken
+        return self.rereading.holds_back or self._poison.holds_back(now_us, self.delivered)
 
     def is_ours(self, time_us: int) -> bool:
         """Return whether the lease, as last confirmed, was certainly valid at a time."""
         return time_us - self.confirmed_us < LEASE_TRUST_US
 
-    def _next_range(self) -> Batch | None:
-        if self._batches:
-            self._current = self._batches.popleft()
-            self._events = iter(self._current.rows.events())
-            self._upcoming = next(self._events)
-        return self._current
-
     def _begin_next(self, now_us: int) -> bool:
         """Move the next received event into the window, and return whether there was one."""
-        batch = self._current or self._next_range()
+        incoming = self._incoming
+        batch = incoming.current or incoming.open_next()
         if batch is None:
             return False
         if not self.window.has_room and not self._evict_waiting():
@@ -355,7 +300,7 @@ class PartitionClaim:
             if self._slow_us == NEVER_US:
                 self._slow_us, self._settled_since = now_us + SLOW_US, 0
             return False
-        event = self._upcoming
+        event = incoming.upcoming
         assert event is not None
         position, has_backlog = event.position, event.stream in self.window.unread
         if has_backlog and self.window.is_successor(event) and position not in self._settled:
@@ -370,9 +315,7 @@ class PartitionClaim:
         elif position not in self._settled:
             self._enter_new(event, batch.lease, now_us)
         self._scanned = position
-        self._upcoming = next(self._events, None)
-        if self._upcoming is None:
-            self._current = None
+        if incoming.advance():
             self._skip_through(batch.through)
             self._on_consumed(batch)
         return True
@@ -391,9 +334,6 @@ class PartitionClaim:
             held.attempts = self._attempts.pop(event.position)
             held.suspect = event.position not in self._due_us
             held.due_us = self._due_us.pop(event.position, 0)
-        self._enter(held, now_us)
-
-    def _enter(self, held: HeldEvent, now_us: int) -> None:
         if self.window.add(held):
             self._begin(held, now_us)
 
@@ -413,8 +353,8 @@ class PartitionClaim:
             self.wants_reads = True
         elif held.suspect:
             held.state = EventState.QUEUED
-            self._suspects.append(held)
-        elif not held.replayed and (held.attempts or (now_us < self._serial_until_us and self._has_blocked)):
+            self._poison.suspects.append(held)
+        elif not held.replayed and (held.attempts or (now_us < self._poison.serial_until_us and self._has_blocked)):
             self._announce(held, now_us)
         else:
             if held.replayed and held.due_us:
@@ -425,7 +365,7 @@ class PartitionClaim:
 
     def _announce(self, held: HeldEvent, now_us: int) -> None:
         held.state = EventState.ANNOUNCING
-        self._announcing += 1
+        self._poison.announcing += 1
         self.reporting.attempted(Attempt(held.position, held.attempts, waiting=False), now_us, urgent=True)
 
     # ── making room ─────────────────────────────────────────────────────────────────────────────────────────────────
@@ -462,7 +402,8 @@ class PartitionClaim:
 
     def ack(self, held: HeldEvent, now_us: int) -> None:
         """Acknowledge an event."""
-        self._settle(held, now_us, urgent=self._record_return(held, now_us))
+        self.delivered -= 1
+        self._settle(held, now_us, urgent=self._poison.record_outcome(held, now_us))
 
     def _settle(self, held: HeldEvent, now_us: int, *, urgent: bool) -> None:
         if held.replayed:
@@ -477,7 +418,8 @@ class PartitionClaim:
 
         `counts`: whether this delivery was a failed attempt.
         """
-        urgent = self._record_return(held, now_us)
+        self.delivered -= 1
+        urgent = self._poison.record_outcome(held, now_us)
         held.attempts += counts
         held.suspect = False
         if held.attempts >= self._max_attempts:
@@ -498,7 +440,8 @@ class PartitionClaim:
         if held.replayed or (is_last and blame is Blame.CERTAIN):
             self.park(held, f"its consumer ended with {reason}", now_us)
             return
-        self._record_return(held, now_us)
+        self.delivered -= 1
+        self._poison.record_outcome(held, now_us)
         held.attempts += not is_last and blame is not Blame.SHARED
         held.suspect = True
         self._delay(held, now_us + GROUP_LEASE_US)  # by then this claim is over
@@ -506,17 +449,10 @@ class PartitionClaim:
 
     def park(self, held: HeldEvent, reason: str, now_us: int) -> None:
         """Park (dead-letter) an event."""
-        self._record_return(held, now_us)
+        self.delivered -= 1
+        self._poison.record_outcome(held, now_us)
         held.attempts += 1
         self._start_parking(held, reason, now_us)
-
-    def _record_return(self, held: HeldEvent, now_us: int) -> bool:
-        """Record that the application has returned an event, and return whether the cluster must confirm that."""
-        self.delivered -= 1
-        needs_confirmation = not held.replayed and (held.attempts > 0 or held.suspect or now_us < self._serial_until_us)
-        if needs_confirmation:
-            self._unconfirmed.add(held.position)
-        return needs_confirmation
 
     def _start_parking(self, held: HeldEvent, reason: str, now_us: int) -> None:
         held.state = EventState.PARKING
@@ -581,9 +517,10 @@ class PartitionClaim:
         was sent.
         """
         report = self.reporting.confirmed()
-        if not (self._unconfirmed or self.replays or replays or report.replayed or report.attempts or report.parks):
+        awaited = self._poison.unconfirmed
+        if not (awaited or self.replays or replays or report.replayed or report.attempts or report.parks):
             return []
-        self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_reported(each)}
+        self._poison.report_confirmed(self.reporting)
         self.replaying.difference_update(report.replayed)
         for attempt in report.attempts:
             self._announcement_confirmed(attempt)
@@ -594,7 +531,7 @@ class PartitionClaim:
     def _announcement_confirmed(self, attempt: Attempt) -> None:
         held = self.window.open.get(attempt.position)
         if held is not None and not attempt.waiting and held.state is EventState.ANNOUNCING:
-            self._announcing -= 1
+            self._poison.announcing -= 1
             held.state = EventState.READY
             self._ready.append(held)
 
@@ -616,12 +553,8 @@ class PartitionClaim:
         """Resume the events whose delay is over. Returns whether there may be something to deliver."""
         if now_us < self._next_tick_us():
             return False
-        if now_us >= self.reread_until_us:
-            self.reread_until_us = NEVER_US
-        if now_us >= self._serial_until_us:
-            self._serial_until_us = 0
-        if now_us >= self._isolated_until_us:
-            self._isolated, self._isolated_until_us = None, NEVER_US
+        self.rereading.tick(now_us)
+        self._poison.tick(now_us)
         if now_us >= self._slow_us:
             self._slow_us = NEVER_US
             if self._settled_since < SLOW_EVENTS and not self.window.has_room:
@@ -636,14 +569,14 @@ class PartitionClaim:
 
     def _next_tick_us(self) -> int:
         delayed_us = self._delayed[0][0] if self._delayed else NEVER_US
-        return min(
-            delayed_us, self._serial_until_us or NEVER_US, self._isolated_until_us, self._slow_us, self.reread_until_us
-        )
+        return min(delayed_us, self._poison.next_tick_us(), self._slow_us, self.rereading.until_us)
 
     @property
     def may_be_due_earlier(self) -> bool:
         """Whether `due_us` may be before `scheduled_us`. It is a quick no while events are simply acknowledged."""
-        if self.wants_reads or self._delayed or self._serial_until_us or self._isolated or self.stop_by_us is not None:
+        if self.wants_reads or self._delayed or self.stop_by_us is not None:
+            return True
+        if self._poison.serial_until_us or self._poison.isolated:
             return True
         reporting, scheduled_us = self.reporting, self.scheduled_us
         return self._slow_us < scheduled_us or (reporting.due_us < scheduled_us and reporting.in_flight is None)

@@ -92,7 +92,7 @@ class Deliveries:
                 held.consumer_id, held.number, held.batch_size = consumer_id, self._delivery_count, 0
                 return held
             if claim is self._isolating or (
-                claim.next_goes_alone if in_batch else now_us < claim.reread_until_us < NEVER_US
+                claim.next_goes_alone if in_batch else now_us < claim.rereading.until_us < NEVER_US
             ):
                 break  # the claim stays first in the schedule
             del self._schedule[claim]
@@ -128,7 +128,7 @@ class Deliveries:
 
     def reread_wait_us(self) -> int:
         """Return how much longer a `poll` must wait for events that are read again, even beyond its timeout."""
-        times_us = [claim.reread_until_us for claim in self._schedule if claim.reread_until_us < NEVER_US]
+        times_us = [claim.rereading.until_us for claim in self._schedule if claim.rereading.until_us < NEVER_US]
         return max(0, max(times_us) - self.clock()) if times_us else 0
 
     def check_open(self) -> None:

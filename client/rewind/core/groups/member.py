@@ -107,7 +107,7 @@ class LocalMember:
                 if claim.scheduled_us <= now_us or self._all_due:
                     self._process_claim(claim, now_us)
             self._all_due = False
-            overtaken = [claim.partition for claim in self.deliveries.claims.values() if claim.is_overtaken]
+            overtaken = [claim.partition for claim in self.deliveries.claims.values() if claim.rereading.is_overtaken]
             self._claim_assigned(now_us)
             self._send_heartbeat(now_us)
             self._failure_log.warn_overdue(now_us)
@@ -389,8 +389,8 @@ class LocalMember:
         claim.wants_reads = False
         if claim.stop_by_us is not None or claim.is_suspended or now_us < self._read_after_us:
             return
-        if claim.reread is not None and claim.reread not in self._pending:
-            self._begin(claim.reread, partial(self._reread, claim), now_us)
+        if (reread := claim.rereading.request) is not None and reread not in self._pending:
+            self._begin(reread, partial(self._reread, claim), now_us)
         for each in claim.to_read()[: READS_MAX - len(claim.reading)]:
             if isinstance(each, HeldEvent):
                 claim.reading.add(each.event.stream)
@@ -404,7 +404,7 @@ class LocalMember:
     def _reread(self, claim: PartitionClaim, request: Request) -> None:
         if not claim.lost:
             self._record_read(claim, request)
-            claim.reread_ended(request, self.deliveries.clock())
+            claim.rereading.ended(request, self.deliveries.clock())
             self.deliveries.schedule(claim)
 
     def _record_read(self, claim: PartitionClaim, request: Request) -> bool:

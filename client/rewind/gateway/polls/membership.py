@@ -174,12 +174,13 @@ class _Partition:
         """Count what the claim holds now."""
         account, claim = self.account, self._claim
         size = len(claim.window.open) * OPEN_EVENT_BYTES
+        content_bytes = claim.window.size_bytes + claim.rereading.size_bytes
         if account.buffered is not None:
-            size += claim.window.size_bytes + claim.reread_bytes
+            size += content_bytes
             stalled_s = math.inf if self._membership.poll_count else self._membership.polled_s
         else:
             size, stalled_s = size if size >= COUNTED_BYTES_MIN else 0, self._suspended_s
-            if self._suspended_s and (claim.window.size_bytes or claim.reread_bytes):  # A read has arrived since.
+            if self._suspended_s and content_bytes:  # A read has arrived since.
                 self._membership.control.set_suspended(claim, True)
         self._has_only_leases, account.written_s = account.buffered is None, stalled_s
         self._memory.resize_message(account, size, {claim.partition: claim.scanned}, time.monotonic())

@@ -12,11 +12,12 @@ import socket
 import struct
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 from fork_server import forked_nodes
 from hypothesis import settings
-from tiers import tier_of
+from tiers import QUICK_TIER, Share, share_of, tier_of
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
 SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the quick tier needs no `ip`
@@ -61,6 +62,14 @@ def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
     """In parallel runs, which are limited by CPU, fork nodes from a preloaded process."""
     with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
         yield
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """In the quick tier, do not import files that have no quick test: the libraries that they need may be missing."""
+    is_test_file = collection_path.match("test_*.py")
+    return (
+        config.option.markexpr == QUICK_TIER and is_test_file and share_of(collection_path) is Share.NOTHING
+    ) or None
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

@@ -91,6 +91,7 @@ def test_several_streams_are_seen_at_one_instant(store):
     assert [each.state for each in outcomes] == [1, 1]
 
 
+@pytest.mark.slow
 def test_mutations_and_failed_commands_leave_the_cache_intact(cluster, commands):
     commands.execute("s", lambda state: state.append("changed") or [Added(1)]).state.clear()
     with pytest.raises(RefusedError):
@@ -124,6 +125,7 @@ def test_the_cache_is_bounded_in_size_and_time(store, clock):
     assert (list(kept._entries), kept._locks) == (["d"], {})
 
 
+@pytest.mark.slow
 def test_endless_conflicts_end_at_the_deadline(store, commands):
     with pytest.raises(rewind.Unavailable):
         commands.execute("s", lambda _: append(store, "s", 0) and [Added(1)], timeout=1)
@@ -241,6 +243,7 @@ def test_mistakes_write_nothing(store, commands, mistake):
     assert list(store.read_all()) == []
 
 
+@pytest.mark.slow
 def test_racing_query_commands_fill_five_seats_and_repeat_equally(store):
     commands = Commands(store, Codec(Added, tags={"n": "course"}), list, evolve)
 
@@ -288,6 +291,7 @@ def test_a_query_must_name_the_old_types_of_its_classes(store, how, others):
     assert len(state_of("Rang", *others)) == len(others)
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_a_command_that_is_cancelled_anywhere_can_be_repeated(url):
     async with rewind.connect_async(url) as store:

@@ -75,6 +75,7 @@ def numbers(lines):
     return sorted(lines.values_list("n", flat=True))
 
 
+@pytest.mark.slow
 @BOTH
 def test_rivals_apply_each_event_once_and_close_their_connections(store, lines, make, caplog):
     used, failing = set(), [7]

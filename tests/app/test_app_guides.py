@@ -12,6 +12,7 @@ from rewind import app
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     pages = [(ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in ("commands", "projections", "timers")]
     blocks = re.findall(r"```python.*?\n(.*?)```", "".join(pages), re.DOTALL)
@@ -33,6 +34,7 @@ def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
     assert [event.type for event in store.read("payment-order-1")] == ["Charged"]
 
 
+@pytest.mark.slow
 def test_the_shop_shows_an_order_and_forgets_its_buyer(url, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
 

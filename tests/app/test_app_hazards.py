@@ -208,6 +208,7 @@ def test_the_log_leaves_out_the_row_that_a_failed_commit_quotes(store, tmp_path,
     assert "918273" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_tasks_that_wait_for_an_sqlite_file_leave_a_thread_to_its_writer(store, url, tmp_path, monkeypatch):
     monkeypatch.setattr(databases, "BUSY_TIMEOUT_S", 5)
@@ -226,6 +227,7 @@ def test_the_timers_of_a_stream_outside_the_prefix_are_not_listed_as_none(store,
         Timers(commands_on(store), {"t": ring}, tmp_path / "timers.db", prefix="order-").pending("cart-1")
 
 
+@pytest.mark.slow
 def test_timers_fire_after_the_main_thread_has_ended(store, url, tmp_path):
     commands_on(store).execute("s", lambda _: [Timer("t", PAST)])
     program = f"import sys; sys.path = {sys.path!r}{LATE_WORKER}"

@@ -43,6 +43,7 @@ def stores(cluster):
         yield source, store.with_context(copy)
 
 
+@pytest.mark.slow
 def test_an_erased_event_is_erased_in_the_copy(stores):
     for store in stores:
         state = Commands(store, CODEC, list, lambda seen, value: [*seen, value]).load("erased").state

@@ -39,6 +39,7 @@ def fill(store):
     return reader.checkpoint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_rivals_apply_each_event_once_and_follow_each_rebuild(store, database, make, ordered):
     watcher = make(ordered=ordered)
@@ -73,6 +74,7 @@ def test_gaps_and_filtered_events_are_passed(store, database, make):
     assert logged(database) == [("a", 200), ("a", 201)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_failing_event_holds_the_projection_until_it_succeeds(store, database, make, caplog, ordered):
     fill(store)
@@ -160,6 +162,7 @@ def test_a_nested_begin_does_not_commit_the_batch(store, database, make):
     assert logged(database) == []
 
 
+@pytest.mark.slow
 def test_a_forked_process_gets_its_own_connection(tmp_path):
     program = """
 import os, rewind.app
@@ -221,6 +224,7 @@ def test_a_foreign_token_is_refused_at_once(store, make):
             make().wait_for(foreign)
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_rival_tasks_with_handlers_that_suspend_apply_each_event_once(store, url, database):
     token, memory = fill(store), Memory(list)

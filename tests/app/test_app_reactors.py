@@ -80,6 +80,7 @@ def target(store):
     return [each.n for each in commands_on(store).load("target").state]
 
 
+@pytest.mark.slow
 def test_effects_are_in_the_order_of_their_source_and_name_their_cause(store, running):
     store.append("source", CODEC.encode(Added(0), metadata={"correlation_id": "c", "address": "private"}))
     commands_on(store).execute("source", lambda _: [TIMER, Added(1), Added(2)])
@@ -94,6 +95,7 @@ def test_effects_are_in_the_order_of_their_source_and_name_their_cause(store, ru
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_first", [[], [Timer.cancel("t")], [Timer.keep()], [Added(1)], [TIMER]])
 def test_no_decision_is_made_again_even_if_it_changed_nothing_and_its_cause_is_erased(store, running, at_first):
     decide = Mock(return_value=at_first)
@@ -127,6 +129,7 @@ def test_the_key_of_a_reaction_never_changes():
     assert reactor_worker.reaction_key("reserve", cause, "stock-pen").hex() == "cf84f69a2284815ab8a85c1a"
 
 
+@pytest.mark.slow
 def test_a_failure_holds_back_only_its_stream_and_repeats_no_other_target(store, running, caplog):
     broken = Mock(side_effect=RefusedError("private"))
 
@@ -167,6 +170,7 @@ def test_the_last_attempt_parks_with_its_reason(store, running, react, reason):
     assert store.version("target") == 0
 
 
+@pytest.mark.slow
 def test_a_failing_event_outlives_a_restart_though_later_ones_are_done(store, running):
     for n in range(8):
         append(store, f"source-{n}", n)
@@ -212,6 +216,7 @@ def test_expired_causes_end_it_and_a_stream_that_begins_again_is_no_repetition(s
     assert target(store) == [1, 3]
 
 
+@pytest.mark.slow
 def test_an_erased_cause_is_parked_until_the_codec_takes_it(store, running, caplog):
     append(store, "source", 1, 2)
     store.erase("source", [1])
@@ -269,6 +274,7 @@ def test_a_permanent_error_of_the_store_ends_it_and_parks_nothing(store, running
     assert (status.lag, status.parked, status.members) == (1, 0, ())
 
 
+@pytest.mark.slow
 def test_now_is_the_first_start_however_short_that_was(store, running):
     append(store, "source-0", -1)
     with running(after=rewind.NOW):
@@ -290,6 +296,7 @@ def test_it_does_not_share_its_group_with_another_filter(store, running):
         assert len(store.group_status("r").members) == 2
 
 
+@pytest.mark.slow
 def test_it_starts_during_an_outage_unless_it_would_miss_events(cluster, url, store):
     append(store, "source", 1)
     with rewind.connect(url, timeout=WAIT_S) as own:

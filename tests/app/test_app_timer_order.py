@@ -34,6 +34,7 @@ def daily(state, timer):
     return [*ring(state, timer), Timer(timer.name, timer.at + DAY)]
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_a_timer_waits_for_all_repetitions_of_an_earlier_one(store, url, put, tmp_path):
     handlers = {"daily": daily, "end": lambda *arguments: [*ring(*arguments), Timer.cancel("daily")]}
@@ -82,6 +83,7 @@ def test_an_invalid_name_in_a_foreign_list_holds_no_timer_back(store, make):
     assert (make().fire_due(AT), fired(store)) == (1, ["t"])
 
 
+@pytest.mark.slow
 def test_fire_due_refuses_only_timers_that_follow_the_clock(put, make, monkeypatch):
     monkeypatch.setattr("rewind.app.timer_worker.RUNAWAY_ROUNDS", 4)
     step = timedelta(milliseconds=1)

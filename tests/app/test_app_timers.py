@@ -38,6 +38,7 @@ def fired(store):
     return sorted(CODEC.decode(event).name for event in store.read_all(types=["Rang"]))
 
 
+@pytest.mark.slow
 def test_the_last_setting_fires_once_and_not_early(store, put, make):
     one, other = make(), make("other.db")
     put("s", Timer("t:kept", AT), Timer("t:moved", AT), Timer("t:cancelled", AT))
@@ -58,6 +59,7 @@ def test_a_change_during_the_handler_wins(store, put, make, change):
     assert fired(store) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("handlers", [{}, {"bad": refuse}, {"bad": lambda _, timer: [timer]}])
 def test_a_failing_timer_is_retried_with_growing_pauses_while_others_fire(store, put, make, handlers, caplog):
     put("s", Timer("bad", AT), Timer("t", AT))
@@ -79,6 +81,7 @@ def test_a_timer_can_repeat(put, make):
     assert make(t=lambda _, timer: [Timer("t", timer.at + SECOND)]).fire_due(AT + 3 * SECOND) == 4
 
 
+@pytest.mark.slow
 def test_only_a_real_deletion_of_the_last_list_cancels_timers(store, put, make):
     for stream in ("deleted", "erased", "imitated"):
         put(stream, Timer("t", AT))
@@ -100,6 +103,7 @@ def test_keep_carries_only_the_pending_timers_over_a_truncation(store, put, make
     assert (make("new.db").fire_due(AT + SECOND), fired(store)) == (1, ["t:2"])
 
 
+@pytest.mark.slow
 def test_a_foreign_or_lost_index_is_rebuilt(cluster, put, make, tmp_path):
     with rewind.connect(cluster.url) as foreign:
         commands_on(foreign).execute("foreign", lambda _: [Timer("t", AT)])
@@ -112,6 +116,7 @@ def test_a_foreign_or_lost_index_is_rebuilt(cluster, put, make, tmp_path):
     assert timers.fire_due(AT) == 1
 
 
+@pytest.mark.slow
 def test_a_running_worker_survives_the_loss_of_its_index(store, put, make, tmp_path):
     with make():
         for number in (1, 2):
@@ -121,6 +126,7 @@ def test_a_running_worker_survives_the_loss_of_its_index(store, put, make, tmp_p
                 file.unlink(missing_ok=True)
 
 
+@pytest.mark.slow
 def test_a_worker_whose_clock_is_ahead_fires_nothing_early(store, put, make, monkeypatch):
     monkeypatch.setattr(timer_worker, "datetime", SimpleNamespace(now=lambda zone: datetime.now(zone) + 7200 * SECOND))
     now = datetime.now(UTC)
@@ -140,6 +146,7 @@ def test_the_repeated_hour_of_a_time_zone_is_told_apart(put, make):
     assert [make().fire_due(first.replace(fold=fold)) for fold in (0, 1)] == [1, 1]
 
 
+@pytest.mark.slow
 def test_timers_work_in_frozen_time(put, make):
     with freeze_time("2020-01-01", ignore=["rewind_node"]):
         now = datetime.now(UTC)

@@ -29,6 +29,7 @@ def crash_looped(directory: Path, monkeypatch: pytest.MonkeyPatch, program: str,
     return cluster
 
 
+@pytest.mark.slow
 def test_a_node_that_aborts_at_each_start_is_out_of_the_run_if_it_was_corrupted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

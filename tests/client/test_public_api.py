@@ -98,6 +98,7 @@ def test_the_typed_program_uses_the_whole_api() -> None:
     assert sorted(offered - used) == []
 
 
+@pytest.mark.slow
 def test_the_bare_install_imports_nothing_of_the_node() -> None:
     code = f"""
 import sys

@@ -178,6 +178,7 @@ def test_a_repetition_after_a_deletion_gets_what_its_row_says(cluster, connect, 
     assert repeat(way, store, connect) == CELLS[row_of(way)[4]]
 
 
+@pytest.mark.slow
 @each_deletion
 def test_a_reactor_acts_once_on_an_event_that_comes_again_until_its_effect_is_deleted(connect, delete):
     def deliver():

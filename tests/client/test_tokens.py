@@ -10,6 +10,7 @@ from rewind.tokens import Origin, has_reached, make_token, read_checkpoint, read
 ORIGIN = Origin("3f6c", 2)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.integers(0, 1024), st.integers(0, 2**64 - 1)))
 def test_a_token_says_what_was_put_into_it(positions: dict[int, int]) -> None:
     assert read_token(make_token(ORIGIN, positions), ORIGIN) == positions

@@ -50,6 +50,7 @@ def runs(draw: st.DrawFn) -> AppendRun:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(runs(), min_size=1, max_size=4))
 def test_runs_arrive_as_they_were_sent(sent: list[AppendRun]) -> None:
     first = 1
@@ -60,6 +61,7 @@ def test_runs_arrive_as_they_were_sent(sent: list[AppendRun]) -> None:
     assert unpack_runs(pack_runs(sent)) == sent
 
 
+@pytest.mark.slow
 @given(runs())
 def test_a_split_run_holds_the_same_appends_one_by_one(run: AppendRun) -> None:
     events = unpack_events(run.events)

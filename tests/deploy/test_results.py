@@ -168,6 +168,7 @@ def test_stores_that_are_missing_or_fail_are_named_and_the_others_measured(monke
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rival", "exit_code"), [(Absent, 0), (Failing, 1)])
 def test_a_rival_that_fails_sets_the_exit_code_after_the_results_are_printed(monkeypatch, rival, exit_code) -> None:
     monkeypatch.setattr(compare, "measure", lambda *_: figures(1.0))

@@ -62,6 +62,7 @@ def output_of(source: str, env: dict[str, str]) -> str:
     return subprocess.check_output(command, env=env, text=True, stderr=subprocess.STDOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("purpose", "versions"), [("events", range(1, 6)), ("events", range(5)), ("snapshots", (2, 5, 0, 4, 7, 1, 3))]
 )
@@ -75,6 +76,7 @@ def test_events_are_selected_as_by_sqlite(factory: Factories, sqlite: SQLiteFact
         assert ours.select_events(DOG, **asked) == theirs.select_events(DOG, **asked), asked
 
 
+@pytest.mark.slow
 def test_notifications_are_numbered_and_selected_as_by_sqlite(factory: Factories, sqlite: SQLiteFactory) -> None:
     ours, theirs = factory().application_recorder(), sqlite.application_recorder()
     mixed = events(DOG, 1, 2) + events(CAT, 0) + events(DOG, 3) + events(CAT, 1, 2)
@@ -145,6 +147,7 @@ def test_of_racing_snapshots_each_version_is_taken_once(factory: Factories) -> N
     assert recorder.select_events(DOG) == events(DOG, 10, 20, 30)
 
 
+@pytest.mark.slow
 def test_racing_followers_process_each_notification_once_and_leave_no_holes(factory: Factories) -> None:
     def follow(recorder) -> None:
         while (done := recorder.max_tracking_id("Dogs") or 0) < 30:
@@ -158,6 +161,7 @@ def test_racing_followers_process_each_notification_once_and_leave_no_holes(fact
     assert [each.id for each in followers[0].select_notifications(None, 99)] == list(range(1, 31))
 
 
+@pytest.mark.slow
 def test_a_copy_by_export_and_import_has_the_same_ids_and_tracking(factory: Factories, url: str) -> None:
     original, copy = (factory(REWIND_CONTEXT_PREFIX=name).process_recorder() for name in ("original", "copy"))
     original.insert_events(events(CAT, 0) + events(DOG, 1) + events(CAT, 1), tracking=Tracking("Dogs", 7))
@@ -170,6 +174,7 @@ def test_a_copy_by_export_and_import_has_the_same_ids_and_tracking(factory: Fact
     assert copy.max_tracking_id("Dogs") == 7
 
 
+@pytest.mark.slow
 def test_failures_of_the_cluster_are_operational_errors(factory: Factories, memory: MemoryCluster) -> None:
     recorder = factory(REWIND_TIMEOUT="1").application_recorder()
 
@@ -245,6 +250,7 @@ def test_connections_close_with_their_factory_or_when_garbage_collected(env: dic
             call()
 
 
+@pytest.mark.slow
 def test_an_application_keeps_working_in_both_processes_after_a_fork(env: dict[str, str]) -> None:
     source = """
 import os
@@ -260,6 +266,7 @@ print(application.save(Aggregate())[0].notification.id)
     assert output_of(source, env) == "2\n3\n"
 
 
+@pytest.mark.slow
 def test_the_program_of_the_guide_prints_what_it_says(env: dict[str, str]) -> None:
     guide = (Path(__file__).parents[2] / "docs/develop/eventsourcing.md").read_text("utf-8")
     source = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
@@ -267,6 +274,7 @@ def test_the_program_of_the_guide_prints_what_it_says(env: dict[str, str]) -> No
     assert output_of(source, env) == source.rpartition("# ")[2]
 
 
+@pytest.mark.slow
 def test_the_fixture_of_the_guide_gives_each_test_an_empty_store(tmp_path: Path) -> None:
     guide = (Path(__file__).parents[2] / "docs/develop/eventsourcing.md").read_text("utf-8")
     fixtures = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[1]

@@ -43,6 +43,7 @@ def random_calls(recorder):
             yield "conflict"
 
 
+@pytest.mark.slow
 def test_random_calls_have_the_results_of_the_librarys_own_recorder(recorder):
     assert list(random_calls(recorder)) == list(random_calls(InMemoryDCBRecorder()))
 

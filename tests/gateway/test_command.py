@@ -60,6 +60,7 @@ def test_a_port_in_use_and_a_missing_extra_are_named(memory, monkeypatch):
     assert (bare.code, ".[gateway]" in bare.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_tls_is_served_with_the_certificate_that_is_in_the_files_now(memory, start, tmp_path):
     first, pem = issue(tmp_path), tmp_path / "http.pem"
     gateway = start("--servers", memory.url, "gateway", *ANY_PORT, "--http-cert", pem, "--http-key", pem)
@@ -78,6 +79,7 @@ def test_tls_is_served_with_the_certificate_that_is_in_the_files_now(memory, sta
         assert (gateway.terminate(), "Traceback" in gateway.log) == (0, False)
 
 
+@pytest.mark.slow
 def test_sigterm_ends_subscriptions_and_answers_the_request_in_progress(memory, context, store, start):
     gateway = start("--servers", memory.url, "--timeout", 3000, "gateway", *ANY_PORT)
     caller, body = Caller(gateway.url(), context), json.dumps({"stream": "s", "expected": 0, "events": [new()]})

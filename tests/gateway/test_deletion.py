@@ -53,6 +53,7 @@ def test_a_deletion_needs_a_version_that_fits_and_ignores_a_missing_stream(calle
     assert caller.get("/v1/version", stream="s").json["version"] == 1
 
 
+@pytest.mark.slow
 def test_a_deletion_waits_for_consumer_groups_unless_it_is_forced(caller, make_caller, store):
     store.append("s", NewEvent("T", b"1"))
     store.reset_group("mailer", after=None)

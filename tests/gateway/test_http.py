@@ -20,6 +20,7 @@ def body_of(data="Grüße €", **fields) -> str:
     return json.dumps(body, ensure_ascii=False, indent=2).replace("\n", "\r\n")
 
 
+@pytest.mark.slow
 def test_a_body_gives_the_same_event_in_each_encoding_and_with_gzip(caller, store):
     text = body_of()
     bodies = [
@@ -37,6 +38,7 @@ def test_a_body_gives_the_same_event_in_each_encoding_and_with_gzip(caller, stor
     assert [event.data.decode() for event in store.read("s")] == ['"Grüße €"'] * len(bodies)
 
 
+@pytest.mark.slow
 def test_a_body_that_cannot_be_stored_as_sent_is_refused_with_its_cause(caller, store):
     plain = body_of("X", metadata={"n": "Y"}).encode()
     refusals = [
@@ -60,6 +62,7 @@ def test_a_body_that_cannot_be_stored_as_sent_is_refused_with_its_cause(caller, 
     assert store.version("s") == 0
 
 
+@pytest.mark.slow
 def test_an_early_refusal_reaches_a_caller_that_is_still_sending_and_asks_to_close(caller):
     body, close = bytes(13 << 20), {"Connection": "close"}
 

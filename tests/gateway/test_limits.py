@@ -88,6 +88,7 @@ def test_a_connection_is_kept_between_requests_and_closed_when_idle(caller, make
         assert exchange(kept, LIVEZ).status == 200
 
 
+@pytest.mark.slow
 def test_a_subscription_outlives_the_times_for_a_request(make_caller):
     with make_caller(request_s=1, keep_alive_s=1, heartbeat_s=0.1).subscribe() as subscription:
         assert all(subscription.page() for _ in range(15))
@@ -134,6 +135,7 @@ def test_pages_for_slow_callers_share_a_quota(make_caller, store):
     eventually(lambda: caller.get("/v1/read", stream="s").status == 200, "the quota is free again")
 
 
+@pytest.mark.slow
 def test_a_caller_that_does_not_take_its_page_is_closed(make_caller, store):
     caller = make_caller(all_pages_bytes=1_500_000, request_s=2)
     store.append("s", LARGE)
@@ -152,6 +154,7 @@ def test_reads_beyond_the_limit_wait_for_their_turn(make_caller, store):
         assert {answer_of(each.getresponse(), "GET", "/v1/read-all").status for each in connections} == {200}
 
 
+@pytest.mark.slow
 def test_an_idle_store_is_closed_and_one_with_a_subscription_is_not(make_caller, monkeypatch):
     opened, connect = [], stores.Caller.connect
     monkeypatch.setattr(stores.Caller, "connect", lambda self: opened.append(self) or connect(self))

@@ -43,6 +43,7 @@ def wait_for_lag(store, lag):
     eventually(lambda: store.group_status("g").lag == lag, f"the lag is {lag}")
 
 
+@pytest.mark.slow
 def test_a_stream_s_next_event_comes_only_after_the_answer_to_the_one_before(store, worker):
     fill(store, ["a"], 2)
 
@@ -120,6 +121,7 @@ def test_the_last_nack_parks_at_once_whatever_its_delay(store, caller):
     assert (places(worker.page()), parked(store)) == ([("a", 2, 1)], [("a", 2, "given back 2 times")])
 
 
+@pytest.mark.slow
 def test_of_a_page_whose_worker_dies_only_the_event_that_ends_the_next_worker_is_parked(store, caller):
     worker, streams = Worker(caller, max_attempts=2), in_one_partition(4)
     store.append_many([(stream, NewEvent("T", b"{}"), rewind.ANY) for stream in streams])
@@ -134,6 +136,7 @@ def test_of_a_page_whose_worker_dies_only_the_event_that_ends_the_next_worker_is
     assert parked(store) == [(pages[0][0]["stream"], 2, "no answer within its lease of 1 s")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["expiry", "release"])
 def test_an_old_receipt_does_not_settle_the_redelivery(store, worker, ending):
     fill(store, ["a"], 2)
@@ -188,6 +191,7 @@ def test_a_waiting_poll_that_hangs_up_takes_nothing(store, worker):
     assert places(worker.page()) == [("b", 1, 1)]
 
 
+@pytest.mark.slow
 def test_the_events_of_a_page_that_is_broken_off_come_again_without_a_failed_attempt(store, context, worker):
     fill(store, ["a"], data=b"\xff" * 1_000_000)
     head = f"POST /v1/poll?group=g&lease=300&context={context} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n"
@@ -200,12 +204,14 @@ def test_the_events_of_a_page_that_is_broken_off_come_again_without_a_failed_att
     assert (event["attempt"], len(event["data_base64"])) == (1, 1_333_336)
 
 
+@pytest.mark.slow
 def test_a_page_ends_with_the_event_that_passes_its_size_and_leases_do_not_fill_the_window(store, worker):
     store.append_many([(stream, NewEvent("T", b"\xff" * 400_000), rewind.ANY) for stream in in_one_partition(12)])
 
     assert [len(worker.page()) for _ in range(6)] == [2] * 6  # In base64, two have more than 1 MiB.
 
 
+@pytest.mark.slow
 def test_the_largest_page_can_be_answered_in_one_request(store, worker):
     store.append_many([(stream, NewEvent("T", b"1"), rewind.ANY) for stream in in_one_partition(1000)])
 
@@ -228,6 +234,7 @@ def test_a_redelivery_shows_an_erasure_and_the_tombstone_needs_an_answer(store, 
     wait_for_lag(store, 1)
 
 
+@pytest.mark.slow
 def test_after_a_reset_a_stream_waits_for_its_old_lease_whose_receipt_is_stale(store, worker):
     busy, free = in_one_partition(2)
     fill(store, [busy], 2)
@@ -260,6 +267,7 @@ def test_a_partition_moves_to_a_python_member_only_after_its_leases_and_without_
         assert (delivery.event.stream, delivery.event.version, delivery.attempt) == (held[refused], 1, 1)
 
 
+@pytest.mark.slow
 def test_a_filter_is_refused_if_it_and_another_would_skip_each_other_s_events(store, worker, monkeypatch):
     monkeypatch.setattr(membership, "JOIN_S", 0)
     fill(store, ["a"], kind="A")
@@ -273,6 +281,7 @@ def test_a_filter_is_refused_if_it_and_another_would_skip_each_other_s_events(st
     assert worker.answer(ack=held) == []
 
 
+@pytest.mark.slow
 def test_an_idle_membership_ends_but_not_during_a_lease(store, make_caller, monkeypatch):
     monkeypatch.setattr(polling, "IDLE_S", 0.2)
     caller = make_caller(store_idle_s=0)
@@ -290,6 +299,7 @@ def test_an_idle_membership_ends_but_not_during_a_lease(store, make_caller, monk
     wait_for_lag(store, 0)
 
 
+@pytest.mark.slow
 def test_bad_input_gets_a_problem_and_applies_no_answer(store, worker):
     fill(store, ["a"])
     held = receipts(worker.page())
@@ -352,6 +362,7 @@ def test_a_group_that_retention_has_overtaken_gets_410_unless_it_skips(
     assert [each["version"] for each in worker.page(skip_expired=True)] == [4]
 
 
+@pytest.mark.slow
 def test_memberships_and_waiting_polls_are_limited_and_answers_still_count(store, make_caller):
     worker = Worker(make_caller(stores=1, requests=3))
     fill(store, ["a", "b"])
@@ -371,6 +382,7 @@ def test_an_empty_page_is_a_503_if_no_node_answers(make_caller, monkeypatch):
     assert Worker(make_caller(ready_s=-1)).poll(wait=0).problem == (503, "Unavailable")
 
 
+@pytest.mark.slow
 def test_a_stopping_gateway_ends_waiting_polls_takes_answers_and_leaves(memory, store, context, monkeypatch):
     monkeypatch.setattr(server, "WORKERS_SHARE", 0.5)
     fill(store, ["a", "b"])

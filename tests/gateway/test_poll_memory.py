@@ -72,6 +72,7 @@ def test_waiting_polls_and_large_appends_stay_within_the_limit_and_lose_nothing(
     )  # The pages on their way come on top. Without a limit, each group would take 42 MB.
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("not_waiting_for_answers")
 def test_a_group_whose_next_append_cannot_fit_gets_an_error_that_names_the_option(store, make_caller):
     store.append("s", large("s"))

@@ -34,6 +34,7 @@ def service(make_service) -> Service:
     return make_service().start()
 
 
+@pytest.mark.slow
 def test_each_status_acknowledges_parks_counts_an_attempt_or_repeats(store, service):
     repeated, seen = (301, 401, 404, 429, 502, 503), Counter()
 
@@ -64,6 +65,7 @@ def test_a_pushed_event_has_its_tags(store, service):
     assert (event["tags"], event["metadata"]) == (["b", "a"], {"k": 1})
 
 
+@pytest.mark.slow
 def test_an_outage_and_an_event_that_crashes_the_service_park_only_that_event(store, service):
     poison, restarts, has_failed = 300, [], threading.Lock()
 
@@ -93,6 +95,7 @@ def test_an_outage_and_an_event_that_crashes_the_service_park_only_that_event(st
     assert {event["data"] for _, headers, event in service.requests if headers["Rewind-Attempt"] != "1"} == {poison}
 
 
+@pytest.mark.slow
 def test_only_a_repeated_timeout_counts_as_an_attempt(store, service):
     service.judge = lambda _: None
     append_numbers(store, [0])
@@ -104,6 +107,7 @@ def test_only_a_repeated_timeout_counts_as_an_attempt(store, service):
     eventually(lambda: attempts(service, 0) == [1, 1, 2], "the service has read the three requests")
 
 
+@pytest.mark.slow
 def test_a_member_whose_service_stays_down_leaves_its_events_to_the_other_and_returns(store, make_service, caplog):
     down, up = make_service(), make_service().start()
     append_numbers(store, range(100))
@@ -144,6 +148,7 @@ def wait_until_waiting(store, count: int) -> None:
     eventually(lambda: [each.waiting for each in store.groups()] == [count], f"{count} events wait")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "verdict", [(404, ""), (503, ""), None, reset, refuse_for_an_hour], ids=["404", "503", "silent", "reset", "429"]
 )
@@ -179,6 +184,7 @@ def test_requests_that_hang_stop_neither_other_streams_nor_an_isolated_event(sto
             may_answer.set()
 
 
+@pytest.mark.slow
 def test_among_slow_handlers_only_the_event_that_breaks_all_requests_is_parked(store, service):
     connections = set()
 
@@ -199,6 +205,7 @@ def test_among_slow_handlers_only_the_event_that_breaks_all_requests_is_parked(s
     assert list(parked(store)) == [3]
 
 
+@pytest.mark.slow
 def test_retry_after_outlasts_a_restart(store, service):
     service.judge = lambda event: (404, "") if event["data"] else refuse_for_an_hour
     append_numbers(store, [0])
@@ -212,6 +219,7 @@ def test_retry_after_outlasts_a_restart(store, service):
     assert attempts(service, 0) == [1]
 
 
+@pytest.mark.slow
 def test_an_event_that_is_erased_while_it_waits_is_sent_without_its_content(store, service):
     service.judge = lambda event: (404, "") if event.get("data") == "Ada" else (200, "")
     store.append("person", NewEvent("T", b'"Ada"', metadata={"name": "Ada"}))
@@ -225,6 +233,7 @@ def test_an_event_that_is_erased_while_it_waits_is_sent_without_its_content(stor
     assert "Ada" not in str(service.handled)
 
 
+@pytest.mark.slow
 def test_the_command_takes_a_timeout_for_answers(memory, context, store, service, start):
     service.judge = lambda _: None
     append_numbers(store, [0])
@@ -236,6 +245,7 @@ def test_the_command_takes_a_timeout_for_answers(memory, context, store, service
     assert parked(store) == {0: "the service timed out: no answer in 0.1 s; if it needs longer, raise --timeout"}
 
 
+@pytest.mark.slow
 def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(
     memory, context, store, service, start, monkeypatch
 ):
@@ -259,6 +269,7 @@ def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(
     assert program.log.endswith("bad\\n\\x1b[2J\n")
 
 
+@pytest.mark.slow
 def test_the_command_ends_with_an_error_when_its_context_is_deleted(memory, context, store, service, start):
     program = start("--servers", memory.url, "--context", context, "group", "push", "mailer", service.url)
     eventually(lambda: bool(store.groups()), "it has joined")

@@ -91,6 +91,7 @@ def test_streams_of_several_partitions_cannot_be_appended_to_together(caller):
     assert caller.post("/v1/append-many", {"appends": appends}).problem == (400, "CrossPartition")
 
 
+@pytest.mark.slow
 def test_odd_names_go_from_python_to_http_and_back(caller, store):
     for name in ODD_NAMES:
         store.append(name, NewEvent(name, b"1"))
@@ -153,6 +154,7 @@ def test_metadata_that_json_cannot_hold_comes_as_base64(caller, store):
     assert (event["metadata"], event["metadata_base64"]) == ({}, b64encode(packed).decode())
 
 
+@pytest.mark.slow
 def test_a_page_of_a_stream_ends_at_its_limit_or_with_the_event_that_passes_its_size(caller, store):
     store.append("s", [NewEvent("T", b'"%b"' % (b"x" * 400_000))] * 5)
 
@@ -165,6 +167,7 @@ def test_a_page_of_a_stream_ends_at_its_limit_or_with_the_event_that_passes_its_
     assert page(reverse=True, limit=2) == ([5, 4], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [True, False])
 def test_the_pages_of_a_context_have_each_event_once(caller, store, ordered):
     for number in range(30):
@@ -190,6 +193,7 @@ def test_a_read_of_a_context_takes_filters_times_and_reverse(caller, store):
     assert streams(after=results[0].time.isoformat(), until=results[1].time.isoformat()) == ["a2"]
 
 
+@pytest.mark.slow
 def test_a_page_whose_time_is_up_ends_early_and_the_next_continues(make_caller, store):
     for number in range(6):
         store.append(f"s{number}", NewEvent("T", b'"%b"' % (b"x" * 700_000)))
@@ -214,6 +218,7 @@ def test_a_context_that_was_deleted_and_created_again_is_served(caller, context,
     assert caller.append("s").json["version"] == 1
 
 
+@pytest.mark.slow
 def test_an_outage_is_a_retriable_503_and_not_an_empty_page(make_caller, memory):
     caller = make_caller(timeout=1, page_s=0.05)
     while caller.append("s").status != 200:
@@ -227,6 +232,7 @@ def test_an_outage_is_a_retriable_503_and_not_an_empty_page(make_caller, memory)
     ] * 3
 
 
+@pytest.mark.slow
 def test_an_unknown_outcome_is_a_504_and_the_same_body_then_takes_effect_once(make_caller, memory, store):
     impatient, patient, event = make_caller(timeout=1), make_caller(), new()
     while impatient.append("warm-up").status != 200:

@@ -50,6 +50,7 @@ def test_requests_that_pile_up_behind_a_response_are_dropped_and_a_few_are_serve
     assert answered[1] < 1500
 
 
+@pytest.mark.slow
 def test_a_request_that_waits_for_its_key_counts_after_its_caller_has_hung_up():
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,

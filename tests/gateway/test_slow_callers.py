@@ -35,6 +35,7 @@ def places(events):
     return sorted((event["stream"], event["version"]) for event in events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", [{}, {"ordered": "false"}, {"stream": "s"}], ids=["ordered", "unordered", "stream"])
 def test_stalled_subscribers_share_one_limit_and_miss_nothing(make_caller, context, store, query):
     caller = make_caller(subscribers_bytes=12 * MB)
@@ -57,6 +58,7 @@ def test_stalled_subscribers_share_one_limit_and_miss_nothing(make_caller, conte
         assert places(begun[0] + slow[0].events(14)) == places(everything) == [("s", n) for n in range(1, 16)]
 
 
+@pytest.mark.slow
 def test_subscribers_that_are_suspended_again_and_again_get_each_event_once(make_caller, store, monkeypatch):
     monkeypatch.setattr(accounting, "TURN_S", 0)
     caller = make_caller(subscribers_bytes=2 * MB)
@@ -83,6 +85,7 @@ def test_the_longest_stalled_subscriber_is_dropped_if_messages_leave_no_room(mak
             response.read()
 
 
+@pytest.mark.slow
 def test_128_subscribers_leave_room_for_another_by_default(memory, context, store, start):
     caller = Caller(start("--servers", memory.url, "gateway", "--listen", "127.0.0.1:0").url(), context)
     store.append("s", NewEvent("T", b"1"))

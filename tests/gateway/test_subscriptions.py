@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from rewind import NewEvent
 
 
@@ -10,6 +12,7 @@ def append_numbers(store, numbers):
         store.append(f"s{number % 5}", NewEvent("T", b"%d" % number))
 
 
+@pytest.mark.slow
 def test_a_subscriber_gets_past_and_live_events_in_one_order(caller, store):
     append_numbers(store, range(20))
 

@@ -156,6 +156,7 @@ def test_a_condition_in_a_partitioned_context_needs_a_partition_key(caller):
     assert [each.problem for each in answers] == [(400, "CrossPartition"), (200, None), (409, "ConditionFailed")]
 
 
+@pytest.mark.slow
 def test_invalid_tags_and_conditions_are_refused(caller):
     events = [new(tags=tags) for tags in ("ab", "", {"a": 1}, 0, [1], [""], ["a\n"], [["a"]])]
     events.append(new(tags=["a"], metadata={"$tags": 1}))
@@ -175,6 +176,7 @@ def test_invalid_tags_and_conditions_are_refused(caller):
     assert found(caller) == []
 
 
+@pytest.mark.slow
 def test_an_invalid_query_is_refused_instead_of_selecting_everything(caller):
     texts = (
         "",
@@ -194,6 +196,7 @@ def test_an_invalid_query_is_refused_instead_of_selecting_everything(caller):
         assert (caller.get("/v1/read-all", **query).status, caller.subscribe_status(**query)) == (400, 400), query
 
 
+@pytest.mark.slow
 def test_of_writers_that_have_read_the_same_history_exactly_one_succeeds(caller):
     all_have_read = Barrier(WRITERS)
 
@@ -206,6 +209,7 @@ def test_of_writers_that_have_read_the_same_history_exactly_one_succeeds(caller)
         assert sorted(concurrently(write)) == [200] + [409] * (WRITERS - 1)
 
 
+@pytest.mark.slow
 def test_unrelated_writers_never_conflict_even_in_one_stream(caller):
     def write(writer):
         tags = [["shared", f"{writer}-{number}"] for number in range(15)]
@@ -215,6 +219,7 @@ def test_unrelated_writers_never_conflict_even_in_one_stream(caller):
     assert len(found(caller, tag="shared")) == 15 * WRITERS
 
 
+@pytest.mark.slow
 def test_random_concurrent_conditions_are_decided_as_the_final_log_says(make_caller):
     callers = make_caller(), make_caller()
 

@@ -176,6 +176,7 @@ def test_a_tilde_behind_an_equals_sign_is_the_user_s_home(
     assert "begins with a variable" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_closed_output_pipe_ends_the_program_quietly() -> None:
     program = [sys.executable, "-m", "rewind_node", "--help"]
     reading, writing = os.pipe()

@@ -63,6 +63,7 @@ def test_a_huge_line_for_the_demo_is_refused_unread(tmp_path: Path) -> None:
         Histories.of_file(make_huge(tmp_path / "events.jsonl"))
 
 
+@pytest.mark.slow
 def test_a_variable_of_the_binding_does_not_choose_the_format_of_new_data(tmp_path: Path) -> None:
     code = "import pathlib, rewind_node.storage.data_directory as d; d.DataDirectory.open(pathlib.Path()).close()"
 
@@ -72,6 +73,7 @@ def test_a_variable_of_the_binding_does_not_choose_the_format_of_new_data(tmp_pa
         assert environment.lib_version()[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "variables", "code", "reason"),
     [
@@ -92,6 +94,7 @@ def test_the_last_line_of_a_json_log_is_json(
     assert reason in last["event"]
 
 
+@pytest.mark.slow
 def test_warnings_and_tracebacks_of_threads_are_json_in_a_json_log(tmp_path: Path) -> None:
     code = """if True:
         import threading, warnings, structlog

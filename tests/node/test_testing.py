@@ -79,6 +79,7 @@ def test_it_leaves_no_thread_no_socket_and_no_output(capfd: pytest.CaptureFixtur
     assert tuple(capfd.readouterr()) == ("", "")
 
 
+@pytest.mark.slow
 def test_while_it_is_unavailable_nothing_is_written_or_read(memory: MemoryCluster, store: rewind.Store) -> None:
     with memory.unavailable():
         with pytest.raises(rewind.Unavailable):

@@ -114,6 +114,7 @@ def test_concurrent_runs_with_pruning_never_lose_a_reported_recovery_point(make_
     assert sum(bool(point.pruned) for point in points) > SEEDS // 2
 
 
+@pytest.mark.slow
 def test_a_run_that_pauses_while_a_chain_with_an_earlier_point_is_completed_keeps_its_own(make_model):
     for pause_at in count():
         model = make_model()
@@ -133,6 +134,7 @@ def test_a_run_that_pauses_while_a_chain_with_an_earlier_point_is_completed_keep
     assert pause_at > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeating", [False, True])
 def test_a_run_that_pauses_while_its_chain_is_pruned_reports_a_point_of_the_new_chain(make_model, repeating):
     for pause_at in count():

@@ -53,6 +53,7 @@ def test_pruning_needs_no_room(model, policy):
     assert (point.pruned, point.is_full) == ([old], bool(policy))
 
 
+@pytest.mark.slow
 def test_a_run_without_room_never_deletes_a_chain_that_another_run_completes(make_model):
     for pause_at in count():
         model = make_model()

@@ -58,6 +58,7 @@ def test_a_renamed_last_file_is_named_although_it_leaves_no_hole(model, points):
     assert ([problem.path for problem in verdict.problems], verdict.until_us) == ([f"{path}~"], points[1].until_us)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[], [KEY]], ids=["plain", "encrypted"])
 def test_a_flipped_bit_is_found_in_every_byte(model, keys):
     model.run(keys=keys)

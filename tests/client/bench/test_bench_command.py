@@ -68,6 +68,7 @@ def test_without_its_libraries_it_says_what_to_install(
     assert "pip install '.[bench]' in a clone of Rewind" in lines[0]
 
 
+@pytest.mark.slow
 def test_the_rest_of_the_command_imports_none_of_them() -> None:
     program = (
         "import sys; from rewind import cli; code = cli.run(['--help']); "

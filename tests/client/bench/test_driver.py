@@ -45,6 +45,7 @@ def stall(number: int) -> float:
     return 1.0 if number == 100 else 0.001
 
 
+@pytest.mark.slow
 def test_a_stall_delays_every_operation_that_was_due_meanwhile() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=1, rate=100.0)
 
@@ -55,6 +56,7 @@ def test_a_stall_delays_every_operation_that_was_due_meanwhile() -> None:
     assert slower_than(stats, 500.0) == pytest.approx(56, abs=3)
 
 
+@pytest.mark.slow
 def test_without_a_rate_a_stall_is_one_slow_operation() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=1)
 

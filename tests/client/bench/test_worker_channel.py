@@ -15,6 +15,7 @@ def test_a_client_process_ends_quietly_when_nobody_talks_to_it_any_more(sent: st
     assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
+@pytest.mark.slow
 def test_work_that_blocks_does_not_outlive_whoever_wanted_it() -> None:
     program = (
         "import asyncio, time\n"
@@ -35,6 +36,7 @@ def test_work_that_blocks_does_not_outlive_whoever_wanted_it() -> None:
         assert process.wait(30) == 1
 
 
+@pytest.mark.slow
 def test_a_client_process_that_reaches_no_cluster_says_so_in_one_line() -> None:
     greeting = '{"servers": "127.0.0.1:1", "context": "bench", "timeout_s": 0.3}\n'
     with subprocess.Popen(PROGRAM, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

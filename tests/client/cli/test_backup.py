@@ -192,6 +192,7 @@ def test_without_the_extra_the_error_says_what_to_install(backup, repository, mo
     assert "[backup]" in error
 
 
+@pytest.mark.slow
 def test_other_commands_do_not_import_the_extra():
     program = "import sys, rewind.cli.program; sys.exit(bool({'zstandard', 'botocore'} & sys.modules.keys()))"
 
@@ -209,6 +210,7 @@ def holders(repository, data):
     return [path for path in repository.rglob("*") if path.is_file() and data in path.read_bytes()]
 
 
+@pytest.mark.slow
 def test_a_purge_waits_for_the_nodes_and_also_removes_what_killed_runs_have_left(cluster, backup, repository):
     secret = os.urandom(20_000)  # Random bytes are not compressed.
     with rewind.connect(cluster.url) as store:
@@ -242,6 +244,7 @@ def test_a_purge_names_and_keeps_copies_of_old_files_and_fails(cluster, backup, 
     assert list(repository.glob("saved/*/*"))
 
 
+@pytest.mark.slow
 def test_unrelated_files_fail_only_a_purge_that_does_not_ignore_them(backup, repository):
     (repository / "export.jsonl").write_text("{}")
     with MemoryCluster(partitions=1) as other:
@@ -270,6 +273,7 @@ def test_verify_can_be_limited_to_what_a_restore_would_use(backup, repository):
     assert codes == [[1, 0, 0, 1], [1, 1, 0, 1]]
 
 
+@pytest.mark.slow
 def test_verify_accepts_an_unencrypted_chain_only_before_an_encrypted_one(backup, repository, key):
     backup("run", repository)
     before = backup("verify", repository, "--backup-key", key)[0]

@@ -122,6 +122,7 @@ def test_a_deletion_without_a_tombstone_says_that_copies_may_hold_expired_events
     assert [(code, "copies" in errors) for code, _, errors in results] == [*[(0, True)] * 3, (1, True), (0, False)]
 
 
+@pytest.mark.slow
 def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, monkeypatch):
     monkeypatch.setattr(retention, "STEP_US", 300_000)
     store.set_retention("default", max_age=timedelta(days=1))

@@ -41,6 +41,7 @@ def test_an_export_is_in_one_order(export):
     assert (code, streams(output), errors) == (0, [*STREAMS, "a mark"], "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["--prefix", "s-1"], ["s-1"]])
 def test_an_export_until_a_time_has_the_same_bytes_whenever_it_runs(store, export, words):
     last = store.append("s-1", EVENT)

@@ -20,6 +20,7 @@ def status(server, capsys):
     return command
 
 
+@pytest.mark.slow
 def test_only_check_and_wait_exit_with_1_unless_all_is_well(status, server):
     assert status("--check")[0] == status("--wait")[0] == 0
 

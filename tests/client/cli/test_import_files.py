@@ -63,6 +63,7 @@ def test_objects_are_found_in_any_shape_and_in_chunks_of_any_size(shape: str, si
     assert [json.loads(each) for each in cut(SHAPES[shape].encode(), size)] == EVENTS
 
 
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(st.text(max_size=5), st.text(max_size=9) | st.lists(st.text()))), st.integers(1, 50))
 def test_the_content_of_strings_never_splits_an_object(objects: list[object], size: int) -> None:
     assert [json.loads(each) for each in cut(json.dumps(objects, ensure_ascii=False).encode(), size)] == objects
@@ -91,6 +92,7 @@ def test_input_that_is_not_an_event_is_reported_with_its_line(text: str, cause: 
         list(cut(text.encode(), size=1))
 
 
+@pytest.mark.slow
 def test_an_object_without_end_is_refused_before_it_fills_the_memory() -> None:
     objects = JsonObjects()
     for chunk in (b'{"a":"', *[b"x" * READ_BYTES] * (OBJECT_BYTES_MAX // READ_BYTES - 1)):

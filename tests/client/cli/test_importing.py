@@ -60,6 +60,7 @@ def read_all(server: Any, context: str) -> list[Event]:
         return list(store.read_all())
 
 
+@pytest.mark.slow
 def test_an_ordered_context_keeps_the_order_of_the_file_and_so_does_its_copy(
     take: Any, store: rewind.Store, server: Any
 ) -> None:

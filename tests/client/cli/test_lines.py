@@ -45,6 +45,7 @@ def printed(**fields: Any) -> bytes:
     return line(**place, **fields)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40) | json_values.map(lambda value: json.dumps(value).encode()))
 def test_exported_data_is_imported_to_the_same_bytes(data: bytes) -> None:
     parsed = parse_line(export_line(event(data)))
@@ -52,6 +53,7 @@ def test_exported_data_is_imported_to_the_same_bytes(data: bytes) -> None:
     assert parsed.data == data
 
 
+@pytest.mark.slow
 @given(st.dictionaries(texts, texts | st.integers(-(2**63), 2**64 - 1) | st.booleans() | st.none(), min_size=1))
 def test_flat_metadata_is_exported_as_python_would_write_it(metadata: dict[str, Any]) -> None:
     text = export_line(event(metadata=metadata))
@@ -59,6 +61,7 @@ def test_flat_metadata_is_exported_as_python_would_write_it(metadata: dict[str, 
     assert text == compact(json.loads(text)) + b"\n"
 
 
+@pytest.mark.slow
 @given(st.dictionaries(texts, json_values, max_size=4))
 def test_exported_metadata_is_imported_to_the_same_metadata(metadata: dict[str, Any]) -> None:
     parsed = parse_line(export_line(event(metadata=metadata)))
@@ -307,6 +310,7 @@ def test_a_refusal_names_the_cause_and_the_way_out(text: bytes, cause: str) -> N
         parse_line(text)
 
 
+@pytest.mark.slow
 @given(json_values, st.booleans())
 @example(1e16, False)
 @example(1e-5, False)

@@ -91,6 +91,7 @@ def url():
         yield cluster.url
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "command"), [(1, ["export"]), (2, ["--json", "read", "--", "-"])])
 def test_a_copy_has_the_same_values_and_is_recognised_when_imported_again(url, seed, command, capsys, tmp_path):
     random = Random(seed)

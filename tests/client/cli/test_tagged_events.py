@@ -86,6 +86,7 @@ def test_tail_shows_only_events_with_all_tags(run, store, monkeypatch):
     assert printed == [4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["export"], ["--json", "read", "s"]])
 def test_a_copy_has_the_same_tags_and_metadata_however_often_it_is_imported(run, import_text, url, store, words):
     full = {"k": "x" * (METADATA_BYTES_MAX - sum(map(len, LONG_TAGS)) - 30)}
@@ -152,6 +153,7 @@ def test_invalid_tags_end_an_import_at_their_line(import_text, store, fields):
     assert "line 2: " in error
 
 
+@pytest.mark.slow
 def test_the_densest_lines_stay_within_the_tags_of_an_append(import_text, store):
     code, *_ = import_text(line(tags=list(string.ascii_letters[:32])) * 1100)
 

@@ -213,6 +213,7 @@ def test_appends_with_little_time_wait_for_no_round(amid_a_round: Any) -> None:
     assert amid_a_round.ended
 
 
+@pytest.mark.slow
 def test_large_batches_wait_for_no_round(amid_a_round: Any) -> None:
     spread(amid_a_round, 16 * SMALL_BYTES // EVENT_BYTES)
 

@@ -56,6 +56,7 @@ def refuse(nodes: list[Any], code: Code | None) -> None:
         node.feeds.ending = None if code is None else SubscriptionEnded(0, code, "256 are the limit")
 
 
+@pytest.mark.slow
 def test_a_thousand_subscriptions_take_fewer_feeds_than_an_old_node_serves(make_lab: Callable[..., Any]) -> None:
     lab = make_lab(nodes=1, partitions=16).connect()
     watchers = [lab.subscribe(prefix=f"order-{number:03}") for number in range(1000)]
@@ -282,6 +283,7 @@ def test_a_filter_that_an_old_node_would_hang_up_on_is_refused(one: Any, count: 
     assert all(len(CLIENT_CODEC.encode(each)) <= 64 * 1024 for each in heard(one, Subscribe) + heard(one, ReadAll))
 
 
+@pytest.mark.slow
 def test_many_feeds_that_fail_together_make_few_lines(lab: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "rewind.client")
     refuse(lab.cluster.nodes, Code.NOT_READY)

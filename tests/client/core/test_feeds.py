@@ -228,6 +228,7 @@ def test_a_node_that_does_not_filter_is_rejected(one: Any) -> None:
 NUMBERS = st.one_of(st.integers(0, 5), st.integers(0, 2**64 - 1))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
 def test_whatever_a_node_says_no_position_is_left_out_or_comes_twice(

@@ -129,6 +129,7 @@ def test_only_the_first_verdict_counts(one: Any, make_worker: Any) -> None:
 # ── events that kill ─────────────────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 def test_an_event_that_kills_its_consumers_is_parked_and_no_other(one: Any, make_worker: Any) -> None:
     add(one, *[f"s{number}" for number in range(20)])
     handled: list[int] = []

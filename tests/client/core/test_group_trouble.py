@@ -25,6 +25,7 @@ from rewind_cluster.protocol.ranges import ReadAll
 SECOND_US = 1_000_000
 
 
+@pytest.mark.slow
 def test_what_is_in_hand_is_bounded_and_a_full_window_is_logged(
     one: Any, make_worker: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -175,6 +175,7 @@ def test_the_delay_of_a_replay_outlasts_its_owner(one: Any, make_worker: Any, le
 # ── waiting streams ──────────────────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 def test_a_stream_that_waits_lets_others_pass_in_bounded_memory(one: Any, make_worker: Any, leader: Leader) -> None:
     count = GROUP_WINDOW + 100
     add(one, *"ab" * count)
@@ -260,6 +261,7 @@ def test_metadata_counts_towards_the_size_of_a_window(one: Any, make_worker: Any
 BROKER = SimpleNamespace(revoke_timeout_us=60 * SECOND_US, granted=lambda _: None, received=lambda *_: None)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("leader")
 @pytest.mark.parametrize("seed", range(5))
 def test_suspensions_at_any_moment_free_all_content_and_lose_nothing(one: Any, make_worker: Any, seed: int) -> None:

@@ -3,6 +3,7 @@
 from collections import Counter
 from typing import Any
 
+import pytest
 from client_lab.groups import add, places, positions, sent_messages
 
 from rewind.core.feed import NOW
@@ -50,6 +51,7 @@ def test_what_is_acknowledged_is_reported_and_not_delivered_to_the_next_member(o
     assert first.deliveries.left
 
 
+@pytest.mark.slow
 def test_members_share_the_partitions_and_no_event_goes_to_both(lab: Any, make_worker: Any) -> None:
     first = make_worker(lab)
     first.work_for(SECOND_US)

@@ -3,6 +3,7 @@
 from typing import Any
 from uuid import UUID
 
+import pytest
 from raw_protocol.appends import unpack_batch
 
 from rewind import ANY, NewEvent
@@ -119,6 +120,7 @@ def test_a_probe_is_sent_for_a_minute_after_the_last_attempt(lab: Any) -> None:
     assert lab.cluster.appended == 2
 
 
+@pytest.mark.slow
 def test_what_is_asked_about_holds_up_nobody_and_is_still_known_afterwards(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     give_up(lab, named(2))

@@ -1,5 +1,6 @@
 """Sets of positions, compared with plain sets."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -8,6 +9,7 @@ from rewind.core.groups.intervals import Intervals
 RANGES = st.lists(st.tuples(st.integers(1, 40), st.integers(0, 6)).map(lambda pair: (pair[0], pair[0] + pair[1])))
 
 
+@pytest.mark.slow
 @given(RANGES)
 def test_a_set_of_ranges_holds_what_was_added_and_in_no_more_ranges_than_needed(ranges: list[tuple[int, int]]) -> None:
     expected = {number for first, last in ranges for number in range(first, last + 1)}

@@ -83,6 +83,7 @@ def test_a_future_with_a_shorter_timeout_of_its_own_stays_pending(store: rewind.
     assert future.result().version == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["append", "submit"])
 def test_an_append_that_was_written_while_its_caller_gave_up_is_repeated_once(
     store: rewind.Store, monkeypatch: pytest.MonkeyPatch, way: str
@@ -101,6 +102,7 @@ def test_an_append_that_was_written_while_its_caller_gave_up_is_repeated_once(
     assert [append(10), append(10)] == [2, 3]
 
 
+@pytest.mark.slow
 def test_an_answer_that_the_thread_has_not_passed_on_is_taken(
     store: rewind.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +115,7 @@ def test_an_answer_that_the_thread_has_not_passed_on_is_taken(
     assert result.version == 1
 
 
+@pytest.mark.slow
 def test_a_log_handler_whose_lock_the_caller_holds_cannot_hang_it(server: Any, caplog: Any) -> None:
     caplog.set_level(logging.INFO, "rewind.client")  # the I/O thread logs each connection
 
@@ -120,6 +123,7 @@ def test_a_log_handler_whose_lock_the_caller_holds_cannot_hang_it(server: Any, c
         rewind.connect(server.addresses, timeout=SOON)
 
 
+@pytest.mark.slow
 def test_polls_and_closing_return_and_consumers_end_while_the_thread_is_stuck(store: rewind.Store) -> None:
     subscription, group = store.subscribe(), store.group("g")
 

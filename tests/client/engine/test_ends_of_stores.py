@@ -72,6 +72,7 @@ def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any
     store.close()
 
 
+@pytest.mark.slow
 def test_ctrl_c_does_not_wait_for_an_append_that_hangs(server: Any) -> None:
     submitted: list[Any] = []
 

@@ -105,6 +105,7 @@ def test_an_asyncio_group_that_could_not_start_starts_when_it_is_asked_again(
     assert asyncio.run(run()) == 1
 
 
+@pytest.mark.slow
 def test_a_forgotten_asyncio_store_is_collected_though_its_groups_thread_wants_a_lock(server: Any) -> None:
     async def run() -> tuple[rewind.AsyncStore, Engine]:
         store = await rewind.connect_async(server.addresses)

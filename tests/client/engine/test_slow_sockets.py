@@ -83,6 +83,7 @@ def doors(server: Any) -> Iterator[list[SlowDoor]]:
         door.close()
 
 
+@pytest.mark.slow
 def test_large_events_come_and_go_on_one_connection_to_each_node(doors: list[SlowDoor]) -> None:
     given = [door.address for door in doors]
     with (

@@ -30,6 +30,7 @@ def after_the_cut(monkeypatch, action):
     monkeypatch.setattr(Database, "_take_cut", lambda *args: (take_cut(*args), action())[0])
 
 
+@pytest.mark.slow
 def test_the_options_select_events(query, appended):
     def streams(*options):
         return [row["stream"] for row in query("from events order by stream", *options)]
@@ -132,6 +133,7 @@ def test_only_a_query_that_reads_events_needs_the_cluster(capsys, tmp_path):
     assert (codes, output, errors.count("\n"), "127.0.0.1" in errors) == ([0, 1], '{"a":1}\n', 1, True)
 
 
+@pytest.mark.slow
 def test_a_table_that_is_too_wide_for_the_terminal_shows_every_value(run, monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
@@ -141,6 +143,7 @@ def test_a_table_that_is_too_wide_for_the_terminal_shows_every_value(run, monkey
     assert output.split() == [f"{word}{day}" for day in range(30) for word in ("day", "value")]
 
 
+@pytest.mark.slow
 def test_events_that_are_not_json_are_counted_once_however_often_they_are_read(run, store, tmp_path, monkeypatch):
     monkeypatch.setattr(packing, "_plain_json", lambda metadata: metadata)  # Other clients can store bytes there.
     datas = [b"1", b"", b"erased", b"\xef\xbb\xbf1", b"NaN", b'"\xe9"']
@@ -212,6 +215,7 @@ def test_a_bad_query_gets_one_line_and_leaves_no_files(run, monkeypatch, tmp_pat
     assert cause in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [COUNT, "select data from events"])
 def test_a_scan_that_fails_late_fails_the_command(run, store, monkeypatch, text):
     store.append("a", NewEvent("T", b"1"))
@@ -234,6 +238,7 @@ def test_a_limit_ends_the_scan(query, store, monkeypatch):
     assert len(list(events)) > 500_000
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("appended")
 @pytest.mark.parametrize("deletion", [("delete_stream",), ("truncate_stream", 2)], ids=str)
 @pytest.mark.parametrize("options", ["", "--stream b", "--types Y", "--prefix b", "--stream a", "--prefix a"])
@@ -253,6 +258,7 @@ def test_earlier_deletions_and_later_erasures_get_no_warning(query, store, monke
     assert query(f"{COUNT} where erased") == [{"n": 1}]
 
 
+@pytest.mark.slow
 def test_tags_are_a_column_apart_from_metadata_and_select_events(query, store):
     events = [([], {"$tags": ["x"]}), (["x"], {}), (["y", "x"], {"by": 1})]
     store.append("a", [NewEvent("T", b"", metadata=metadata, tags=tags) for tags, metadata in events])

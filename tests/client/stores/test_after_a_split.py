@@ -145,6 +145,7 @@ def test_an_old_token_is_valid_unless_it_is_from_after_the_backup(moved: SimpleN
         list(moved.store.read("order-1", at_least=moved.lost_token))
 
 
+@pytest.mark.slow
 def test_a_group_gets_each_unsettled_event_once_and_keeps_its_parked_ones(moved: SimpleNamespace) -> None:
     store, delivered = moved.store, []
     expected = sorted([*set(names(moved.events)) - moved.settled, *moved.parked])
@@ -174,6 +175,7 @@ def test_an_old_checkpoint_outlasts_the_deletion_of_a_stream_in_a_sibling_partit
             assert names(store.read_all(after=checkpoint)) == [(deleted, 3)]
 
 
+@pytest.mark.slow
 def test_tags_and_old_conditions_hold_unless_they_are_from_after_the_backup(tmp_path: Path) -> None:
     def condition_of(store: rewind.Store, key: str) -> rewind.Condition:
         list(reader := store.read_all(tags=["a"], prefix=key))

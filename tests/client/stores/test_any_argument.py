@@ -236,6 +236,7 @@ def test_each_awkward_value_works_or_is_refused_in_a_line(subject: Subject, name
     assert subject.call("append", "s", EVENT).version == subject.call("version", "s")
 
 
+@pytest.mark.slow
 @settings(max_examples=300, derandomize=True, database=None)
 @given(st.sampled_from(sorted(CALLS.keys() - {"connect.credentials"})), st.data())  # no random file is read
 def test_random_values_work_or_are_refused_in_a_line(subject: Subject, name: str, data: st.DataObject) -> None:
@@ -260,6 +261,7 @@ def test_metadata_is_taken_up_to_the_limit_of_nesting_and_refused_beyond(subject
         subject.call("append", "deep", NewEvent("T", b"", metadata=nested(NESTING_MAX + 1)))
 
 
+@pytest.mark.slow
 def test_an_error_about_thousands_of_streams_names_a_few(subject: Subject) -> None:
     with pytest.raises(rewind.TooLarge, match="'2' and 4093 more"):
         subject.call("append_many", [(str(number), NewEvent("€" * 85, bytes(1900)), 0) for number in range(4096)])

@@ -266,6 +266,7 @@ def test_a_full_disk_takes_deletions_from_a_new_client(
 # Consumer groups.
 
 
+@pytest.mark.slow
 def test_a_stopped_group_blocks_a_deletion_until_it_has_the_events(shell: Any, store: rewind.Store) -> None:
     store.append("cart", numbered(2))
     store.reset_group("mailer", after=None)
@@ -301,6 +302,7 @@ def test_a_group_skips_events_whose_deletion_was_forced(store: rewind.Store) -> 
     assert (delivery.event.type, store.group_status("mailer").lag) == ("$deleted", 0)
 
 
+@pytest.mark.slow
 def test_a_group_skips_the_deleted_part_of_a_backlog(store: rewind.Store) -> None:
     store.append("{t}stuck", numbered(1500))
     store.append("{t}other", numbered(1))

@@ -57,6 +57,7 @@ def test_the_command_refuses_the_same_id_with_other_data(memory, capsys):
     assert "exists with other content" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_stores_that_race_with_the_same_events_write_each_once(memory):
     def append_all(numbers):
         with rewind.connect(memory.url, timeout=60) as store:

@@ -356,6 +356,7 @@ def test_closing_does_not_wait_for_ever(store: Any, server: Any) -> None:
         node.paused = False
 
 
+@pytest.mark.slow
 def test_members_share_partitions(store: Any, server: Any, make_store: Any) -> None:
     group = store.group()
     until(store, lambda: len(group.partitions) == 4)

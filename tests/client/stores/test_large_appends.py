@@ -46,6 +46,7 @@ def names(events):
     return [(event.stream, event.version) for event in events]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"ordered": True}, {"ordered": True, "reverse": True}, {"ordered": False}], ids=str
 )
@@ -64,6 +65,7 @@ def test_read_all_fetches_a_large_append_only_shortly_before_its_turn(filled, re
         assert names(events) == (appended[::-1] if "reverse" in options else appended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [True, False])
 def test_pages_that_end_within_large_appends_have_every_event_once(filled, ordered):
     store, appended = filled
@@ -96,6 +98,7 @@ def test_a_stream_comes_in_pieces_of_a_large_append(filled, received, options, v
     assert max(received) < 2 * EVENT_BYTES
 
 
+@pytest.mark.slow
 def test_many_subscriptions_get_large_appends_over_one_connection(filled, caplog):
     store, appended = filled
     caplog.set_level(logging.INFO, "rewind")

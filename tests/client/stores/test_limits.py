@@ -69,6 +69,7 @@ def test_a_partition_takes_as_many_marks_as_stated(store: rewind.Store) -> None:
     assert list(store.marks()) == names
 
 
+@pytest.mark.slow
 def test_a_blocking_store_serves_a_thousand_subscriptions_and_a_group_beside_them() -> None:
     streams = [f"order-{number:03}" for number in range(1000)]
     with MemoryCluster() as cluster, rewind.connect(cluster.url, timeout=60) as store:

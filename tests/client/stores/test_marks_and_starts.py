@@ -121,6 +121,7 @@ def test_a_subscription_waits_for_its_position_and_a_group_does_not(connect):
     assert shell.take(shell.call("group", "g", after=3), 1)[0].event.position == 4
 
 
+@pytest.mark.slow
 def test_reads_start_after_any_time(connect):
     shell = connect(ordered=False)
     for number in range(24):

@@ -135,6 +135,7 @@ def test_a_reader_of_another_event_loop_is_refused(server: Any) -> None:
     assert asyncio.run(run()) == ["InvalidArgument", "InvalidArgument"]
 
 
+@pytest.mark.slow
 def test_a_program_that_ends_without_closing_ends_at_once_and_in_silence(server: Any) -> None:
     code = f"import rewind; store = rewind.connect({server.addresses!r}); store.append('s', rewind.NewEvent('T', b''))"
 
@@ -145,6 +146,7 @@ def test_a_program_that_ends_without_closing_ends_at_once_and_in_silence(server:
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
 
 
+@pytest.mark.slow
 def test_collecting_an_unclosed_asyncio_store_does_not_block(server: Any) -> None:
     code = (
         "import asyncio, gc, rewind\n"
@@ -227,6 +229,7 @@ def deadlines(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return taken
 
 
+@pytest.mark.slow
 def test_backpressure_counts_against_the_timeout_of_an_append(server: Any, deadlines: list[int]) -> None:
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
@@ -240,6 +243,7 @@ def test_backpressure_counts_against_the_timeout_of_an_append(server: Any, deadl
     assert 0 <= deadlines[-1] - began_us - 60_000_000 < 900_000
 
 
+@pytest.mark.slow
 def test_backpressure_counts_against_the_timeout_of_an_awaited_append(server: Any, deadlines: list[int]) -> None:
     async def run() -> int:
         async with rewind.connect_async(server.addresses) as store:

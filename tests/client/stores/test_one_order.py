@@ -69,12 +69,14 @@ def read_all(shell, **options):
     return shell.rest(shell.call("read_all", **options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("limit", [None, 0, 1, 77])
 def test_an_ordered_read_gives_the_first_events_of_the_one_order(shell, events, reverse, limit):
     assert read_all(shell, ordered=True, reverse=reverse, limit=limit) == events[:: -1 if reverse else 1][:limit]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_read_with_a_limit_fetches_little_more_than_it_returns(ordered, monkeypatch):
     fetched, accept_rows = [], request_types.accept_rows
@@ -106,6 +108,7 @@ def test_filters_and_both_ends_combine(shell, events, reverse):
     assert found == expected[:: -1 if reverse else 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("types", [None, ["C"]])
 def test_every_checkpoint_resumes_with_the_next_event(shell, events, types):
     expected = [event for event in events if types is None or event.type in types]

@@ -166,6 +166,7 @@ def test_a_store_says_why_it_cannot_be_pickled(shell: Any) -> None:
         pickle.dumps(shell.store)
 
 
+@pytest.mark.slow
 def test_the_client_works_without_fork_and_loads_no_native_module_without_the_gil(server: Any) -> None:
     code = f"""
 import os, sys, sysconfig, time

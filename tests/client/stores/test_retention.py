@@ -63,6 +63,7 @@ def positions(events: Any) -> list[int]:
     return sorted(event.position for event in events)
 
 
+@pytest.mark.slow
 def test_the_oldest_events_expire_and_a_new_reader_starts_after_them(clicks: Clicks) -> None:
     clicks.append(5)
 
@@ -119,6 +120,7 @@ def test_each_subscription_of_a_shared_feed_decides_for_itself(clicks: Clicks) -
             list(strict)
 
 
+@pytest.mark.slow
 def test_an_overtaken_group_is_reported_and_stays_stopped_unless_it_skips(clicks: Clicks) -> None:
     store = clicks.store
     store.reset_group("stats", after=None)
@@ -134,6 +136,7 @@ def test_an_overtaken_group_is_reported_and_stays_stopped_unless_it_skips(clicks
     assert store.group_status("stats").lag == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skip_expired", [False, True])
 def test_a_group_whose_backlog_expires_stops_or_skips_it(clicks: Clicks, skip_expired: bool) -> None:
     store = clicks.store
@@ -170,6 +173,7 @@ def acknowledged_until(group: Any, last: rewind.AppendResult) -> list[int]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held_version", [1450, 1500])
 def test_a_backlog_that_was_read_to_its_end_does_not_swallow_the_streams_successor(
     clicks: Clicks, held_version: int
@@ -191,6 +195,7 @@ def test_a_backlog_that_was_read_to_its_end_does_not_swallow_the_streams_success
         assert len(acknowledged_until(group, successor)) == 1500 - held_version + 1
 
 
+@pytest.mark.slow
 def test_a_queue_with_a_forgotten_stream_and_its_successor_is_not_made_a_backlog(clicks: Clicks) -> None:
     store = clicks.store
     store.append("{t}stuck", [CLICK] * 2)
@@ -206,6 +211,7 @@ def test_a_queue_with_a_forgotten_stream_and_its_successor_is_not_made_a_backlog
         assert len(acknowledged_until(group, successor)) == 2 + 1100
 
 
+@pytest.mark.slow
 def test_a_partly_read_backlog_does_not_continue_in_the_streams_successor(clicks: Clicks) -> None:
     store = clicks.store
     store.append("{t}stuck", [CLICK] * 1500)
@@ -249,6 +255,7 @@ def test_a_subscription_to_one_stream_does_not_skip_expired_events_unasked(click
             assert next(subscription).version == 4
 
 
+@pytest.mark.slow
 def test_a_hundred_readers_that_start_under_load_get_no_error_when_the_step_ends(monkeypatch: Any) -> None:
     steps, make_step = [], retention._Step
     monkeypatch.setattr(retention, "STEP_US", 3_600_000_000)  # The test ends the step, so no reader can be too slow.

@@ -111,6 +111,7 @@ def test_a_wrong_version_is_rejected(store: Any) -> None:
     assert (caught.value.stream, caught.value.expected, caught.value.actual) == ("s", 5, 1)
 
 
+@pytest.mark.slow
 def test_many_appends_are_pipelined_in_order(store: Any) -> None:
     results = store.submit_all(*[("s", NewEvent("T", str(number).encode())) for number in range(3000)])
 

@@ -181,6 +181,7 @@ def test_the_largest_query_works_in_a_read_a_subscription_and_a_condition(shell)
     assert shell.take(shell.call("subscribe", query=query), 1) == read(shell, query=query) == read(shell)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_reads_and_subscriptions_of_a_partitioned_context_equal_the_filtered_scan(connect, ordered):
     shell, arrange = connect(ordered=False), list if ordered else sorted
@@ -215,6 +216,7 @@ def test_a_condition_fails_at_the_first_match_after_its_read_however_often_it_is
     assert shell.call("append", "u", event()).position == 6
 
 
+@pytest.mark.slow
 def test_a_check_that_stays_undecided_backs_off_and_ends_as_unavailable(shell):
     shell.call("append", "s", event())
 

@@ -47,6 +47,7 @@ def combinations_of(count, voter_sizes, wanted_sizes):
                     yield voters, wanted, ready
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "voter_sizes", "wanted_sizes"), [(5, (1, 2, 3, 4), (1, 3)), (6, (3, 4), (3,)), (6, (5,), (3, 5))]
 )

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import Append, AppendReply, Heartbeat, TimeoutNow, Vote, VoteReply
 from rewind_cluster.raft.outbox import HardState
@@ -204,6 +206,7 @@ def test_terms_stop_rising_while_a_leader_reaches_only_one_of_its_followers(make
     assert group.raft(2).term == 1
 
 
+@pytest.mark.slow
 def test_terms_stop_rising_whatever_link_is_cut_in_one_direction(make_group: Any) -> None:
     for cut in ((1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)):
         group = make_group(3)

@@ -155,6 +155,7 @@ def test_a_flipped_bit_in_an_entry_is_the_senders_mistake_not_ours() -> None:
             unpack_envelope(packed, iter([bytes(damaged)]))
 
 
+@pytest.mark.slow
 @given(
     st.recursive(
         st.none() | st.booleans() | st.integers() | st.binary() | st.text(), lambda inner: st.lists(inner, max_size=12)

@@ -274,6 +274,7 @@ def test_no_history_breaks_a_promise_and_every_one_recovers(make_group: Any, rep
         History(make_group, replicas, seed).run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [3, 5])
 @pytest.mark.parametrize("block", range(3))
 def test_no_history_with_compacted_logs_breaks_a_promise(make_group: Any, replicas: int, block: int) -> None:

@@ -62,6 +62,7 @@ def connect(keyed, key, cluster_keys, servers=None):
     return client
 
 
+@pytest.mark.slow
 def test_each_point_of_a_rotation_has_one_next_step(three, tmp_path):
     rotation = rotation_of(three, tmp_path)
     n1, n2, n3 = rotation.hosts

@@ -64,6 +64,7 @@ def http(state, issued, logged) -> Http:
     return Http(application(state, tls=issued.files), Certificate(*issued.files, lambda text, **_: logged.append(text)))
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @unfinished
 async def test_idle_connections_do_not_block_other_requests(http, issued, monkeypatch, sent):
@@ -93,6 +94,7 @@ async def test_a_connection_without_a_request_is_closed(http, monkeypatch, sent)
         await until_closed(reader)
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_a_request_that_waits_for_the_node_outlasts_the_request_timeout(state, monkeypatch):
     monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 2)

@@ -75,6 +75,7 @@ def test_what_a_full_disk_does_not_take_is_counted_before_the_next_line(pipe: Pi
     assert writer.lost == 3
 
 
+@pytest.mark.slow
 def test_a_reader_that_stops_costs_lines_and_no_time_and_learns_how_many(pipe: Pipe) -> None:
     writer = LogWriter(pipe.writing)
     count = 3 * WAITING_BYTES_MAX // len(LINE)
@@ -128,6 +129,7 @@ def test_missing_lines_are_reported_in_the_format_of_the_log(pipe: Pipe, monkeyp
     assert "dropped" in reported["event"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["ended", "stopped"])
 def test_a_program_ends_with_its_code_though_nobody_reads_why(pipe: Pipe, reader: str) -> None:
     if reader == "ended":

@@ -209,6 +209,7 @@ def test_backup_max_age_needs_attention_without_a_backup_and_with_an_old_one(clu
     ]
 
 
+@pytest.mark.slow
 def test_backups_and_their_setting_wait_until_all_nodes_are_upgraded(make_cluster):
     cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM)
     cluster.hosts[2].level = feature_levels.MARKS
@@ -229,6 +230,7 @@ def backup_lines(cluster, key):
     return [sum("backup" in line for line in status(host.state)[key]) for host in cluster.hosts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("problem", "max_age", "key"),
     [
@@ -265,6 +267,7 @@ def test_a_problem_survives_a_crash_but_no_change_of_the_cluster_id(cluster, cli
     assert host.state.last_backup.problem("another", cluster.now_us) is None
 
 
+@pytest.mark.slow
 def test_a_node_tells_since_when_it_has_run_without_a_step_of_its_clock(cluster, client):
     host, started_us = cluster.hosts[0], cluster.now_us
     cluster.turns(11_000)

@@ -167,6 +167,7 @@ def test_a_recovery_point_holds_what_was_acknowledged_before_and_all_nodes_learn
     assert all(status(host.state)["backup"] for host in cluster.hosts)
 
 
+@pytest.mark.slow
 def test_partitions_without_a_leader_are_named_and_nothing_is_written(make_cluster):
     cluster = start(make_cluster)
     machine = BackupMachine(cluster)
@@ -179,6 +180,7 @@ def test_partitions_without_a_leader_are_named_and_nothing_is_written(make_clust
     assert machine.repository.files == {}
 
 
+@pytest.mark.slow
 def test_a_feature_level_that_is_too_low_says_what_to_upgrade(make_cluster):
     cluster = make_cluster(3, partitions=PARTITIONS, level=feature_levels.PROGRAM)
     cluster.hosts[2].level = feature_levels.MARKS

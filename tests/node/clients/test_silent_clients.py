@@ -12,6 +12,7 @@ def client(cluster):
     return cluster.client()
 
 
+@pytest.mark.slow
 def test_a_silent_connected_client_keeps_its_state_and_is_probed(cluster, client):
     host = cluster.hosts[0]
     client.hello(host)

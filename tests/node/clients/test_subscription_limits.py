@@ -110,6 +110,7 @@ def test_a_slow_subscriber_slows_nobody(cluster, partition, writer, leader, read
     assert [event.version for event in slow.seen] == list(range(1, 31))
 
 
+@pytest.mark.slow
 def test_a_run_larger_than_the_window_still_arrives(partition, writer, leader, reader):
     fill(writer, partition, 2, size=50_000, events=60)
 
@@ -193,6 +194,7 @@ def test_catch_up_does_not_delay_live_events(cluster, partition, writer, leader,
     assert [event.version for event in live.seen] == [101]
 
 
+@pytest.mark.slow
 def test_all_subscriptions_that_catch_up_advance_together(cluster, partition, writer, leader):
     fill(writer, partition, 40, size=50_000)
     clients = [cluster.client(f"reader-{number}") for number in range(12)]

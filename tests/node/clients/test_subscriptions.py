@@ -54,6 +54,7 @@ def stay(client, host, turns):
         client.cluster.turns(100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["leader", "follower"])
 def test_live_events_follow_stored_ones_without_a_gap(cluster, partition, writer, reader, named, place):
     write(writer, named, names(0, 30))
@@ -117,6 +118,7 @@ def test_a_part_of_an_append_is_not_sent_twice(cluster, partition, writer, reade
     assert [(event.position, event.version, event.data) for event in subscriber.seen] == [(3, 3, "c"), (4, 4, "d")]
 
 
+@pytest.mark.slow
 def test_checkpoints_and_restarts_leave_no_gap(cluster, partition, writer, reader, named):
     host = followers(cluster, partition)[0]
     subscriber = Subscriber(reader).subscribe(host, partition)
@@ -258,6 +260,7 @@ def test_a_replica_behind_the_checkpoint_waits_for_it(cluster, partition, writer
     assert subscriber.datas == names(5, 8)
 
 
+@pytest.mark.slow
 def test_a_subscription_ends_when_no_leader_has_been_seen_for_a_while(cluster, partition, writer, reader, named):
     write(writer, named, names(0, 3))
     host = followers(cluster, partition)[0]
@@ -347,6 +350,7 @@ def test_a_new_handshake_ends_the_subscriptions_of_the_one_before(cluster, parti
     assert subscriber.datas == names(0, 3)
 
 
+@pytest.mark.slow
 def test_reads_and_appends_go_on_beside_a_thousand_subscriptions(cluster, partition, writer, named):
     write(writer, named, names(0, 5))
     leader = cluster.await_leader(partition)

@@ -22,6 +22,7 @@ SEEDS_MAX = 15
 BEGIN_AT = {"deletion acts on later entries": 10, "repair from a less compacted log": 13}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_complete_replica_serves_what_the_uncompacted_log_gives(seed):
     Model(seed).run()
@@ -93,6 +94,7 @@ def test_a_checkpoint_that_meets_corruption_halfway_leaves_the_previous_one():
     replica.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", IN_MODEL, ids=lambda plant: plant.name)
 def test_a_planted_bug_is_found_by_the_model(plant):
     first = BEGIN_AT.get(plant.name, 0)

@@ -68,6 +68,7 @@ def test_no_number_of_messages_lets_a_client_push_a_clock_beyond_a_minute(cluste
     assert microseconds(max(clocks)) == cluster.now_us + CLOCK_AHEAD_MAX_US
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_a_day_ahead_stamps_events_with_the_others_time_and_is_named(cluster, named):
     ahead = cluster.hosts[1]
     lead(cluster, ahead, cluster.partition_of("order-1"))

@@ -50,6 +50,7 @@ def test_the_scrub_position_of_a_removed_replica_is_not_reused(cluster, scrubbed
     assert host.state.replicas[2] is other, "it was never taken out"
 
 
+@pytest.mark.slow
 def test_a_replica_is_scrubbed_from_its_first_entry_after_another_was_removed_mid_scrub(cluster, scrubbed):
     host = scrubbed(40, 3)
 

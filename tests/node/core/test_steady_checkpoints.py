@@ -1,5 +1,7 @@
 """What the short steps of the steady state must keep: the stored map, and staggered checkpoints."""
 
+import pytest
+
 from rewind_cluster.feature_levels import V0_5
 from rewind_cluster.protocol.client_messages import Code, CreateContext
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
@@ -29,6 +31,7 @@ def test_a_node_that_is_stopped_restarts_with_the_map_that_it_has_served(make_cl
     assert ["orders" in host.state.map.context_numbers for host in cluster.hosts] == [True] * 3
 
 
+@pytest.mark.slow
 def test_followers_checkpoints_stay_staggered_after_an_idle_time(make_cluster, named):
     cluster = start(make_cluster, partitions=6)
     client, host = cluster.client(), cluster.hosts[0]

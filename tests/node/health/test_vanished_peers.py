@@ -28,6 +28,7 @@ def vanished(cluster):
     return [vanished_peers(host.state) for host in cluster.hosts if host.node and not host.paused]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["crash", "freeze"])
 def test_all_survivors_report_a_vanished_node_for_a_limited_time_and_stay_ready(well, failure):
     lost = follower(well)
@@ -46,6 +47,7 @@ def test_all_survivors_report_a_vanished_node_for_a_limited_time_and_stay_ready(
     assert vanished(well) == [[], []]
 
 
+@pytest.mark.slow
 def test_a_vanished_node_that_returns_is_no_longer_reported(well):
     lost = follower(well)
     lost.crash()
@@ -56,6 +58,7 @@ def test_a_vanished_node_that_returns_is_no_longer_reported(well):
     well.until(lambda: not any(vanished(well)), 2000)
 
 
+@pytest.mark.slow
 def test_a_node_that_keeps_crashing_before_it_is_ready_does_not_extend_the_time(well):
     lost = follower(well)
     lost.full = True  # so it is never ready again

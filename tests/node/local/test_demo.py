@@ -81,6 +81,7 @@ def test_a_file_without_events_is_refused(tmp_path: Path) -> None:
         Histories.of_file(file)
 
 
+@pytest.mark.slow
 def test_the_generated_events_are_realistic_and_deterministic(tmp_path: Path) -> None:
     count = write_events(tmp_path / "one.jsonl")
     write_events(tmp_path / "other.jsonl")

@@ -45,6 +45,7 @@ class Load:
         return len(Catalogue(1, self.engine, self.index.checkpointed).segments.get(1, ()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows_a_turn", [1, SLICE_ROWS, 4 * SLICE_ROWS, 3 * CHECKPOINT_ROWS_MIN])
 def test_rows_do_not_accumulate_faster_than_they_are_written(rows_a_turn: int) -> None:
     load = Load()
@@ -66,6 +67,7 @@ def test_a_checkpoint_of_a_quiet_replica_ends_too() -> None:
     assert load.index.checkpointed == load.index.applied
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows_a_turn", [SLICE_ROWS, 2 * CHECKPOINT_ROWS_MIN])
 def test_segments_stay_few_under_a_load_that_never_ends(rows_a_turn: int) -> None:
     load = Load()
@@ -78,6 +80,7 @@ def test_segments_stay_few_under_a_load_that_never_ends(rows_a_turn: int) -> Non
     assert most <= 2 * MERGED_AT_ONCE
 
 
+@pytest.mark.slow
 def test_compaction_finishes_when_the_load_ends() -> None:
     load = Load()
     for _ in range(20):

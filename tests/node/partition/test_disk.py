@@ -106,6 +106,7 @@ def test_a_corrupt_entry_is_not_served_and_is_repaired_from_a_peer(cluster, name
     assert client.read("order-1", host=victim, fresh=False) == [f"e{number}" for number in range(5)]
 
 
+@pytest.mark.slow
 def test_a_replica_whose_vote_is_corrupt_never_votes_again(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
@@ -124,6 +125,7 @@ def test_a_replica_whose_vote_is_corrupt_never_votes_again(cluster, named):
     assert any("must be replaced" in line for line in status(victim.state)["reasons"])
 
 
+@pytest.mark.slow
 def test_corrupt_index_rows_are_rebuilt(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")

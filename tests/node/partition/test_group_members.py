@@ -75,6 +75,7 @@ def test_a_member_that_leaves_or_expires_is_replaced_and_no_other_partition_move
     assert alone == [[1, 2, 3, 4, 5]]
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_moves_nothing_until_all_members_had_time_to_send_a_heartbeat(cluster, members, coordinator):
     before = attend_all(members, coordinator)
     cluster.await_leader(coordinator).crash()
@@ -110,6 +111,7 @@ def test_only_the_partition_of_the_groups_slot_coordinates_it(members, coordinat
     assert members[0].ask(AttendGroup, *fields, partition=elsewhere) is Code.WRONG_PARTITION
 
 
+@pytest.mark.slow
 def test_an_ordered_context_has_one_partition_to_share(cluster, members):
     leader = cluster.await_leader(0)
     client = members[0].client

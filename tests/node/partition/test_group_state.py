@@ -112,6 +112,7 @@ def test_an_event_that_crashes_every_consumer_is_eventually_parked_and_blocks_no
     assert "vanished" in state.parked[7].reason
 
 
+@pytest.mark.slow
 def test_consumers_that_die_before_they_deliver_anything_have_nothing_parked(claimed):
     for number in range(GROUP_WINDOW + 5):
         claimed.claim((OTHER, ONE)[number % 2])

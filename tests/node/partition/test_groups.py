@@ -107,6 +107,7 @@ def test_a_fenced_members_requests_change_nothing(member, other, operator):
     assert isinstance(other.settle((1, 2)), SettledIs)
 
 
+@pytest.mark.slow
 def test_an_unresponsive_member_is_replaced_after_its_lease_and_fenced(cluster, member, other):
     member.claim()
     member.keep_alive(2 * LEASE_TURNS)
@@ -211,6 +212,7 @@ def test_an_isolated_leader_answers_pending_requests_and_settles_nothing(cluster
     assert operator.row().checkpoint == 0
 
 
+@pytest.mark.slow
 def test_a_lease_counts_from_when_the_leader_began_to_lead(cluster, partition, member, other):
     member.claim()
     cluster.turns(LEASE_TURNS - 500)
@@ -252,6 +254,7 @@ def test_groups_are_as_they_were_after_a_restart_of_every_node(cluster, partitio
     cluster.until(lambda: len(states(cluster, partition)) == 1)
 
 
+@pytest.mark.slow
 def test_a_deleted_group_stays_deleted_after_a_restart(cluster, partition, member, operator):
     member.claim()
     cluster.turns(11_000)  # its row is stored
@@ -268,6 +271,7 @@ def test_a_deleted_group_stays_deleted_after_a_restart(cluster, partition, membe
     assert all(not list(host.state.store.groups(partition)) for host in cluster.hosts)
 
 
+@pytest.mark.slow
 def test_a_replica_under_repair_rebuilds_its_groups(cluster, partition, member):
     member.claim()
     member.settle((1, 2), parks=[[5, 1, "why"]])
@@ -367,6 +371,7 @@ def test_a_full_disk_refuses_logged_operations_and_accepts_heartbeats(cluster, m
     assert member.settle((1, 1)).checkpoint == 1
 
 
+@pytest.mark.slow
 def test_leaders_measure_group_lag_and_parked_events(cluster, partition, member):
     member.claim()
     member.settle((1, 2), (9, 9), parks=[[5, 1, "why"]])
@@ -408,6 +413,7 @@ def test_a_request_during_a_leadership_transfer_is_refused_or_accepted_and_never
     assert member.settle((1, 3)).checkpoint == 3
 
 
+@pytest.mark.slow
 def test_corruption_found_while_measuring_quarantines_the_replica_and_not_the_node(cluster, partition, member):
     member.claim()
     cluster.turns(11_000)

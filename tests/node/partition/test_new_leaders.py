@@ -79,6 +79,7 @@ def test_a_replica_elected_with_much_to_apply_transfers_leadership(cluster, name
     assert replica.applied < replica.raft.commit - 5
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow_to_apply")
 def test_replicas_that_all_have_much_to_apply_do_not_pass_leadership_round(cluster, named):
     partition = written(cluster, named, 200)
@@ -93,6 +94,7 @@ def test_replicas_that_all_have_much_to_apply_do_not_pass_leadership_round(clust
     assert leader.raft.term <= term + 10
 
 
+@pytest.mark.slow
 def test_a_node_knows_of_every_replica_when_it_needs_its_next_turn(cluster, named):
     """The node asks a replica only after that replica's turns, so nothing else may change the answer."""
     client = cluster.client()

@@ -43,6 +43,7 @@ def plain(seen):
     return [(event.position, event.stream, event.version, event.type, event.data) for event in seen]
 
 
+@pytest.mark.slow
 def test_every_part_of_a_context_is_read_forwards_and_backwards(cluster, client, partition):
     expected = fill(client, partition, 6)
     cluster.turns(12_000)  # a checkpoint: the store holds these, memory the next
@@ -66,6 +67,7 @@ def test_every_part_of_a_context_is_read_forwards_and_backwards(cluster, client,
             assert plain(backward) == expected[:after][::-1]
 
 
+@pytest.mark.slow
 def test_filters_select_only_what_they_name(cluster, client, partition):
     expected = fill(client, partition)
     leader = cluster.await_leader(partition)
@@ -231,6 +233,7 @@ def test_corrupt_data_is_never_served(cluster, client, partition):
     assert partition in victim.state.repairs
 
 
+@pytest.mark.slow
 def test_a_missing_position_row_is_corruption_and_not_a_gap_in_the_result(cluster, client, partition):
     expected = fill(client, partition, 6)
     cluster.turns(12_000)

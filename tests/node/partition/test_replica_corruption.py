@@ -163,6 +163,7 @@ def test_a_replica_whose_last_key_is_corrupt_keeps_all_that_it_acknowledged(clus
 # Corruption at awkward moments.
 
 
+@pytest.mark.slow
 def test_corruption_found_by_an_append_quarantines_the_replica_and_leaves_the_append_in_doubt(
     cluster, restarted, named, places_of
 ):
@@ -180,6 +181,7 @@ def test_corruption_found_by_an_append_quarantines_the_replica_and_leaves_the_ap
     assert places_of(retried) == [[2, 2]]
 
 
+@pytest.mark.slow
 def test_a_corrupt_stream_row_is_not_blamed_on_the_append_that_finds_it(cluster, restarted, named):
     client, partition = restarted
     leader = cluster.leader(partition)
@@ -192,6 +194,7 @@ def test_a_corrupt_stream_row_is_not_blamed_on_the_append_that_finds_it(cluster,
     assert partition in leader.state.repairs
 
 
+@pytest.mark.slow
 def test_every_pending_refusal_is_answered_when_one_of_them_finds_corruption(cluster, restarted, named):
     client, partition = restarted
     leader = cluster.leader(partition)
@@ -221,6 +224,7 @@ def about_to_meet_damage(cluster, named):
     return victim, partition
 
 
+@pytest.mark.slow
 def test_a_node_that_finds_corruption_in_its_last_checkpoint_still_stops(cluster, named):
     victim, partition = about_to_meet_damage(cluster, named)
 
@@ -240,6 +244,7 @@ def test_a_node_stops_although_an_earlier_checkpoint_found_corruption(cluster, n
     assert replica.damage is not None
 
 
+@pytest.mark.slow
 def test_corruption_found_by_a_subscription_ends_the_subscription_and_not_the_node(cluster, restarted):
     client, partition = restarted
     leader = cluster.await_leader(partition)
@@ -254,6 +259,7 @@ def test_corruption_found_by_a_subscription_ends_the_subscription_and_not_the_no
     cluster.until(lambda: partition in host.state.replicas and host.state.replicas[partition].index.position(1) == 1)
 
 
+@pytest.mark.slow
 def test_corruption_found_while_a_read_waits_fails_the_read_and_not_the_node(cluster, restarted):
     client, partition = restarted
     host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
@@ -265,6 +271,7 @@ def test_corruption_found_while_a_read_waits_fails_the_read_and_not_the_node(clu
     assert partition in host.state.repairs
 
 
+@pytest.mark.slow
 def test_every_pending_read_is_answered_when_one_of_them_finds_corruption(cluster, restarted):
     client, partition = restarted
     host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
@@ -277,6 +284,7 @@ def test_every_pending_read_is_answered_when_one_of_them_finds_corruption(cluste
     assert all(isinstance(answer, Failed) for answer in answers)
 
 
+@pytest.mark.slow
 def test_a_leader_that_finds_its_log_corrupt_while_serving_a_repair_keeps_running(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")

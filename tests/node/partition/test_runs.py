@@ -150,6 +150,7 @@ def test_a_neighbour_with_metadata_does_not_make_an_append_too_large(cluster, cl
     assert answers(client, 2) == {1: [[4096, 4096]], 2: [[4097, 4097]]}
 
 
+@pytest.mark.slow
 def test_an_entry_of_the_largest_runs_fits_into_a_frame_between_nodes(cluster, client, partition):
     leader = cluster.leader(partition)
     small = run_of(1, [one(-1, "x")])

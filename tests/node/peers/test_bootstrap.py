@@ -59,6 +59,7 @@ def test_a_crash_at_any_moment_of_the_bootstrap_leaves_one_cluster(make_cluster,
     assert "" not in cluster_ids(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(3))
 def test_a_wiped_seed_joins_the_cluster_it_left_without_a_vote(make_cluster, number):
     cluster = make_cluster(3).start()
@@ -96,6 +97,7 @@ def test_a_late_node_joins_as_a_learner_of_partition_0(cluster):
     assert late.state.control.raft.replica in learners(cluster.leader(0).state.control.raft.membership)
 
 
+@pytest.mark.slow
 def test_a_node_whose_name_is_in_use_exits(cluster):
     second = cluster.add_host("n1")
 

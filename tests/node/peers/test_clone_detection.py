@@ -114,6 +114,7 @@ def test_a_killed_node_is_back_at_once_under_another_address(cluster):
     cluster.until(lambda: all_reach(cluster, host.node_id), turns=1500)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moved", [False, True], ids=["at its address", "at another"])
 def test_a_hello_that_outlives_its_process_does_not_end_the_next_one(cluster, moved):
     other, host, _ = cluster.hosts
@@ -147,6 +148,7 @@ def test_an_older_process_that_cannot_be_dialled_is_accepted_once_it_proves_live
     assert original.peer_address in ends(cluster, clone)
 
 
+@pytest.mark.slow
 def test_a_clone_that_reaches_a_restarted_node_first_is_not_kept(cluster):
     restarted, original, other = cluster.hosts
     cluster.turns(3000)
@@ -167,6 +169,7 @@ def test_a_clone_that_reaches_a_restarted_node_first_is_not_kept(cluster):
     assert all_reach(cluster, original.node_id)
 
 
+@pytest.mark.slow
 def test_of_two_members_the_older_stays_whichever_more_nodes_accept(make_cluster):
     cluster = make_cluster(5).start()
     cluster.turns(3000)

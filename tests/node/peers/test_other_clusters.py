@@ -67,6 +67,7 @@ def test_a_node_that_may_never_bootstrap_says_what_it_waits_for(make_cluster):
     assert (cluster.hosts[0].state.cluster_id, cluster.hosts[0].state.bootstrap_blockers) == ("", [NEVER_BOOTSTRAPS])
 
 
+@pytest.mark.slow
 def test_a_sole_seed_with_a_new_disk_joins_the_members_that_dial_it_in_time(grown):
     n1, *others = grown.hosts
     n1.wipe()
@@ -80,6 +81,7 @@ def test_a_sole_seed_with_a_new_disk_joins_the_members_that_dial_it_in_time(grow
     assert n1.state.cluster_id == others[0].state.cluster_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [("host1:7071",), ("host1:7071", "host2:7071", "host3:7071")])
 def test_a_removed_sole_seed_that_starts_empty_waits_and_names_the_seeds_to_join(grown, seeds):
     grown.add_host("n4").start()
@@ -111,6 +113,7 @@ def test_an_accidental_cluster_that_was_never_written_is_discarded(grown):
         grown.turns(2000)
 
 
+@pytest.mark.slow
 def test_an_accidental_cluster_with_events_keeps_them_refuses_more_and_both_clusters_say_so(grown, named):
     n1, n2, n3 = bootstrap_behind_the_others(grown), *grown.hosts[1:]
     client = grown.client()

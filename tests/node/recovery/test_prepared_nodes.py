@@ -46,6 +46,7 @@ def test_the_bootstrap_waits_for_an_old_node_that_is_neither_a_seed_nor_named_lo
         assert "n2 is neither" not in reasons
 
 
+@pytest.mark.slow
 def test_a_replacement_under_an_old_name_does_not_stand_for_the_old_node(lone_survivor):
     lone_survivor.recover(lost=("n2",))
 
@@ -70,6 +71,7 @@ def test_the_bootstrap_waits_while_a_lost_node_runs_even_if_only_a_survivor_can_
     assert site.read("order") == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_replacements_that_have_joined_the_old_cluster_hold_up_the_bootstrap_until_they_are_prepared(lone_survivor):
     site = lone_survivor
     n1, n2, n3 = site.hosts
@@ -113,6 +115,7 @@ def test_a_prepared_empty_node_joins_the_recovered_cluster_later(lone_survivor):
     assert read_prepared(n3.state.store) is None
 
 
+@pytest.mark.slow
 def test_a_prepared_empty_node_does_not_join_an_unrelated_cluster(site):
     n4 = site.cluster.add_host("n4")
     running, site.old_id = site.old_id, "f" * 32
@@ -156,6 +159,7 @@ def test_an_empty_first_seed_of_an_older_version_cannot_bootstrap_an_empty_clust
     assert n3.node_id not in {seed.node.id for seed in n1.state.peers.seeds().values()}
 
 
+@pytest.mark.slow
 def test_a_first_seed_that_crashes_after_its_commit_goes_on_with_the_same_cluster(lone_survivor):
     site, n1 = lone_survivor, lone_survivor.hosts[0]
     site.recover(lost=("n2", "n3"))
@@ -315,6 +319,7 @@ def test_a_restored_cluster_does_not_tell_nodes_of_its_source_to_exit(site):
     assert n1.state.cluster_id == site.old_id
 
 
+@pytest.mark.slow
 def test_a_restore_on_the_new_volume_of_a_sole_seed_neither_joins_nor_bootstraps(site, backup):
     n1, n2, n3 = site.hosts
     site.restore(n1, backup)
@@ -330,6 +335,7 @@ def test_a_restore_on_the_new_volume_of_a_sole_seed_neither_joins_nor_bootstraps
     assert "start with an empty --data-dir" in site.exit_of(n1, ForeignClusterError)
 
 
+@pytest.mark.slow
 def test_a_lone_restored_cluster_is_never_discarded_as_an_accident(make_site):
     site = make_site(partitions=1)
     n1, n2, n3 = site.hosts
@@ -351,6 +357,7 @@ def test_a_lone_restored_cluster_is_never_discarded_as_an_accident(make_site):
     assert n1.state.cluster_id == restored_id
 
 
+@pytest.mark.slow
 def test_a_restore_to_a_time_before_the_source_began_lowers_the_older_limits(lone_survivor):
     site, n1 = lone_survivor, lone_survivor.hosts[0]
     partition = site.cluster.partition_of("order")

@@ -56,6 +56,7 @@ def append_uncommitted(site, named, stream, *names):
     return leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [feature_levels.FIRST, feature_levels.MARKS, feature_levels.PROGRAM])
 def test_one_survivor_of_three_brings_back_every_event_under_a_new_id(make_site, level):
     site = make_site(level=level)
@@ -94,6 +95,7 @@ def test_the_data_format_is_raised_with_the_bootstrap_record_and_not_before(make
     assert before < read_format(host.engine) == LEVEL_5_RECORDS
 
 
+@pytest.mark.slow
 def test_two_of_five_each_contribute_their_best_logs(make_site):
     site = make_site(5, factor=5)
     first, second = site.stream_in(1), site.stream_in(2)
@@ -115,6 +117,7 @@ def test_two_of_five_each_contribute_their_best_logs(make_site):
     assert len(voters(site, 2)) == 5
 
 
+@pytest.mark.slow
 def test_a_shorter_log_with_a_higher_term_beats_the_long_tail_of_a_deposed_leader(site, named):
     deposed = append_uncommitted(site, named, "order", *"uvwxyz")
     site.isolate(deposed)
@@ -149,6 +152,7 @@ def test_a_deposed_leaders_tail_is_kept_but_lies_beyond_the_checkpoint_limit(sit
     assert state.ranges.position_at(state.replicas[partition].index, 1, lineage.source.limits[partition]) == 2
 
 
+@pytest.mark.slow
 def test_two_short_logs_cannot_outvote_the_best_one(make_site):
     site = make_site(5, partitions=1, factor=5)
     n1, n2, n3, n4, n5 = site.hosts
@@ -170,6 +174,7 @@ def test_two_short_logs_cannot_outvote_the_best_one(make_site):
     assert site.read("order") == ["acknowledged"]
 
 
+@pytest.mark.slow
 def test_the_old_clusters_moves_and_nodes_do_not_count_in_the_new_one(make_site):
     site = make_site(partitions=3)
     streams = [site.stream_in(partition) for partition in (1, 2, 3)]
@@ -200,6 +205,7 @@ def test_the_old_clusters_moves_and_nodes_do_not_count_in_the_new_one(make_site)
     assert [len(voters(site, partition)) for partition in (1, 2, 3)] == [3, 3, 3]
 
 
+@pytest.mark.slow
 def test_replica_ids_of_the_old_cluster_do_not_keep_a_node_from_getting_replicas(make_site):
     site = make_site(partitions=1)
     n1, n2, n3 = site.hosts
@@ -243,6 +249,7 @@ def test_a_learner_that_catches_up_does_not_adopt_an_inherited_membership(make_s
     assert n2.state.control.raft.membership == record.placement(CONTROL)
 
 
+@pytest.mark.slow
 def test_a_repair_does_not_adopt_an_inherited_membership(make_site):
     site = make_site(partitions=1)
     site.cluster.add_host("n4").start()
@@ -342,6 +349,7 @@ def test_a_running_client_is_told_to_restart(lone_survivor):
     assert "restart it" in refusal.text
 
 
+@pytest.mark.slow
 def test_a_recovered_cluster_can_be_recovered_again_and_old_limits_never_rise(lone_survivor):
     site, first_id = lone_survivor, lone_survivor.old_id
     site.recover(lost=("n2", "n3"))
@@ -383,6 +391,7 @@ def test_the_status_names_the_origin_for_good_and_only_the_metric_counts_the_old
     assert origin["ends"][site.cluster.partition_of("order")]["time"] < origin["time"]
 
 
+@pytest.mark.slow
 def test_a_damaged_log_counts_up_to_the_damage_and_an_intact_one_wins(site):
     n1, n2, n3 = site.hosts
     partition = site.cluster.partition_of("order")
@@ -417,6 +426,7 @@ def test_the_only_log_is_damaged_so_the_operator_must_accept_the_loss(lone_survi
     assert site.read("order") == ["a", "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accept_loss", [False, True])
 def test_a_partition_that_no_survivor_has_comes_from_a_backup_or_starts_empty(make_site, accept_loss):
     site = make_site(6)
@@ -500,6 +510,7 @@ def test_seeds_that_applied_different_histories_wait_and_then_keep_one_without_v
     assert record.lineage.source.limits[1] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accept_loss", [False, True])
 def test_the_only_copy_of_entries_behind_damage_is_not_deleted_unasked(site, accept_loss):
     n1, n2, n3 = site.hosts

@@ -468,6 +468,7 @@ sys.exit(cli.execute(sys.argv[1:]))
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_does_not_wait_for_a_repository_that_hangs(site):
     arguments = ["-c", INTERRUPTED_DURING_A_READ, "restore", site.url, "--data-dir", site.data]
 

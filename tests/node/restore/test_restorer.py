@@ -99,6 +99,7 @@ def test_the_newest_recovery_point_is_restored_with_its_indexes(history, engine)
     assert (row.partitions, row.until, row.finished) == (3, last_timestamp(until_us), True)
 
 
+@pytest.mark.slow
 def test_reading_ahead_in_threads_changes_nothing(history, engine):
     until_us = history.grow_backup(30)[-1].time_us
 
@@ -179,6 +180,7 @@ def test_a_resumed_restore_opens_only_the_files_that_it_needs(history, engine):
     history.assert_restored(Store(engine), names[-1].time_us)
 
 
+@pytest.mark.slow
 def test_a_standby_applies_each_new_recovery_point_across_chains(history, engine, monkeypatch):
     chain = history.new_chain()
     history.grow_backup(30, chain=chain)

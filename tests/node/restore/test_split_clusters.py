@@ -65,6 +65,7 @@ def assert_only_deletions_changed(site, before, after):
             assert found == event
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_cluster_that_works_and_is_split_twice_keeps_all_it_has(make_cluster, seed):
     site = Site.create(make_cluster, seed, partitions=1 + seed % 3)
@@ -127,6 +128,7 @@ def test_the_comparison_finds_a_planted_bug(make_cluster, bug):
         test_a_cluster_that_works_and_is_split_twice_keeps_all_it_has(make_cluster, seed=0)
 
 
+@pytest.mark.slow
 def test_a_standby_gets_the_logs_of_a_direct_restore_even_if_it_is_killed_often(site, monkeypatch):
     class Killer(SilentObserver):
         def advanced(self, _entry_bytes):
@@ -151,6 +153,7 @@ def test_a_standby_gets_the_logs_of_a_direct_restore_even_if_it_is_killed_often(
     assert stored_logs(engine) == stored_logs(direct.engine)
 
 
+@pytest.mark.slow
 def test_a_time_within_a_snapshot_gives_logs_that_end_before_it(make_cluster):
     site = Site.create(make_cluster, seed=3, partitions=1)
     chain = site.new_chain()
@@ -178,6 +181,7 @@ def test_a_time_within_a_snapshot_gives_logs_that_end_before_it(make_cluster):
     split.await_compaction()  # Both children have the whole log, and so compare their state with the snapshot.
 
 
+@pytest.mark.slow
 def test_a_child_that_misses_a_siblings_deletion_differs_from_its_snapshot(make_cluster):
     patch = """
     - yield from ((child, packed if child == owner else _SIBLING_DELETION) for child in everyone)
@@ -189,6 +193,7 @@ def test_a_child_that_misses_a_siblings_deletion_differs_from_its_snapshot(make_
         test_a_time_within_a_snapshot_gives_logs_that_end_before_it(make_cluster)
 
 
+@pytest.mark.slow
 def test_seeds_take_shares_from_different_chains_and_the_cluster_is_repaired_and_recovered(site):
     expected, cluster = site.contents(), site.successor(2, hosts=4)
     for place, host in enumerate(cluster.hosts):
@@ -239,6 +244,7 @@ def test_seeds_that_are_split_differently_do_not_bootstrap_and_say_why(site):
     ) in "\n".join(reasons_not_ready(cluster.hosts[0].state))
 
 
+@pytest.mark.slow
 def test_an_older_client_is_refused_at_a_hole_but_reads_an_ordered_context(make_cluster):
     site = Site.create(make_cluster, seed=5, partitions=1)
     for context in (DEFAULT, ORDERED) * 5:

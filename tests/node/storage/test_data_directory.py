@@ -61,6 +61,7 @@ def test_what_was_not_committed_is_lost_when_a_directory_is_closed(tmp_path: Pat
     again.close()
 
 
+@pytest.mark.slow
 def test_a_directory_in_use_by_another_process_is_refused_with_its_pid(tmp_path: Path) -> None:
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -160,6 +160,7 @@ def test_the_copy_outpaces_a_log_that_grows_by_more_than_a_slice(directory: Data
     assert engine.get("a", b"note") == b"defragmented"
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_step_of_the_switch_leaves_all_rows_and_the_note_only_without_the_word(
     directory: DataDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -219,6 +220,7 @@ def test_the_new_file_and_the_journals_deletion_are_synced_before_the_rename_and
     assert steps == [True, (["data.mdb"], True), (["data.mdb"], False)]
 
 
+@pytest.mark.slow
 def test_little_of_the_new_file_is_mapped_when_the_switch_closes_it(directory: DataDirectory):
     """Closing takes time in proportion to the mapped pages, which for a large file would cause elections."""
     engine, file = directory.store.engine, directory.path / "shard-0.defrag" / "data.mdb"

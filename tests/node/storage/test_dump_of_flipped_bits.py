@@ -64,6 +64,7 @@ def flipped(data: bytes, draw: random.Random) -> bytes:
     return bytes(changed)
 
 
+@pytest.mark.slow
 def test_a_dump_of_flipped_bits_ends_with_a_known_exit_code_and_reports_the_corruption(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -99,6 +99,7 @@ def test_a_record_without_all_of_its_sectors_was_never_committed(tmp_path: Path,
     assert all(payloads == list(SMALL) for payloads in found.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("payload", [b"the last", bytes(range(256)) * 4])
 def test_no_flipped_byte_changes_or_hides_a_commit(tmp_path: Path, payload: bytes) -> None:
     sound = packed(*SMALL, payload)

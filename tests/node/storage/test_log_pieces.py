@@ -230,6 +230,7 @@ def make_empty_database(directory: Path, page_bytes: int) -> None:
     (directory / "data.mdb").write_bytes(b"".join(metas))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page_bytes", [4096, 16384, 32768])
 def test_large_entries_take_about_their_size_whatever_the_page_size(
     tmp_path: Path, log: Any, entries: list[Entry], page_bytes: int

@@ -319,6 +319,7 @@ def test_a_row_is_merged_once_for_each_power_of_eight(store: Store) -> None:
     assert len(segments.names(1, "", None, 10_000)) == 2400
 
 
+@pytest.mark.slow
 def test_many_small_contexts_are_compacted_in_few_turns(store: Store) -> None:
     segments = segments_of(store)
     for number in range(30):
@@ -368,6 +369,7 @@ def test_a_filter_forgets_nothing_and_is_wrong_about_one_absent_stream_in_two_hu
     assert len(held) < count + count // 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [1 << 16, (1 << 16) + 1, 3 << 15, (3 << 15) + 1])
 def test_a_filter_is_no_worse_for_streams_of_one_partition_of_many(monkeypatch: pytest.MonkeyPatch, words: int) -> None:
     """Their checksums have bits in common. Sizes near multiples of a power of two are the ones that could suffer."""

@@ -194,6 +194,7 @@ class Partition:
         assert earlier[::-1] + later == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_query_equals_the_filtered_log(seed, monkeypatch):
     if seed % 2:

@@ -143,6 +143,7 @@ def test_below_level_6_all_is_refused_but_for_good_only_by_a_current_map(writer,
     assert leader.state.store.format < layout.TAGGED_ENTRIES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [V0_3])
 def test_no_node_refuses_a_query_once_the_level_has_risen(cluster, monkeypatch):
     monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 2_000_000)
@@ -165,6 +166,7 @@ def test_no_node_refuses_a_query_once_the_level_has_risen(cluster, monkeypatch):
     cluster.until(lambda: codes() == {Code.OK})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [V0_3])
 def test_the_level_does_not_wait_for_a_node_whose_reports_are_lost(cluster, monkeypatch):
     monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 2_000_000)

@@ -11,6 +11,7 @@ def bytes_of(host, partition):
     return sum(len(replica.store.entry(partition, index)) for index in range(1, replica.applied + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_few_large_entries_behind_many_small_ones_count(cluster, named, restarted):
     client = cluster.client()

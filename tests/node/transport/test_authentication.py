@@ -139,6 +139,7 @@ def test_an_unknown_key_is_refused_before_any_message_is_received(ports, port, w
     assert ports.heard == []
 
 
+@pytest.mark.slow
 def test_no_connection_is_accepted_without_a_zap_handler(ports):
     ports.transport._authenticator.zap_socket.unbind("inproc://zeromq.zap.01")
 
@@ -147,6 +148,7 @@ def test_no_connection_is_accepted_without_a_zap_handler(ports):
     assert ports.heard == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("port", "way"), [(CLIENTS, AS_ADMINISTRATOR), (PEERS, AS_NODE)])
 def test_no_replayed_changed_or_made_up_handshake_leads_in_or_floods_the_log(ports, logs, port, way):
     chance = random.Random(port)
@@ -188,6 +190,7 @@ def test_a_plain_link_ends_when_the_cluster_is_secure_and_is_not_dialled_again(p
     assert not ports.up
 
 
+@pytest.mark.slow
 def test_a_link_by_a_secret_ends_with_it_and_comes_back_with_it(make_ports):
     ports, old = make_ports(KEY, OTHER, stage=Stage.SECURE), make_ports(OTHER)
     ports.wanted = {old.addresses[PEERS]}

@@ -4,6 +4,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import pytest
 import zmq
 
 from rewind_node.transport.send_queues import HEADERS_BYTES_MAX, SendQueues
@@ -35,6 +36,7 @@ def test_a_client_that_is_given_up_gets_none_of_the_messages_behind_the_dropped_
     assert (gone, list(queues.by_route)) == ([b"slow"], [b"other"])
 
 
+@pytest.mark.slow
 def test_the_first_large_message_is_sent_while_clients_have_taken_all_descriptors():
     command = [sys.executable, "-u", "-c", WITHOUT_DESCRIPTORS]
 

@@ -112,10 +112,10 @@ def test_only_changes_of_timers_leave_a_version_valid(make, store):
     assert accepted() == {6}
 
 
-@pytest.mark.parametrize("expected", [None, "1", True, 1.0, -2])
-def test_what_is_no_version_is_refused(store, expected):
-    with pytest.raises(InvalidArgument, match="expected"):
-        commands_on(store).execute("s", refuse, expected=expected)
+@pytest.mark.parametrize("expected", [None, "1", True, 1.0, -2, -1, 2**64])
+def test_what_is_no_version_is_refused(make, expected):
+    with pytest.raises(InvalidArgument, match=r"expected .* leave it out"):
+        make().execute("s", refuse, expected=expected)
 
 
 # Imported streams.

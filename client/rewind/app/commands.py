@@ -10,11 +10,10 @@ from rewind.app.folding import Outcome
 from rewind.app.model import Model
 from rewind.app.query_commands import QueryCommand
 from rewind.app.runtimes import Asyncio, Blocking, run_blocking
-from rewind.app.stream_commands import TIMEOUT_S, Decide, Executor, on_state
+from rewind.app.stream_commands import TIMEOUT_S, Decide, Executor, Expected, on_state
 from rewind.app.timer_events import Timer
 from rewind.blocking.store import Store
 from rewind.errors import OutcomeUnknown
-from rewind.events import ANY
 from rewind.queries import Query
 
 S = TypeVar("S")
@@ -55,16 +54,16 @@ class Commands(Generic[S, E]):
         stream: str,
         decide: Callable[[S], Sequence[E | Timer]],
         *,
-        expected: int = ANY,
+        expected: int = Expected.UNCHECKED,
         id: CommandId = None,
         metadata: Metadata = None,
         timeout: float = TIMEOUT_S,
     ) -> Outcome[S, E]:
         """Append the events and timers that `decide(state)` returns. It refuses by raising, and may run repeatedly.
 
-        `expected`: the version that the caller has seen, as in a form or an ETag. `id`: a repetition with it returns
-        the first outcome, in any process, while one of its events keeps its ID. `metadata`: that of each event.
-        `timeout`: the seconds for the whole call, in which conflicts are retried.
+        `expected`: the version that the caller has seen, as in a form or an ETag; leave it out to accept any.
+        `id`: a repetition with it returns the first outcome, in any process, while one of its events keeps its ID.
+        `metadata`: that of each event. `timeout`: the seconds for the whole call, in which conflicts are retried.
 
         Raises `WrongExpectedVersion` if more than timers has changed since `expected`, `Unavailable` at the deadline,
         `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read` and `append`. After `OutcomeUnknown`,
@@ -137,7 +136,7 @@ class AsyncCommands(Generic[S, E]):
         stream: str,
         decide: Callable[[S], Sequence[E | Timer]],
         *,
-        expected: int = ANY,
+        expected: int = Expected.UNCHECKED,
         id: CommandId = None,
         metadata: Metadata = None,
         timeout: float = TIMEOUT_S,

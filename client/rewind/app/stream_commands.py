@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
+from enum import IntEnum
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from rewind.app.cache import TRUSTED_S, Cache, Folded, Frozen
@@ -18,9 +19,10 @@ from rewind.app.folding import Loader, Outcome
 from rewind.app.model import Model
 from rewind.app.runtimes import Runtime, now_s, resolve
 from rewind.app.timer_events import TIMERS_TYPE, Fired, Timer, encode_timers, timers_to_write
-from rewind.arguments import bounded, check_expected, check_stream
+from rewind.arguments import VERSION_MAX, bounded, check_stream
 from rewind.errors import DuplicateEventId, EventsDeleted, InvalidArgument, WrongExpectedVersion
 from rewind.events import ANY, AppendResult, NewEvent
+from rewind_cluster.names import shown
 
 S = TypeVar("S")
 E = TypeVar("E")
@@ -28,6 +30,23 @@ Decide = Callable[[list[Folded[S]]], object]  # It returns a list of events and 
 
 TIMEOUT_S = 10.0
 LOAD_WAIT_S = 0.5  # An append that takes this long is stuck, so `load` no longer waits for its cache entry.
+
+
+class Expected(IntEnum):
+    """The default of `expected`. It is told from `ANY` by its type, because a form can send that number."""
+
+    UNCHECKED = ANY
+
+
+def _check_form_version(expected: object) -> int:
+    if expected is Expected.UNCHECKED:
+        return ANY
+    if type(expected) is not int or not 0 <= expected <= VERSION_MAX:
+        raise InvalidArgument(
+            f"expected {shown(expected)} is not a version that a caller can have seen: give a number from 1 on, "
+            "or NO_STREAM (0) for a new stream, or leave it out to accept any version"
+        )
+    return expected
 
 
 def check_list(name: str, items: object) -> Sequence[Any]:
@@ -83,14 +102,14 @@ class Executor(Generic[S, E]):
         metadata: Metadata,
         timeout_s: float,
         *,
-        expected: int = ANY,
+        expected: int = Expected.UNCHECKED,
     ) -> list[Outcome[S, E]]:
         """Execute a command, and return an outcome for each stream."""
         streams = [check_stream(stream) for stream in check_list("streams", streams)]
         keys = {stream: key_of(command_id, stream) for stream in streams}
         if not streams or len(keys) < len(streams):
             raise InvalidArgument("streams must name at least one stream, and none twice")
-        return await self._run(_Request(keys, metadata, check_expected(expected)), decide, timeout_s)
+        return await self._run(_Request(keys, metadata, _check_form_version(expected)), decide, timeout_s)
 
     async def execute_reaction(self, stream: str, decide: Decide[S], key: bytes | None, metadata: Metadata) -> None:
         """Execute a command unless the stream has its key, and store that even if the decision changes nothing."""

@@ -62,6 +62,7 @@ def must_be_past(value):
         (CAPPED, "918273"),
         (list[model(CAPPED)], '[{"held":1},{"held":918273,"removed":1}]'),
         (dict[int, CAPPED], '{"1":918273}'),
+        (set[CAPPED], "[20,20,918273]"),
         (Annotated[str, StringConstraints(to_lower=True)], '"A918273"'),
         (Annotated[Decimal, AfterValidator(round)], '"918273.5"'),
         (Annotated[datetime, AfterValidator(lambda at: at.replace(hour=0))], '"2020-01-01T09:00:00.918273Z"'),
@@ -87,6 +88,13 @@ def test_a_change_is_noticed_among_events_that_lack_an_added_field(caplog):
     assert len(caplog.messages) == 1
 
 
+def test_a_set_that_was_given_as_a_list_with_duplicates_draws_no_warning(caplog):
+    cls = make_dataclass("Tagged", [("tags", set[str])], namespace={"__post_init__": lambda _: None})
+
+    assert read(cls, Codec(cls).encode(cls(["a", "b", "a"])).data.decode()) == [cls({"a", "b"})]
+    assert not caplog.messages
+
+
 def test_a_change_is_noticed_at_any_event_and_depth(caplog):
     class Line(msgspec.Struct, rename="upper", omit_defaults=True):
         cents: int = 0
@@ -110,6 +118,8 @@ def test_a_change_is_noticed_at_any_event_and_depth(caplog):
         (CAPPED, '10, "removed": true'),
         (Annotated[int, BeforeValidator(lambda text: text.removesuffix(" EUR"))], '"12 EUR"'),
         (Annotated[set[str], CHECKED], '["d","b","a","c","e"]'),
+        (Annotated[set[str], CHECKED], '["d","b","d","a","b"]'),
+        (Annotated[frozenset[Decimal], CHECKED], '[1,"1.0",2]'),
         (Annotated[float, CHECKED], "0.10000000000000001"),
         (Annotated[Decimal, CHECKED], "1.10"),
         (Annotated[UUID, CHECKED], f'"{str(UUID(int=2**128 - 1)).upper()}"'),

@@ -6,7 +6,7 @@ also reports mere changes of form, which lose nothing: a tuple becomes a list, o
 """
 
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -82,11 +82,8 @@ class Comparison:
                 return False  # Another named tuple would give the values other names.
             if ATOMS.issuperset(map(type, value)) and value == copy:
                 return True
-            if isinstance(value, AbstractSet) or isinstance(
-                copy, AbstractSet
-            ):  # A list that is given for a set may repeat items.
-                is_whole = len(value) == len(copy) or not isinstance(value, AbstractSet)
-                return is_whole and self._has_all(value, copy, rivals)
+            if isinstance(value, AbstractSet) or isinstance(copy, AbstractSet):
+                return self._is_same_set(value, copy, rivals)
             return len(value) == len(copy) and self._are_same(value, copy, rivals)
         return _is_same_scalar(value, copy)
 
@@ -110,18 +107,14 @@ class Comparison:
             value.values(), copy.values(), rivals
         )
 
-    def _has_all(self, values: Collection[Any], copies: Collection[Any], rivals: Rivals) -> bool:
-        """Return whether each value has a copy. Both are sorted, so the search mostly ends at the next one."""
-        candidates = deque(sorted(copies, key=repr))
-        for value in sorted(values, key=repr):
-            for _ in range(len(candidates)):
-                is_found = self.is_same(value, candidates[0], rivals)
-                candidates.rotate(-1)
-                if is_found:
-                    break
-            else:
-                return False
-        return True
+    def _is_same_set(self, values: Collection[Any], copies: Collection[Any], rivals: Rivals) -> bool:
+        """Compare a set with a set or a list. A list, whether it was given or stored, may repeat items."""
+        if not _has_all(values, copies, lambda value, copy: self.is_same(value, copy, rivals)):
+            return False
+        if len(values) == len(copies) or not isinstance(values, AbstractSet):
+            return True
+        is_list = not isinstance(copies, AbstractSet)
+        return is_list and _has_all(copies, values, lambda copy, value: self.is_same(value, copy, rivals))
 
     def _is_kept(self, record: Any, parsed: Any) -> bool:
         """Return whether JSON has the values of a record."""
@@ -168,6 +161,19 @@ def lost_field(record: Any, copy: Any) -> str | None:
         names = [field.name for field in stored_fields(type(record)) or ()]
         changed = [name for name in names if getattr(record, name, None) != getattr(copy, name, None)]
     return changed[0] if changed else None
+
+
+def _has_all(items: Collection[Any], others: Collection[Any], is_same: Callable[[Any, Any], bool]) -> bool:
+    """Return whether each item is among the others. Both are sorted, so the search mostly ends at the next one."""
+    candidates = deque(sorted(others, key=repr))
+    for item in sorted(items, key=repr):
+        for _ in range(len(candidates)):
+            if is_same(item, candidates[0]):
+                break
+            candidates.rotate(-1)
+        else:
+            return False
+    return True
 
 
 def _is_same_class(record: Any, copy: Any) -> bool:

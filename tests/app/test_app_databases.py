@@ -84,6 +84,23 @@ def test_only_a_start_without_any_checkpoint_beside_data_draws_a_warning(store, 
     assert "a second time" in warning
 
 
+def test_a_projection_that_has_seen_its_checkpoint_misses_it_among_others(store, database, make, caplog):
+    append(store, "s", 1)
+    view, loss = make(), "DELETE FROM rewind_checkpoints WHERE name = 'log'"
+    view.catch_up()
+    Projection(store, "another", CODEC, database, record).catch_up()
+    execute(database, loss)
+    view.rebuild(lambda _: None)
+    assert warnings(caplog) == []
+
+    execute(database, loss)
+    view.catch_up()
+    view.catch_up()
+
+    [warning] = warnings(caplog)
+    assert "'log' has lost its row" in warning
+
+
 def test_the_manual_keeps_alembic_from_dropping_the_checkpoints(make, tmp_path):
     page = (Path(__file__).parents[2] / "docs/develop/projections.md").read_text("utf-8")
     recipe = {}

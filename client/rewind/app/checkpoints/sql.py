@@ -77,6 +77,7 @@ class SqlCheckpoint(Checkpoint):
         self._turns = Turns(runtime, begin)
         self._dialect = ""
         self._is_probed = False
+        self._has_seen_row = False  # Otherwise a deleted row looks the same as the first start of a new projection.
 
     @property
     def is_bound_to_thread(self) -> bool:
@@ -99,6 +100,14 @@ class SqlCheckpoint(Checkpoint):
             self._report_start("has created the table rewind_checkpoints", is_harmless=is_harmless)
         elif not rows and not is_loss_safe and not await self._commit(_SELECT_ANY):
             self._report_start("has found the table rewind_checkpoints empty", is_harmless=await self._is_empty())
+        elif not rows and not is_loss_safe and self._has_seen_row:
+            log.warning(
+                "%r has lost its row in rewind_checkpoints, and starts over. Unless its tables were emptied too, it "
+                "now applies its events a second time: rebuild it",
+                self.name,
+            )
+        elif not rows:
+            self._report_start("has no row in rewind_checkpoints, and starts at the first event", is_harmless=True)
         if rows and self._is_probed:
             return
         probe = uuid4().hex
@@ -114,7 +123,7 @@ class SqlCheckpoint(Checkpoint):
                 raise InvalidArgument("the transactions of `begin` do not commit: with SQLAlchemy, give engine.begin")
         if self._dialect == "postgresql":
             await self._check_search_path()
-        self._is_probed = True
+        self._is_probed = self._has_seen_row = True
 
     async def _is_empty(self) -> bool:
         """Return whether the database surely holds no read model."""
@@ -146,6 +155,7 @@ class SqlCheckpoint(Checkpoint):
     async def read(self, wait_s: float = LOCK_WAIT_S) -> str | None:
         """Return the committed checkpoint, or None if the table or the row is missing."""
         rows = await self._rows(wait_s)
+        self._has_seen_row |= bool(rows)
         return self._checked(rows[0], own_locks=0) if rows else None
 
     async def _rows(self, wait_s: float = LOCK_WAIT_S) -> list[Any] | None:
@@ -192,6 +202,7 @@ class SqlCheckpoint(Checkpoint):
         """Empty the read model and go back to the start, atomically."""
         if clear is None:
             raise InvalidArgument("rebuild needs a function that empties the read model's tables")
+        self._has_seen_row = False  # A rebuild is the remedy for a lost row.
         await self.prepare(is_loss_safe=is_loss_safe)
         async with self._transaction_from(_LOCK) as (tx, _):
             await self._execute(tx, _SAVEPOINT)

@@ -126,7 +126,18 @@ def is_imported_tombstone(event: Event) -> bool:
 
     It has deleted nothing in the copy. Its data has the original's versions, and an import numbers a stream from 1.
     """
-    return event.type in TOMBSTONE_TYPES and IMPORT_TIME_KEY in _unpacked(event.packed_metadata)
+    return event.type in TOMBSTONE_TYPES and may_be_imported(event)
+
+
+def may_be_imported(event: Event) -> bool:
+    """Return whether an event has the metadata that `rewind import` adds. An application may use that key too."""
+    return IMPORT_TIME_KEY in _unpacked(event.packed_metadata)
+
+
+def marks_imported_gap(tombstone: Event) -> bool:
+    """Return whether a tombstone has deleted events in the original of this stream, which an import renumbers."""
+    has_deleted = tombstone.type != "$erased" and tombstone.data != b'{"before":1}'
+    return has_deleted and is_imported_tombstone(tombstone)
 
 
 def _is_imported_erasure(packed_metadata: bytes | None) -> bool:

@@ -109,6 +109,25 @@ def test_an_aggregate_that_has_lost_events_comes_from_no_snapshot_or_cache(club,
     assert club.repository.get(bob.id, version=2).name == "Bob"
 
 
+@pytest.mark.parametrize("kind", [Person, PersonFromZero])
+def test_no_range_of_an_imported_aggregate_hides_a_truncation(env, club, kind):
+    ada, bob = club.admit("Ada", kind), club.admit("Bob", kind)
+    delete(club.recorder, ada, "truncate_stream", [2])
+    delete(club.recorder, ada, "erase", [[4]])
+    delete(club.recorder, bob, "erase", [[4]])
+
+    with Club(env | {"REWIND_CONTEXT_PREFIX": uuid4().hex}) as copy:
+        with club.recorder.datastore as source, copy.recorder.datastore as target:
+            for each in list(source.read_all(after=None)):  # as `rewind import` writes them
+                metadata = each.metadata | {"time": each.time.isoformat()}
+                target.append(each.stream, rewind.NewEvent(each.type, each.data, each.id, metadata))
+
+        for bounds in ({"lte": 1}, {"limit": 1}, {"lte": 1, "desc": True, "limit": 1}, {"gt": 9, "lte": 10}):
+            with pytest.raises(DataError, match=f"{ada.id}' were deleted or erased"):
+                copy.recorder.select_events(ada.id, **bounds)
+            assert copy.recorder.select_events(bob.id, **bounds) == club.recorder.select_events(bob.id, **bounds)
+
+
 @pytest.mark.parametrize("deletion", DELETIONS)
 def test_an_aggregate_survives_the_deletion_of_its_snapshots(club, deletion):
     ada = club.admit("Ada")

@@ -12,7 +12,7 @@ from rewind.app.runtimes import Runtime, now_s
 from rewind.app.timer_events import TIMERS_TYPE, timers_in
 from rewind.engine.clock import now_ns
 from rewind.errors import EventsDeleted
-from rewind.events import TOMBSTONE_TYPES, Event, is_imported_tombstone
+from rewind.events import TOMBSTONE_TYPES, Event, marks_imported_gap
 from rewind.tokens import make_token, parse_token
 
 S = TypeVar("S")
@@ -90,19 +90,13 @@ class _Fold(Generic[S, E]):
             self._entry.set_timers(event.version, timers_in(event), self._model.propagated(event.metadata))
             return
         self._entry.last_tombstone = event.position
-        if _marks_imported_gap(event):
+        if marks_imported_gap(event):
             self._note_gap(event.stream, "its first events before it was imported")
 
     def _note_gap(self, stream: str, what: str) -> None:
         if not self._model.partial:
             text = f"stream {stream!r} has lost {what}: give partial=True if the rest is enough"
             self.error, self._entry.has_gap = EventsDeleted(text, self._entry.first_version), True
-
-
-def _marks_imported_gap(tombstone: Event) -> bool:
-    """Return whether a tombstone has deleted events in the original of this stream, which an import renumbers."""
-    has_deleted = tombstone.type != "$erased" and tombstone.data != b'{"before":1}'
-    return has_deleted and is_imported_tombstone(tombstone)
 
 
 class Loader(Generic[S, E]):

@@ -10,7 +10,7 @@ than the aggregate's, see `rewind.eventsourcing.versions`.
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 from uuid import UUID
 
@@ -29,7 +29,7 @@ from eventsourcing.persistence import (
 from rewind.blocking.store import Store
 from rewind.calls.calls import PartArgument
 from rewind.errors import EventsDeleted, WrongExpectedVersion
-from rewind.events import AppendResult, Event
+from rewind.events import AppendResult, Event, marks_imported_gap, may_be_imported
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.versions import Part, has_content, lost_events_error, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
@@ -105,6 +105,9 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
                 events = (_read_backward if desc else _read_forward)(store, stream, after, lte, limit)
             except EventsDeleted as error:
                 raise lost_events_error(stream) from error
+            is_bounded = lte is not None or limit is not None
+            if is_bounded and (not events or may_be_imported(events[0])) and _has_imported_gap(store, stream):
+                raise lost_events_error(stream)
         if events and originator_version(events[0]) != events[0].version:
             self._remember_ahead(stream)
         return [
@@ -242,6 +245,21 @@ def _read_backward(store: Store, stream: str, after: int, last: int | None, limi
         last = min(last, store.version(stream))
         after = max(after, last - limit)
     return _read_forward(store, stream, after, last, None)[::-1]
+
+
+def _has_imported_gap(store: Store, stream: str) -> bool:
+    """Return whether an aggregate had lost its first events before an import, which has renumbered the rest.
+
+    Only a tombstone shows that. Such an aggregate takes no further events, so its tombstones end the stream.
+    """
+    return any(map(marks_imported_gap, takewhile(lambda event: event.is_tombstone, newest_first(store, stream))))
+
+
+def newest_first(store: Store, stream: str) -> Iterator[Event]:
+    """Yield a stream's events in reverse. The newest is fetched alone, because it is nearly always enough."""
+    for newest in store.read(stream, reverse=True, limit=1):
+        yield newest
+        yield from store.read(stream, after=None, reverse=True, before=newest.version)
 
 
 def _types(topics: Sequence[str]) -> Sequence[str] | None:

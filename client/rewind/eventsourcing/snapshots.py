@@ -9,7 +9,7 @@ soon as that is noticed. Such an aggregate takes no further events, so its strea
 """
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 from uuid import UUID
 
@@ -18,7 +18,7 @@ from eventsourcing.persistence import AggregateRecorder, IntegrityError, StoredE
 from rewind.blocking.store import Store
 from rewind.errors import AccessDenied, ContextNotFound, EventsDeleted, WrongExpectedVersion
 from rewind.events import ALL, NO_STREAM, Event, NewEvent
-from rewind.eventsourcing.recorders import RewindRecorder
+from rewind.eventsourcing.recorders import RewindRecorder, newest_first
 from rewind.eventsourcing.versions import VERSION_KEY, Part, has_content, lost_events_error, originator_version
 from rewind_cluster.deletion.requests import Tombstone
 
@@ -65,7 +65,7 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         found = []
         in_order = 0  # This counts the snapshots found that are not late.
         with self.datastore as store:
-            for event in filter(has_content, _newest_first(store, str(originator_id))):
+            for event in filter(has_content, newest_first(store, str(originator_id))):
                 version = originator_version(event)
                 if (gt is None or version > gt) and (lte is None or version <= lte):
                     found.append(StoredEvent(originator_id, version, event.type, event.data))
@@ -122,7 +122,7 @@ def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
     """
     lowest = min(snapshot.originator_version for snapshot in snapshots)
     expected, used_versions = NO_STREAM, set()
-    for event in _newest_first(store, stream):
+    for event in newest_first(store, stream):
         expected = max(expected, event.version)
         if not has_content(event):
             continue
@@ -138,10 +138,3 @@ def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
         metadata = {VERSION_KEY: version, LATE_KEY: version < max(used_versions)}
         events.append(NewEvent(snapshot.topic, snapshot.state, None, metadata))
     return stream, events, expected
-
-
-def _newest_first(store: Store, stream: str) -> Iterator[Event]:
-    """Yield a stream's events in reverse. The newest is fetched alone, because it is nearly always enough."""
-    for newest in store.read(stream, reverse=True, limit=1):
-        yield newest
-        yield from store.read(stream, after=None, reverse=True, before=newest.version)

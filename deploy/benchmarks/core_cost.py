@@ -1,6 +1,6 @@
 """Measures what one append costs in Python code, without sockets, disks or other processes.
 
-    python deploy/benchmarks/core_cost.py [--appends 8] [--events 1] [--read] [--rounds 500] [--profile]
+    python deploy/benchmarks/core_cost.py [--appends 8] [--events 1] [--read | --commands 256] [--profile]
 
 Three node cores and one client core run in this process, on simulated time, with their stores in shared memory. The
 calls and bytecodes that it counts are the same in every run, so they show gains that a real cluster's noise hides. The
@@ -14,8 +14,9 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -48,6 +49,8 @@ START_STEPS = 3000  # for the bootstrap, the elections and the feature level
 WARM_ROUNDS = 100
 TRACED_APPENDS = 1000  # By default this spans one heartbeat interval. It is no more, because tracing is slow.
 EVENT_BYTES = 256
+COMMAND_EVENTS = 20  # A command reads so many, as in `compare.py`.
+FILL_STREAMS = 500  # So many streams get their first events at once.
 
 
 class Host:
@@ -124,6 +127,7 @@ class Cluster:
         self.enter: Callable[[str], object] = str
         self._now_us = 0
         self._streams = count()
+        self._versions: list[int] = []  # of the commands' streams, by number
         self._core = Core([f"{NAMES[0]}:1"], "core_cost", "client", self.random.random)
         self._calls = Calls(self._core.routing, TIMEOUT_US)
         for _ in range(START_STEPS):
@@ -145,6 +149,36 @@ class Cluster:
             given = [NewEvent("Happened", bytes(EVENT_BYTES)) for _ in range(events)]
             self._core.append(self._calls.append(stream, given, 0, None), self._now_us)
         self._wait(appends)
+
+    def prepare_commands(self, streams: int) -> None:
+        """Create the streams of `commands`, one event at a time."""
+        self._versions = [0] * streams
+        for _ in range(COMMAND_EVENTS):
+            for first in range(0, streams, FILL_STREAMS):
+                self._append_to(range(streams)[first : first + FILL_STREAMS], 1)
+
+    def commands(self, appends: int, events: int) -> None:
+        """Read the newest events of random streams, all at once, and then append to each."""
+        self.enter("client")
+        numbers, requests = self.random.sample(range(len(self._versions)), appends), []
+        for number in numbers:
+            after = self._versions[number] - COMMAND_EVENTS
+            read = self._calls.read(f"entity-{number}", after, None, False, "linearizable", None, None)
+            request = read.next_request()
+            assert request is not None
+            self._core.request(request, self._now_us)
+            requests.append((read, request))
+        self._wait(appends)
+        for read, request in requests:
+            read.accept(request.result)
+        self._append_to(numbers, events)
+
+    def _append_to(self, numbers: Sequence[int], events: int) -> None:
+        for number in numbers:
+            given = [NewEvent("Happened", bytes(EVENT_BYTES)) for _ in range(events)]
+            self._core.append(self._calls.append(f"entity-{number}", given, self._versions[number], None), self._now_us)
+            self._versions[number] += events
+        self._wait(len(numbers))
 
     def _wait(self, calls: int) -> None:
         while calls > 0:
@@ -222,16 +256,23 @@ def steps(cluster: Cluster, work: Callable[[], None]) -> Counter[tuple[str, str]
 @click.option("--events", type=click.IntRange(1, 1000), default=1, show_default=True, help="In each append.")
 @click.option("--partitions", type=click.IntRange(1, 64), default=16, show_default=True, help="Of the cluster.")
 @click.option("--read", is_flag=True, help="Read the stream's version before each append.")
+@click.option("--commands", "streams", type=click.IntRange(min=1), help="Run commands on so many streams.")
 @click.option("--rounds", type=click.IntRange(min=1), default=500, show_default=True, help="To measure the time of.")
 @click.option("--profile", is_flag=True, help="Also print the functions that take most time.")
-def main(appends: int, events: int, partitions: int, read: bool, rounds: int, profile: bool) -> None:
+def main(
+    *, appends: int, events: int, partitions: int, read: bool, streams: int | None, rounds: int, profile: bool
+) -> None:
     """Print the cost of an append for the three nodes together, and for the client."""
     with running(partitions) as cluster:
+        one_round = partial(cluster.round, appends, events, read=read)
+        if streams is not None:
+            cluster.prepare_commands(max(streams, appends))
+            one_round = partial(cluster.commands, appends, events)
 
         def repeated(times: int) -> Callable[[], None]:
             def work() -> None:
                 for _ in range(times):
-                    cluster.round(appends, events, read=read)
+                    one_round()
 
             return work
 

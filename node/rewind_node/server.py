@@ -194,6 +194,7 @@ def _publish(admin: AdminProcess, node: Node, directory: DataDirectory, *, with_
     metrics.uncommitted_tail_bytes = sum(
         replica.tail_bytes for replica in node.state.replicas.values() if isinstance(replica, DataPartition)
     )
+    metrics.stream_cache_reads = {"hit": node.state.stream_cache.hits, "miss": node.state.stream_cache.misses}
     metrics.log_lines_lost = lines_lost()
     node.state.activity.cpu_s = time.process_time()
     node.state.activity.memory_bytes = _memory_bytes()

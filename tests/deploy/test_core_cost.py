@@ -19,3 +19,7 @@ def test_appends_that_share_an_entry_share_its_calls() -> None:
     together = calls_of_nodes("--appends", "40", "--events", "2", "--read")
 
     assert 0 < together < alone
+
+
+def test_a_command_costs_more_than_its_append() -> None:
+    assert calls_of_nodes("--appends", "2", "--commands", "4") > calls_of_nodes("--appends", "2")

@@ -26,6 +26,7 @@ from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.appends.append_validation import AppendValidator
 from rewind_node.partition.appends.version_conflicts import Conflict
+from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import GroupState
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.deletion_table import DeletionTable
@@ -54,11 +55,10 @@ def made_plan() -> Plan:
         ),
         (0.9, "retain", {"max_age_ms": 0, "max_events": 3}),
         write(1.2, "cart-1", "cart-2", "cart-3"),
-        (1.25, "query", read),
+        *((at_s, "query", read | {"what": what}) for at_s in (1.25, 1.35) for what in ("range", "stream")),
         remove(1.3, "cart-1", "$erased"),
         remove(1.3, "cart-2", "$truncated"),
         remove(1.3, "cart-3", "$deleted", force=False),
-        (1.35, "query", read),
         write(1.4, "cart-4", "cart-5"),
         *((at_s, BACKUP, {"full": True, "keep_ms": None, "full_every_ms": 1_000_000}) for at_s in (1.25, 2.6)),
     ]
@@ -132,6 +132,12 @@ MUTATIONS = {
             - return _hide(index, context, runs, cost)
             + return runs, cost
             """,
+        ),
+    ),
+    "deleted events stay in the stream cache": (
+        findings.WRONG_ANSWER,
+        Change(
+            EventIndex._apply_deletion, "- self.cache.drop((self.partition, entry.context, deletion.stream))\n+ pass"
         ),
     ),
     "a deletion of the newest version is refused": (

@@ -137,6 +137,10 @@ class Metrics:
     cuts: int = field(
         default=0, metadata=_counter("cuts_total", "Requests for resolved timestamps that this node accepted.")
     )
+    stream_cache_reads: dict[str, int] = field(
+        default_factory=_zeros,
+        metadata=_counter("stream_cache_reads_total", "Reads that asked the stream cache.", "result", ("hit", "miss")),
+    )
     subscriptions: int = field(
         default=0, metadata=_gauge("subscriptions", "Partitions of subscriptions served by this node.")
     )

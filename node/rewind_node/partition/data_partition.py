@@ -57,6 +57,7 @@ from rewind_node.partition.deletion.expiry import due_position
 from rewind_node.partition.groups.group_pruning import GroupPruner
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.partition.groups.parked_reasons import ParkedReasons
+from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.reads.large_parts import trim_chunk
 from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.reads.selection import Selection
@@ -104,6 +105,7 @@ class DataPartition(Replica):
         outbox: Outbox,
         has_space: Callable[[Replica], bool],
         ranges: RangeReader,
+        stream_cache: StreamCache,
         now: Callable[[], int],
         metrics: Metrics,
         audit: Callable[..., None],
@@ -121,7 +123,7 @@ class DataPartition(Replica):
         self._appender: Appender | None = None
         self._group_handler: GroupRequestHandler | None = None
         self._pruner: GroupPruner | None = None  # While this is set, the leader serves no consumer group.
-        self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
+        self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions), stream_cache)
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
         self._reasons = ParkedReasons(self.index, ranges)
@@ -248,6 +250,11 @@ class DataPartition(Replica):
         if self._group_handler is not None:
             self._group_handler.resign()
             self._group_handler = None
+
+    def close(self, reason: str) -> None:
+        """Also drop the cached events, because this replica applies no more deletions."""
+        super().close(reason)
+        self.index.cache.drop_partition(self.partition)
 
     def answer(self) -> bool:
         """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""

@@ -1,5 +1,6 @@
 """The indexes and readers under deletions and retention, with checkpoints, merges and restarts, against a model."""
 
+from copy import copy
 from random import Random
 
 import pytest
@@ -18,6 +19,7 @@ from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.deletion.expiry import watermark_up_to
 from rewind_node.partition.indexes.deletion_table import DeletionTable
+from rewind_node.partition.indexes.stream_cache import CachedStream, StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
@@ -38,7 +40,8 @@ class Partition:
         self.random = Random(seed)
         self.store = Store(MemoryEngine())
         self.store.create_partition(1)
-        self.index = EventIndex(1, self.store, 0)
+        self.cache_bytes_max = 3000 if seed % 2 else LARGE
+        self.index = EventIndex(1, self.store, 0, cache=StreamCache(self.cache_bytes_max))
         self.ranges = RangeReader(self.store)
         self.log: list[Entry] = []
         self.views = dict.fromkeys(CONTEXTS, View())
@@ -75,7 +78,7 @@ class Partition:
         self.index.streams.segments.merge(LARGE)
 
     def restart(self) -> None:
-        self.index = EventIndex(1, self.store, self.index.checkpointed)
+        self.index = EventIndex(1, self.store, self.index.checkpointed, cache=StreamCache(self.cache_bytes_max))
         for entry in self.log[self.index.applied :]:
             self.index.apply(entry)
 
@@ -95,6 +98,12 @@ class Partition:
 
     def check(self, context: int) -> None:
         view, index, reader = self.views[context], self.index, StreamReader(self.store, self.index)
+        uncached = StreamReader(self.store, copy(index))
+        uncached._index.cache = StreamCache(bytes_max=0)
+        for stream in STREAMS:
+            read = context, stream, self.random.randint(0, view.version(stream)), self.random.choice((4, LARGE)), LARGE
+            found, wanted = (each.chunk(*read, reverse=False)._replace(opened_bytes=0) for each in (reader, uncached))
+            assert found == wanted
         for reverse in (False, True):
             order = slice(None, None, -1 if reverse else 1)
             for stream in STREAMS:
@@ -125,6 +134,16 @@ def test_readers_see_what_the_model_has(seed: int) -> None:
 
 
 MUTATIONS = {
+    "deleted events stay cached": Change(
+        EventIndex._apply_deletion, "- self.cache.drop((self.partition, entry.context, deletion.stream))\n+ pass"
+    ),
+    "expired events stay cached": Change(
+        EventIndex._apply_watermark, "- self.cache.drop_expired(self.partition, context, watermark.position)\n+ pass"
+    ),
+    "cached rows are served from their first": Change(
+        CachedStream.rows_after,
+        "- return rows[bisect_right(rows, version + 1, key=_first_version) - 1 :]\n+ return rows",
+    ),
     "a deletion acts on the stream's successor": Change(
         DeletionTable.look_up,
         """

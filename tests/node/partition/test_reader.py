@@ -5,6 +5,7 @@ from raw_protocol.runs import answers, run_of, send
 
 from rewind_cluster.columns import unpack_events
 from rewind_cluster.errors import DamagedError
+from rewind_node.partition.reads import stream_reader
 
 STREAM = "{read}"
 EVENTS = [f"e{version}" for version in range(1, 6)]  # an append, and so a row, each
@@ -126,3 +127,19 @@ def test_a_chunk_ends_with_the_last_event_that_was_asked_for(replica, after, rev
     chunk = replica.reader.chunk(1, STREAM, after, 2, 1_000_000, reverse=reverse)
 
     assert ([row.first_version for row in chunk.appends], chunk.more) == (versions, True)
+
+
+@pytest.mark.parametrize("has_shrunk", [True, False], ids=["the stream has shrunk", "a new row overlaps"])
+def test_an_index_that_contradicts_the_cached_rows_is_corruption(replica, hide, monkeypatch, has_shrunk):
+    read(replica, 0)
+    if has_shrunk:
+        monkeypatch.setattr(replica.index, "head", lambda *_: 3)
+        hide(lambda rows: rows[:3])
+    else:
+        key, cache = (replica.partition, 1, STREAM), replica.index.cache
+        rows = cache.get(key, 0).rows_after(0)
+        cache.put(key, rows[:4], 4)
+        monkeypatch.setattr(stream_reader, "read_parts", lambda *_: (rows[3:], 0))
+
+    with pytest.raises(DamagedError, match="hole, or an overlap"):
+        read(replica, 0)

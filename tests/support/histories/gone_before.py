@@ -56,9 +56,15 @@ class GoneChecker:
         hosts = [host for host in self._world.hosts if host.node_id in state.map.nodes]
         disks = Counter(host.node_id for host in hosts)
         for host in hosts:
-            content = host.engine.all_bytes() if disks[host.node_id] == 1 else b""  # The promise covers no clones.
+            content = _held_bytes(host) if disks[host.node_id] == 1 else b""  # The promise covers no clones.
             if not self.problem and (found := find_remains(content, events, self._world.uncompacted)):
                 self.problem = f"{host.name} has {found} of partition {replica.partition}, which counts as gone"
+
+
+def _held_bytes(host: "Host") -> bytes:
+    """Return all that is on a host's disk, and in its node's stream cache."""
+    cached = host.node.state.stream_cache.streams.values() if host.node is not None else ()
+    return host.engine.all_bytes() + b"".join(stream.rows for stream in cached)
 
 
 def gone_events(history: Sequence[Entry], deleted_at: Mapping[int, int], before: int) -> list[LoggedEvent]:

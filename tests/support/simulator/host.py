@@ -143,6 +143,9 @@ class Host(Machine):
             return
         if self.level < feature_levels.V0_3:
             self.node.state.stored_clock.require = lambda _: None  # older programs reply to heartbeats without waiting
+        # Streams are short here, so even one event is cached, and a small cache has room for about two streams.
+        cache, random = self.node.state.stream_cache, source(self.world.seed, f"cache-{self.name}-{self.starts}")
+        cache.events_min, cache.bytes_max = 1, random.choice((2500, cache.bytes_max, cache.bytes_max))
         self.busy_us = self.watch.now_us
         self._transport.dial(self.node.state.peers.dialled)
         self.due(self.busy_us)

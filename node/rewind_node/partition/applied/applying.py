@@ -46,6 +46,7 @@ from rewind_node.partition.applied.sessions import (
 )
 from rewind_node.partition.applied.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
 from rewind_node.partition.indexes.position_index import PositionIndex
+from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.layout import SnapshotRow
@@ -135,10 +136,13 @@ class Checkpoint:
 
 
 class EventIndex:
-    """The applied state of a data partition."""
+    """The applied state of a data partition. Applying drops from `cache` the events that readers must no longer get."""
 
-    def __init__(self, partition: int, store: Store, applied: int, partitions: int = 1) -> None:
+    def __init__(
+        self, partition: int, store: Store, applied: int, partitions: int = 1, cache: StreamCache | None = None
+    ) -> None:
         self.partition = partition
+        self.cache = cache or StreamCache(bytes_max=0)
         self._rows_due = max(CHECKPOINT_ROWS_MIN, CHECKPOINT_ROWS // partitions)
         self.applied = applied
         self.checkpointed = applied
@@ -247,6 +251,7 @@ class EventIndex:
         self.snapshots.deletion_applied(entry)  # A sibling's counts too, because inherited snapshots include it.
         if record.kind == RecordKind.DELETION:
             deletion = unpack_deletion(record.payload)
+            self.cache.drop((self.partition, entry.context, deletion.stream))
             first_left = partial(self.streams.first_version, entry.context, deletion.stream, head=deletion.version)
             self.deletions.apply(entry.context, entry.index, deletion, first_left)
             applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
@@ -259,6 +264,7 @@ class EventIndex:
         # The entries that gave out its last positions may have been compacted.
         self._skip_positions(entry, context, max(watermark.position, self.positions.head(context)))
         self.deletions.apply_watermark(watermark)
+        self.cache.drop_expired(self.partition, context, watermark.position)
         if watermark.deleted_at and self.marks.drop(context):
             self._replaces_tables = True
 
@@ -271,6 +277,7 @@ class EventIndex:
         """Apply a gap or a partial entry. A partial entry keeps all its positions, though it lacks some events."""
         self.snapshots.compacted_entry_applied(entry)
         self.streams.allows_holes = True
+        self.cache.drop_partition(self.partition)
         if entry.event_count:
             self._skip_positions(entry, entry.context, entry.first_position - 1)
             self.positions.add(entry.context, PositionRow(entry.first_position, entry.event_count, entry.index))

@@ -3,6 +3,7 @@
 A record holds a run of appends, and a *part* is the events of one append to one stream. Every read verifies the
 checksums of header and record, and that the record matches its index row. A mismatch raises `DamagedError`, and is
 never served. Compaction moves the records within an entry, so such a *partial entry* is searched by stream and version.
+A forward read takes the parts that an earlier one has verified from `rewind_node.partition.indexes.stream_cache`.
 
 A *split* entry comes from a restore that has divided a partition, and has holes where events went to other partitions.
 """
@@ -29,6 +30,7 @@ from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprints, first_difference
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
+from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
 from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.storage.layout import U64, log_table
 from rewind_node.storage.log_pieces import PIECE_BYTES
@@ -238,15 +240,27 @@ class StreamReader:
         if context in self._index.deletions.contexts:
             first, deletions = self._remaining(context, stream, head)
             start = start if reverse else max(start, first - 1)
+        # The cache serves the reads whose limits let them reach the stream's end.
+        cache, key = self._index.cache, (self._partition, context, stream)
+        uses_cache = (
+            cache.events_min <= head - start <= count_max and bytes_max > CACHED_STREAM_BYTES_MAX and not reverse
+        )
+        cached: list[ChunkRow] = []
+        if uses_cache and (found := cache.get(key, start)) is not None:
+            cached, start, bytes_max = found.rows_after(start), found.last_version, bytes_max - len(found.rows)
         runs = StoredRuns()
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
         rows = self._rows(context, stream, start, first, head, reverse=reverse)
         appends, beyond = read_parts(runs, self._store, self._partition, stream, rows, remaining - count_max, bytes_max)
         remaining = remaining if beyond is None else beyond
+        if cached and (start > head or (appends and appends[0].first_version <= start)):
+            raise _hole(stream, start)
         if deletions is not None:
             appends = [hide_in_part(part, deletions) for part in appends]
+        if uses_cache and appends and not remaining:
+            cache.put(key, cached + appends, head)
         truncated = 1 if deletions is None else deletions.first_version
-        return Chunk(appends, head, remaining > 0, runs.opened_bytes, first, truncated)
+        return Chunk(cached + appends, head, remaining > 0, runs.opened_bytes, first, truncated)
 
     def _remaining(self, context: int, stream: str, head: int) -> tuple[int, StreamDeletions | None]:
         """Return the first version of a stream that is neither deleted nor expired, and the stream's deletions."""

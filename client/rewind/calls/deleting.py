@@ -164,9 +164,16 @@ class StreamDeletion:
 
     def _read_last_event(self, not_before_us: int) -> Request:
         """Return a request for the stream's version, and for the append that has the last event to be deleted."""
-        where = self._origin, self._partition, self._stream
         request = read_chunk(
-            *where, _FRESH, self._left_us, after=self._last_version, count_max=1, bytes_max=1, reverse=True
+            self._origin,
+            self._partition,
+            self._stream,
+            _FRESH,
+            self._left_us,
+            after=self._last_version,
+            count_max=1,
+            bytes_max=1,
+            reverse=True,
         )
         request.not_before_us = not_before_us
         return request

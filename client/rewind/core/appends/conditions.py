@@ -57,10 +57,19 @@ class ConditionalAppend:
     def _search(self, after: int, backoff: Backoff | None) -> AppendSteps[int]:
         """Return the position before the first matching event beyond `after`, or else the newest."""
         append, condition = self.append, self._condition
-        where = append.origin, append.partition, _LINEARIZABLE, append.timeout_us
         event_filter = Filter(None, condition.prefix, condition.query)
         while True:
-            request = read_range(*where, event_filter, after=after, count_max=1, bytes_max=1, reverse=False)
+            request = read_range(
+                append.origin,
+                append.partition,
+                _LINEARIZABLE,
+                append.timeout_us,
+                event_filter,
+                after=after,
+                count_max=1,
+                bytes_max=1,
+                reverse=False,
+            )
             request.backoff, backoff = backoff, None
             chunk: ContextRange = yield request
             self._check_range(after, chunk)

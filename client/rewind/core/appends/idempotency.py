@@ -156,8 +156,16 @@ class IdempotentAppend:
     def _read(self, limit: int | None, after: int | None = None) -> StreamRead:
         after = self._searched if after is None else after
         append, consistency = self.append, ReadConsistency(fresh=True, at_least=0)
-        location = append.origin, append.partition, self._stream
-        return StreamRead(*location, consistency, append.timeout_us, after=after, limit=limit, reverse=False)
+        return StreamRead(
+            append.origin,
+            append.partition,
+            self._stream,
+            consistency,
+            append.timeout_us,
+            after=after,
+            limit=limit,
+            reverse=False,
+        )
 
     def _append_at_version(self) -> Append:
         append, parts = self.append, ((self._stream, self._searched, self._events),)

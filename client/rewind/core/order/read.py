@@ -49,7 +49,7 @@ class _Partition:
     through: int  # The next chunk begins here.
     bound: int  # All events up to this timestamp have arrived; in reverse, down to it.
     count_max: int  # Its next request asks for at most this many events.
-    event_bytes: int = 0  # This is the mean size in its last chunk with events.
+    mean_event_bytes: int = 0  # in its last chunk with events
     is_withheld: bool = False  # Its next row is large, and begins right beyond `bound`.
 
 
@@ -208,7 +208,7 @@ class OrderedRead:
                 f"reading partition {number}: a node sent positions {chunk.after} to {chunk.through} with the last "
                 f"timestamp {chunk.last_timestamp}, when asked for those after {partition.through}; try again"
             )
-        # This is the low end of the wanted part of the chunk, in either direction. If events above it have expired, the
+        # The low end of the wanted part of the chunk, in either direction. If events above it have expired, the
         # read has missed them.
         reached = max(min(chunk.after, chunk.through), partition.start)
         if reached < chunk.expired:
@@ -216,7 +216,7 @@ class OrderedRead:
             check_overtaken(self._origin, positions, {number: chunk.expired}, skip_expired=self._skip_expired)
         rows = chunk.rows
         if rows.count:
-            partition.event_bytes = rows.size // rows.count
+            partition.mean_event_bytes = rows.size // rows.count
         partition.through = min(max(chunk.through, partition.start), partition.end)
         if partition.through != chunk.through:  # A chunk holds whole appends, so it can reach beyond the read's end.
             events = [event for event in rows.events() if partition.start < event.position <= partition.end]
@@ -241,7 +241,7 @@ class OrderedRead:
         if self._limit is not None:
             self._missing = self._limit - (self._received - sum(waiting.values()))
         if unfinished and self._missing > 0:
-            held = {number: count * self._partitions[number].event_bytes for number, count in waiting.items()}
+            held = {number: count * self._partitions[number].mean_event_bytes for number, count in waiting.items()}
             budget = min(BUFFER_BYTES_MAX, max(BUFFER_BYTES_MIN, len(self._partitions) * PARTITION_BYTES))
             low_bytes = _chunk_bytes(budget, len(unfinished)) // 2
             due = (number for number, each in unfinished.items() if not each.is_withheld or each.bound == watermark)
@@ -259,8 +259,9 @@ class OrderedRead:
 
     def rereader(self) -> Rereader:
         """Return a reader for the events of this read that have been buffered for too long."""
-        where = self._origin, self.filter, self._timeout_us
-        return Rereader(*where, skip_expired=self._skip_expired, reverse=self._reverse)
+        return Rereader(
+            self._origin, self.filter, self._timeout_us, skip_expired=self._skip_expired, reverse=self._reverse
+        )
 
     def pop(self) -> Event | None:
         """Return the next event, or None if another chunk is needed."""

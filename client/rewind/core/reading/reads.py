@@ -313,7 +313,7 @@ class ContextRead:
         if not ended and chunk.through == chunk.after:
             raise ProtocolError(f"{self._describe(partition)}: a node sent nothing where there is more; try again")
         if chunk.expired and chunk.through != chunk.after:
-            # This is the low end of the wanted part of the chunk, in either direction. If events above it have expired,
+            # The low end of the wanted part of the chunk, in either direction. If events above it have expired,
             # the read has missed them.
             reached = max(min(chunk.after, chunk.through), self._lowest[partition])
             self._check_overtaken({partition: reached}, {partition: chunk.expired})
@@ -380,8 +380,14 @@ class ContextRead:
     def rereader(self) -> Rereader:
         """Return a reader for the events of this read that have been buffered for too long."""
         fresh = any(each.fresh for each in self._consistencies.values())
-        where = self._origin, self.filter, self._timeout_us
-        return Rereader(*where, skip_expired=self._skip_expired, reverse=self._reverse, fresh=fresh)
+        return Rereader(
+            self._origin,
+            self.filter,
+            self._timeout_us,
+            skip_expired=self._skip_expired,
+            reverse=self._reverse,
+            fresh=fresh,
+        )
 
     def _describe(self, partition: int) -> str:
         return f"reading partition {partition}"

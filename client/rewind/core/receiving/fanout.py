@@ -457,7 +457,6 @@ class SharedFeed:
         """Send a catch-up read for a subscriber that is behind the history, or wait until its budget has room."""
         subscription, partition = subscriber.subscription, subscriber.partition
         consistency = ReadConsistency(fresh=False, at_least=max(self._oldest, subscriber.head or 0))
-        where = subscription.origin, partition
         budget_bytes = self._fanout.window(subscriber) * len(subscription.positions)
         if subscriber.budget.used >= budget_bytes:
             subscriber.budget.waiting.append(subscriber)
@@ -471,13 +470,25 @@ class SharedFeed:
             after = subscriber.version
             accept = partial(self._accept_chunk, subscriber)
             make_request = partial(
-                read_chunk, *where, subscription.stream, consistency, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX
+                read_chunk,
+                subscription.origin,
+                partition,
+                subscription.stream,
+                consistency,
+                READ_TIMEOUT_US,
+                count_max=CHUNK_EVENTS_MAX,
             )
         else:
             after = subscriber.through
             accept = partial(self._accept_range, subscriber)
             make_request = partial(
-                read_range, *where, consistency, READ_TIMEOUT_US, subscription.event_filter, count_max=RANGE_EVENTS_MAX
+                read_range,
+                subscription.origin,
+                partition,
+                consistency,
+                READ_TIMEOUT_US,
+                subscription.event_filter,
+                count_max=RANGE_EVENTS_MAX,
             )
         self._reads_in_flight += 1
         request = make_request(after=after, bytes_max=size, reverse=False)
@@ -536,8 +547,17 @@ class SharedFeed:
         # Deleted events are skipped in any case, because the tombstone reports them.
         after = max(subscriber.version, (chunk.first_version if may_skip else chunk.truncated) - 1)
         consistency = ReadConsistency(fresh=False, at_least=0)
-        where = subscription.origin, subscriber.partition, subscription.stream
-        events = StreamRead(*where, consistency, READ_TIMEOUT_US, after=after, limit=None, reverse=False).accept(chunk)
+        read = StreamRead(
+            subscription.origin,
+            subscriber.partition,
+            subscription.stream,
+            consistency,
+            READ_TIMEOUT_US,
+            after=after,
+            limit=None,
+            reverse=False,
+        )
+        events = read.accept(chunk)
         if subscription.skip_expired and max(subscriber.version + 1, chunk.truncated) < chunk.first_version:
             logger.warning(
                 "the events of stream %r before version %d expired before they were read; skipping them",

@@ -65,15 +65,24 @@ class StreamStartPosition(StartPosition):
         """Return the request that validates the checkpoint or finds the position, if one is needed."""
         if self._starts_at_checkpoint:
             return super().requests()
-        where = self._origin, self._partition, self._stream, FRESH
         if self._version is None:
-            request = get_version(*where, self.timeout_us)
+            request = get_version(self._origin, self._partition, self._stream, FRESH, self.timeout_us)
             request.accept = self._accept_version
             return [(self._partition, request)]
         if not self._version and not self._may_expire:
             return []
         timeout_us = min(self.timeout_us, LOOKUP_TIMEOUT_US)
-        lookup = read_chunk(*where, timeout_us, after=self._version, count_max=1, bytes_max=1, reverse=True)
+        lookup = read_chunk(
+            self._origin,
+            self._partition,
+            self._stream,
+            FRESH,
+            timeout_us,
+            after=self._version,
+            count_max=1,
+            bytes_max=1,
+            reverse=True,
+        )
         return [(self._partition, lookup)]
 
     def _accept_version(self, message: VersionIs, _: Sequence[Frame]) -> int:

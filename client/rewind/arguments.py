@@ -37,7 +37,7 @@ RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
 ITEMS_MAX = 1 << 16
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 AGE_MAX = timedelta(days=365_250)  # in microseconds, this still fits into 64 bits
-# This is the timestamp of the year 2000. Unix times are lower, until 2092 even in nanoseconds.
+# The timestamp of the year 2000. Unix times are lower, until 2092 even in nanoseconds.
 TIMESTAMP_MIN = 946_684_800_000_000 << COUNTER_BITS
 
 P = ParamSpec("P")

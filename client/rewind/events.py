@@ -64,7 +64,7 @@ class Event(NamedTuple):
     'UTC'
     """
 
-    # This is a named tuple because readers create millions, and a frozen dataclass takes five times as long.
+    # A named tuple, because readers create millions, and a frozen dataclass takes five times as long.
     stream: str
     version: int
     type: str

@@ -12,7 +12,7 @@ from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.tags import split_tags
 
-TAGS_COPIED_MAX = 10_000  # This is far over the limit, and ends an endless generator.
+TAGS_COPIED_MAX = 10_000  # far over the limit, only to end an endless generator
 
 
 @dataclass(frozen=True, slots=True, init=False)

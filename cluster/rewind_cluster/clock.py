@@ -14,7 +14,7 @@ SET_BACK_MIN = 1_000_000 << COUNTER_BITS
 # other nodes stamp fewer events than this between two heartbeats.
 CLIENT_STEP_MAX = 1 << 20
 TIMESTAMP_MAX = (1 << 64) - 1
-# This is the year 2103. Later clocks are ignored, so that timestamps cannot overflow.
+# The year 2103. Later clocks are ignored, so that timestamps cannot overflow.
 CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)
 
 

@@ -21,7 +21,7 @@ REASONS_MAX = 8  # A report needs no more reasons to wait, because any one holds
 TERM_MAX = 1 << 62  # The new cluster's terms go on from the reported ones, and must fit 64 bits.
 
 T = TypeVar("T")
-Split = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]  # This is the number of children of each data partition.
+Split = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]  # the number of children of each data partition
 # These never include the default context, number 1, which cannot be deleted.
 DeletedContexts = Annotated[
     tuple[Annotated[int, Meta(ge=2, le=CONTEXT_NUMBER_MAX)], ...], Meta(max_length=CONTEXTS_MAX)

@@ -27,7 +27,7 @@ from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
 
 RUN_FIELDS = 8
 RUN_INTEGER_FIELDS = 4  # A run begins with this many integer fields, before its columns.
-VERSION_MAX = 1 << 63  # This is unreachable in practice, and leaves room for a run's later versions in 64 bits.
+VERSION_MAX = 1 << 63  # unreachable in practice, with room for a run's later versions in 64 bits
 _INTEGERS_ONLY = {int}
 _STRINGS_ONLY = {str}
 REFUSAL_FIELDS = 6

@@ -7,7 +7,7 @@ fields that came after it.
 
 from typing import Literal, TypedDict
 
-# These are the values of `KeyStatus.rotation`, the next step of a key rotation.
+# The values of `KeyStatus.rotation`, the next step of a key rotation.
 RotationStep = Literal["restore", "wait", "copy", "renew", "swap", "restart", "drop", "unknown"]
 
 

@@ -50,7 +50,7 @@ with rewind.connect(sys.argv[1]) as store:
 
 
 class Usage(NamedTuple):
-    """What a command has printed and used."""
+    """A command's output, and the resources that it has used."""
 
     output: bytes
     cpu_s: float

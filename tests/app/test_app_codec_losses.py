@@ -1,4 +1,4 @@
-"""What `encode` refuses because it would be lost, and what it stores in another form."""
+"""Values that `encode` refuses because they would be lost, and those that it stores in another form."""
 
 import math
 import pickle

@@ -1,4 +1,4 @@
-"""What a projection assumes of its database, which event it blames, and how long its calls take. All on SQLite."""
+"""A projection's assumptions about its database, the event that it blames, and its time limits. All on SQLite."""
 
 import asyncio
 import re

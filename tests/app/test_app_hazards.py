@@ -197,7 +197,7 @@ def test_the_log_leaves_out_the_row_that_a_failed_commit_quotes(store, tmp_path,
     def begin():
         with database() as tx:
             yield tx
-            if tx.execute("SELECT * FROM log").fetchall():  # This is PostgreSQL's text for a deferred constraint.
+            if tx.execute("SELECT * FROM log").fetchall():  # PostgreSQL's text for a deferred constraint.
                 raise sqlite3.IntegrityError("duplicate key value\nDETAIL:  Key (value)=(918273) already exists.")
 
     append(store, "s", 918273)

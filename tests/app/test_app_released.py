@@ -10,7 +10,7 @@ from rewind import Match, NewEvent
 from rewind.app import Timer, Timers
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
-# What `read_all` returned in an installation of 0.4.0, after the commands of `execute_all`.
+# The result of `read_all` in an installation of 0.4.0, after the commands of `execute_all`.
 WRITTEN = [
     ("{k}a", "$timers", b'{"t":"2999-01-01T00:00:00Z"}', "248aedb5-ff17-8695-8010-ae1100000003", {}, ()),
     ("{k}a", "Added", b'{"n":1}', "248aedb5-ff17-8695-8010-ae1100010003", {"correlation_id": "c"}, ()),

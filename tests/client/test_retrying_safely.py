@@ -105,7 +105,7 @@ each_deletion = pytest.mark.parametrize(
         pytest.param(lambda store: store.delete_stream("order", ANY, force=True), id="deleted", marks=pytest.mark.slow),
     ],
 )
-# What a cell of the table means: the repetition's version or error, and how many payments the stream then has.
+# The meaning of the table's cells: the repetition's version or error, and how many payments the stream then has.
 CELLS = {
     "the first outcome": (1, 1),
     "the first result": (1, 1),

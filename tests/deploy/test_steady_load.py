@@ -1,4 +1,4 @@
-"""What the maintenance benchmarks share: the figures of a steady load by phase, and the check for disk space."""
+"""The maintenance benchmarks' shared code: the figures of a steady load by phase, and the check for disk space."""
 
 from pathlib import Path
 

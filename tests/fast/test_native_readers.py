@@ -35,7 +35,7 @@ UNLIMITED = Limits(MUCH, MUCH, MUCH)
 ALL = Selection()
 SELECTIONS = [ALL, ALL, Selection(frozenset("T")), Selection(None, "a-"), Selection(frozenset("Ü"), "b")]
 QUERIES = [[MatchRow((), ("a",))], [MatchRow(("T",), ("a", "é"))], [MatchRow(("Ü",), ()), MatchRow((), ("é",))]]
-# These are read by the tag index, so that ranges skip positions.
+# The tag index reads these, so that ranges skip positions.
 SELECTIONS += [Selection.check(["T"], ""), *(Selection.check(None, "", each) for each in QUERIES)]
 MODULES = {
     "add_entries": range_reader,

@@ -24,7 +24,7 @@ from rewind.gateway.service import Answer, Failure, ServiceConnection, parse_ser
 SEEDS = int(os.environ.get("PUSH_SEEDS", "1"))
 INTERIM = (b"HTTP/1.1 100 X\r\n\r\n", b"HTTP/1.1 102 X\r\n\r\n", b"HTTP/1.1 103 X\r\nLink: </a>\r\n\r\n")
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
-LARGE = b"1" * 8_000_000  # This is more than the buffers of a connection hold.
+LARGE = b"1" * 8_000_000  # more than the buffers of a connection hold
 NODE_SERVICE = """
 const server = require("http").createServer(async (request, response) => {
   response.writeProcessing();

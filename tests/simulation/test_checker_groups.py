@@ -47,7 +47,7 @@ def handed(
 
 @dataclass
 class Case:
-    """What two members did with four events: the second took over from the first, which had not released."""
+    """Two members' history with four events: the second took over from the first, which had not released."""
 
     log: list[Operation]
     first: MemberDone

@@ -435,7 +435,7 @@ def test_a_wall_clock_jumps_by_a_day_either_way(bootstrapped: Any) -> None:
     assert seen == {0, 86_400_000_000, -86_400_000_000}
 
 
-# What a controller does.
+# A controller's actions.
 
 
 def test_a_transfer_moves_a_leadership(bootstrapped: Any) -> None:

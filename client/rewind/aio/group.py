@@ -315,7 +315,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
 
 
 class GroupControl:
-    """What the gateway needs, beyond the public calls, of a member that has not begun. It becomes its `Broker`."""
+    """The gateway's internal interface to a member that has not begun. It becomes the member's `Broker`."""
 
     def __init__(self, group: AsyncGroup, broker: Broker) -> None:
         joining = group._joining  # noqa: SLF001

@@ -151,7 +151,7 @@ class AsyncSubscription(AsyncIterator[Event]):
 
 
 class SubscriptionControl:
-    """What the gateway needs, beyond the public calls, of a subscription that has begun."""
+    """The gateway's internal interface to a subscription that has begun."""
 
     def __init__(self, subscription: AsyncSubscription) -> None:
         buffer = subscription._buffer  # noqa: SLF001

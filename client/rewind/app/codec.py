@@ -176,7 +176,7 @@ class Codec(Generic[E]):
                 if type(value) in self._names:
                     return value
                 reason = f"was converted to {type(value).__name__}, which is not in the codec's union"
-        # This is outside the `except` block, so that the error has no context that quotes the data.
+        # Raised outside the `except` block, so that the error has no context that quotes the data.
         raise UndecodableEvent(event.stream, event.version, name, reason)
 
     def _check_queried(self, query: Sequence[Match]) -> None:

@@ -48,7 +48,7 @@ class SqliteFile:
 
     def __init__(self, path: str | PathLike[str], schema: str, *, foreign_keys: bool = False) -> None:
         if str(path) in ("", ":memory:"):
-            raise InvalidArgument("each transaction opens the database anew, so give the path of a file")
+            raise InvalidArgument("each transaction opens the database again, so give the path of a file")
         self._path = Path(path).absolute()
         self._schema = schema
         self._pragmas = _PRAGMAS + ("; PRAGMA foreign_keys = ON" if foreign_keys else "")
@@ -106,7 +106,7 @@ def _is_on(connection: sqlite3.Connection, pragma: str) -> bool:
 
 @dataclass
 class MemoryContent(Generic[T]):
-    """What a `Memory` shares with its projections. `rows` has the checkpoint and the filter of each."""
+    """The state that a `Memory` shares with its projections. `rows` has the checkpoint and the filter of each."""
 
     factory: Callable[[], T]
     model: T

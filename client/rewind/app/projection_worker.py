@@ -34,7 +34,7 @@ def _left_s(deadline_s: float) -> float:
 
 
 class ProjectionWorker(Runner):
-    """What `Projection` and `AsyncProjection` share."""
+    """The implementation of both `Projection` and `AsyncProjection`."""
 
     def __init__(
         self,

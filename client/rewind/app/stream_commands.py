@@ -69,7 +69,7 @@ class _BusyError(Exception):
 
 
 class Executor(Generic[S, E]):
-    """What the commands of one `Commands` object share. `appending` has the streams that wait for an append."""
+    """The shared state of one `Commands` object's commands. `appending` has the streams that wait for an append."""
 
     def __init__(self, runtime: Runtime, model: Model[S, E], cache_bytes: int) -> None:
         self.runtime = runtime

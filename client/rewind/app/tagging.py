@@ -15,7 +15,7 @@ from rewind.queries import Match
 
 log = logging.getLogger("rewind.app")
 
-WARNINGS_MAX = 64  # What a query has before a colon may be a value, and each would draw a warning.
+WARNINGS_MAX = 64  # The part of a queried tag before its colon may be a value, and each would draw a warning.
 
 _OFFSET_TIME = re.compile(r":\d{4}-\d\d-\d\d \d\d:\d\d:[\d.]+[+-](?!00:00)\d\d:\d\d$")
 

@@ -15,7 +15,7 @@ from rewind.app.timer_events import TIMERS_TYPE, timers_in
 from rewind.events import Event
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
-AT_ONCE_US = -(2**62)  # This is before any timer. A row that wakes then is compared with its stream, even if not due.
+AT_ONCE_US = -(2**62)  # Earlier than any timer. A row that wakes then is compared with its stream, even if not due.
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS rewind_timers (
@@ -66,7 +66,7 @@ class TimerIndex:
         self._prefix = prefix
 
     def apply(self, tx: Connection, events: Sequence[Event]) -> None:
-        """Take in `$timers` events and tombstones."""
+        """Apply `$timers` events and tombstones to the index."""
         for event in sorted(events, key=attrgetter("stream")):  # The table's order saves page reads and writes.
             key = self._prefix, event.stream
             if event.type == TIMERS_TYPE:

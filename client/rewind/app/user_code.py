@@ -18,14 +18,14 @@ CALLS_FOLLOWED = 3  # The search for a clock goes this many calls deep.
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, bytearray, int, float, bool)
 _CLOCK_METHODS = frozenset({"now", "utcnow", "today", "localdate"})
 _CLOCKS = (time, time.time, time.time_ns, time.gmtime, time.localtime, time.strftime)
-# These are keys of pydantic's core schemas.
+# Keys of pydantic's core schemas.
 _CONVERSIONS = ("to_lower", "to_upper", "strip_whitespace", "str_to_lower", "str_to_upper", "str_strip_whitespace")
 _NOT_FOR_READING = frozenset({"serialization", "metadata", "default", "computed_fields"})
 
 
 @dataclass
 class UserCode:
-    """What runs for a class and those within it. `needs_future`: a field is a `FutureDatetime` or `FutureDate`."""
+    """The code of a class and of those within it. `needs_future`: a field is a `FutureDatetime` or `FutureDate`."""
 
     validators: list[Any] = field(default_factory=list)
     may_change_values: bool = False

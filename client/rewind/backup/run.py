@@ -94,7 +94,7 @@ class Listener(Protocol):
 
 @dataclass(slots=True)
 class _Run:
-    """What a run has done so far. `copied` is its finished full backup, and `failure` the error of a failed one."""
+    """A run's work so far. `copied` is its finished full backup, and `failure` the error of a failed one."""
 
     full: bool
     copied: Copier | None = None

@@ -10,7 +10,7 @@ from typing import Any
 from hdrh.histogram import HdrHistogram
 
 HIGHEST_US = 600_000_000  # Ten minutes, far beyond any realistic timeout.
-FIGURES = 3  # These are the significant digits.
+FIGURES = 3  # significant digits
 KEPT_BITS = 11  # Latencies are rounded to the histogram's precision, so that the counters fit into the CPU cache.
 QUANTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import psutil
 
-SAMPLE_S = 1.0  # This is long enough to resolve one percent of a CPU.
+SAMPLE_S = 1.0  # long enough to resolve one percent of a CPU
 BUSY_PERCENT = 5.0  # A process that uses less of one CPU is not listed.
 TROUBLE_PERCENT = 20.0  # If all other processes together use more of one CPU, the figures are unreliable.
 BUSIEST_MAX = 3

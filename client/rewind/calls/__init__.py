@@ -1,1 +1,1 @@
-"""What each method of a store does, written once for the blocking store and the asyncio store."""
+"""The logic of each method of a store, written once for the blocking store and the asyncio store."""

@@ -274,7 +274,7 @@ def push(
     An answer of 2xx acknowledges the event, and 422 parks it. 400, 413 and 500 count as failed attempts. After any
     other answer, and while the service is down, the event is sent again without counting. Other streams continue.
     """
-    # These are imported late, because `rewind.gateway` builds on this package.
+    # Imported late, because `rewind.gateway` builds on this package.
     services, pushing = import_module("rewind.gateway.service"), import_module("rewind.gateway.push")
     try:
         service = services.parse_service(url, os.environ.get(services.AUTHORIZATION_VARIABLE, ""))

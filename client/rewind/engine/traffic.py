@@ -12,7 +12,7 @@ import sys
 
 from rewind.core.base.connection import Traffic
 
-# These are four fields of `struct tcp_info` (linux/tcp.h), which only grows at its end:
+# Four fields of `struct tcp_info` (linux/tcp.h), which only grows at its end:
 # tcpi_last_data_recv, tcpi_bytes_acked, tcpi_bytes_received and tcpi_notsent_bytes.
 _INFO = struct.Struct("=52xI64xQQ8xI")
 

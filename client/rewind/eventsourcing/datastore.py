@@ -48,7 +48,7 @@ class RewindDatastore:
         self.context = target.context
         self._target = target
         self._ordered = ordered
-        # This is keyed by process ID, because servers fork their workers after the application is created.
+        # Keyed by process ID, because servers fork their workers after the application is created.
         self._stores: dict[int, Store] = {}
         # Close on garbage collection too, because the library never closes the factory of a materialised view.
         self._close = weakref.finalize(self, _close_all, self._stores)

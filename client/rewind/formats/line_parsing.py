@@ -231,7 +231,7 @@ def _id(given: object) -> UUID:
 def _content_for_id(fields: dict[str, Any], data: bytes, metadata: Metadata) -> Content:
     """Return a line's content as the first releases stored it, because derived IDs must never change.
 
-    They encoded `data` anew, and cut a time without a UTC offset to microseconds.
+    They re-encoded `data`, and cut a time without a UTC offset to microseconds.
     """
     if "data_base64" not in fields:
         with suppress(ValueError):  # A number is beyond the range of a double.

@@ -24,7 +24,7 @@ from rewind_cluster.names import APPEND_EVENTS_MAX
 # Valid values of those fields are smaller than this as compact JSON, even if each character is a six-byte escape.
 OBJECT_BYTES_MAX = 512 * 1024
 ABSENT = Raw()
-# This is the first half of a pair without the second, or the second without the first.
+# Matches the first half of a pair without the second, or the second without the first.
 LONE_SURROGATE = re.compile(rb"\\ud(?:[89ab]\w\w(?!\\ud[c-f])|(?<!\\ud[89ab]\w\w\\ud)[c-f]\w\w)", re.IGNORECASE)
 
 T = TypeVar("T")

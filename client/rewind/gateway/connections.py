@@ -24,7 +24,7 @@ from rewind.gateway.problems import MEDIA_TYPE, ProblemError
 
 LINGER_S = 5.0  # Closing while the caller still sends would reset the connection before it has read the refusal.
 UNSENT_BYTES_MAX = 64 * KIB  # Without this limit the kernel would keep megabytes for a caller that does not read.
-RESET_ON_CLOSE = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)  # This is a value of `SO_LINGER`.
+RESET_ON_CLOSE = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)  # a value of `SO_LINGER`
 ABSOLUTE_TARGET = re.compile(rb"https?://([^/?#@]+)(/.*)", re.IGNORECASE)
 
 

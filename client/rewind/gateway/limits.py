@@ -39,7 +39,7 @@ class Limits:
     message_bytes: int = 32 * KIB  # Some libraries for Server-Sent Events are slow with long lines.
     heartbeat_s: float = 10
     request_s: float = 30  # A caller has this long to send a request, and again to take a page.
-    keep_alive_s: float = 75  # This is longer than the usual 60 s of a proxy, so that the proxy closes first.
+    keep_alive_s: float = 75  # longer than the usual 60 s of a proxy, so that the proxy closes first
     stalled_subscriber_s: float = 300
     copy_age_s: float = COPY_AGE_MAX_US / 1e6  # Events that have waited this long for their caller are read again.
     ready_s: float = 5  # The gateway is ready for this long after a node has answered.

@@ -99,7 +99,7 @@ class Holder(Protocol):
 
 
 class Account:
-    """What one subscriber holds. `buffered` is None unless it is admitted."""
+    """The memory that one subscriber holds. `buffered` is None unless it is admitted."""
 
     def __init__(self, holder: Holder, partitions: Iterable[int]) -> None:
         self.holder = holder

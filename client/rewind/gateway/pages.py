@@ -41,7 +41,7 @@ class Page:
 
     def __init__(self, store: AsyncStore, *, base64: bool, is_line: bool = False) -> None:
         self.body = b""
-        self.size = 0  # These are the bytes of its events.
+        self.size = 0  # the bytes of its events
         self.fingerprints: list[Fingerprint] = []
         self._store = store
         self._base64 = base64

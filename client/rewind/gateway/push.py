@@ -74,7 +74,7 @@ def push(join: Callable[[], Group], service: Service, options: PushOptions, stop
 
 @dataclass(slots=True)
 class _Retry:
-    """What has happened so far to an event that is not settled."""
+    """The history of an event that is not settled."""
 
     began_s: float
     due_s: float = 0.0

@@ -59,7 +59,7 @@ class Gateway:
         )
         self._state = ServerState()
         self._connections = cast("set[Connection]", self._state.connections)
-        self._handshakes: dict[asyncio.Task[None], None] = {}  # These are in the order of their start.
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # in the order of their start
 
     async def serve(self, listening: socket.socket) -> None:
         """Serve until `stopping` is set. Then close the socket, and answer the requests in progress."""

@@ -132,7 +132,7 @@ class _Exchange:
     def __init__(self, connected: socket.socket, head: h11.Request, body: bytes, timeout_s: float) -> None:
         self._socket = connected
         self._http = h11.Connection(h11.CLIENT, HEAD_BYTES_MAX)
-        self._head = b""  # What was received from the start of the latest head on.
+        self._head = b""  # the bytes received since the start of the latest head
         parts = (head, h11.Data(body), h11.EndOfMessage())
         self._unsent = memoryview(b"".join(self._http.send(part) or b"" for part in parts))
         self._timeout_s = timeout_s

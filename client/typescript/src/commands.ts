@@ -6,7 +6,7 @@ import { streamPages } from "./reading.js";
 import { checkDuration, pause, TRY_SHARE_MIN } from "./time.js";
 import { type AppendResult, appendCall } from "./writing.js";
 
-/** What `evolve` gets. It has no time or metadata, because the state must not change when an event is imported. */
+/** An event as `evolve` gets it: without time or metadata, because an import must not change the state. */
 export type FoldedEvent<E extends AnyEvent = AnyEvent, Erased extends boolean = boolean> =
   (E & { erased?: undefined }) | (true extends Erased ? ErasedEvent<E> : never);
 

@@ -83,7 +83,7 @@ class ConnectionAttempts:
         self._probe_deadline_s = 0.0
         self._untried: list[Mechanism] = []
         self._connected_s: float | None = None
-        # This is like `_probe_result`, but for the probe that runs during a slow handshake.
+        # Like `_probe_result`, but for the probe that runs during a slow handshake.
         self._parallel_probe_result: list[Port] | None = None
 
     def prepare(self, dealer: "zmq.Socket[bytes]") -> None:

@@ -45,7 +45,7 @@ class ClusterKey:
     """One cluster secret, and the key pairs derived from it."""
 
     secret: str = field(repr=False)
-    clients_port: KeyPair  # This is the same at all nodes, so a client needs only one public key.
+    clients_port: KeyPair  # the same at all nodes, so a client needs only one public key
     peers_port: KeyPair = field(repr=False)  # A node listens for other nodes with this pair.
     node: KeyPair = field(repr=False)  # A node authenticates with this pair when it connects to other nodes.
     administrator: KeyPair

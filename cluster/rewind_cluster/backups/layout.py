@@ -29,7 +29,7 @@ BLOCK_BYTES_MAX = 24 * 1024 * 1024  # Uncompressed, this fits 1 MiB of entries a
 FILE_BYTES_MAX = 64 * 1024 * 1024
 BLOCKS_MAX = 65_536  # This limits the memory for a decoded table. The writer stops far below it.
 RECORD_BYTES_MAX = 4 * 1024 * 1024  # Eight ancestors with the most partitions take under 1 MiB.
-TIME_MAX_US = 253_402_300_799_999_999  # This is the end of the year 9999, the last that a name can hold.
+TIME_MAX_US = 253_402_300_799_999_999  # the end of the year 9999, the last that a name can hold
 
 Number = Annotated[int, Meta(ge=0)]
 Time = Annotated[int, Meta(ge=0, le=TIME_MAX_US)]
@@ -50,7 +50,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     table_bytes: Size
     blocks_bytes: Size
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
-    ancestors: tuple[str, ...]  # These are cluster IDs, oldest first.
+    ancestors: tuple[str, ...]  # cluster IDs, oldest first
     until_us: Time | None  # It is None unless this file ends at a recovery point.
     events: Number
     entry_bytes: Number

@@ -24,7 +24,7 @@ from rewind_cluster.backups.s3_network import authorities_file, ignored_proxy_se
 from rewind_cluster.backups.typed_text import unquoted
 
 DEFAULT_REGION = "us-east-1"
-CONNECTIONS_MAX = 32  # This is more than the threads of a restore, so that each keeps its connection.
+CONNECTIONS_MAX = 32  # more than the threads of a restore, so that each keeps its connection
 ALIASES = {  # Version 0.3.0 accepted the names on the left.
     "AWS_ENDPOINT": "AWS_ENDPOINT_URL",
     "AWS_METADATA_ENDPOINT": "AWS_EC2_METADATA_SERVICE_ENDPOINT",
@@ -69,7 +69,7 @@ class S3Settings:
         self._checksum = os.environ.get("AWS_CHECKSUM_ALGORITHM", "").lower()
         if self._checksum not in ("", "sha256"):
             warn("AWS_CHECKSUM_ALGORITHM is ignored, because only sha256 is supported")
-        # This is decided once. Otherwise a profile that is being rewritten could lose its endpoint for a moment.
+        # Decided once. Otherwise a profile that is being rewritten could lose its endpoint for a moment.
         self._session_variables = None if self._uses_files() else _WITHOUT_FILES
 
         self.for_bucket: dict[str, Any] = {"Bucket": bucket}

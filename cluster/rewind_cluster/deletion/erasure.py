@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.wire import ENCODER
 
-ERASED_KEY = "$erased"  # This is the only key of an erased event's metadata.
+ERASED_KEY = "$erased"  # the only key of an erased event's metadata
 ERASED_ID = bytes(ID_BYTES)
 ERASED_METADATA = ENCODER.encode({ERASED_KEY: True})
 ERASED_REASON = "(removed with the event's content)"  # This replaces the reason why such an event was parked.

@@ -83,7 +83,7 @@ def _evening_moves(layout: Layout, movable: set[int], targets: Collection[str]) 
 
 # Leader balancing: each node should lead the same number of partitions.
 #
-# This is a matching of partitions with nodes. It is optimal when no chain of leadership transfers, each between two
+# A matching of partitions with nodes. It is optimal when no chain of leadership transfers, each between two
 # replicas of a partition, leads from one node to another that leads two fewer (Harvey and others, "Semi-matchings for
 # bipartite graphs and load balancing", 2006).
 

@@ -506,7 +506,7 @@ class LogIs:
 
 
 class BackupProblem(StrEnum):
-    """What a backup run has found, and reports for the status."""
+    """The findings of a backup run, which it reports for the status."""
 
     DAMAGE = "damage"
     ROLLBACK = "rollback"

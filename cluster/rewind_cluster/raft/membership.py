@@ -26,7 +26,7 @@ MEMBERS_MAX = 1024  # Partition 0 has a replica on every node, and no cluster is
 # A stored member is replica, node, voter. Feature level 2 adds the placement index, and later versions may add more.
 MEMBER_FIELDS = 3
 NODE_BYTES_MAX = 255  # The limit for a node's ID or name, the same as for stream names.
-# These are stored in place of `voter`, so that a version without joint consensus stops instead of misreading them.
+# Stored in place of `voter`, so that a version without joint consensus stops instead of misreading them.
 ONLY_OLD, ONLY_NEW = "old", "new"
 
 

@@ -55,7 +55,7 @@ class Progress:
     # The last index of a rejected pipeline. Further rejections of that pipeline are ignored.
     abandoned_through: int = 0
     # Even a throttled learner is sent extra entries in proportion to the log's growth, so that it gains on the log.
-    # This is the value of `RaftLog.appended_bytes` up to which that growth has been made up for.
+    # The value of `RaftLog.appended_bytes` up to which that growth has been made up for.
     covered_growth_bytes: int = 0
 
     def window_open(self, options: RaftOptions) -> bool:

@@ -39,7 +39,7 @@ SteadyOutput: TypeAlias = tuple[Streamed, list[Envelope], list[Entry], list[tupl
 class SteadyRaft(Raft):
     """`Raft` with the short forms. A driver may mix them freely with the general methods."""
 
-    _taken_term = 0  # This is `led_term` at the last `take`, or 0 if there was no second voter.
+    _taken_term = 0  # `led_term` at the last `take`, or 0 if there was no second voter
 
     # A follower's steps. They need `has_output` to be False, so that term, vote and log have all been taken.
 

@@ -3,7 +3,7 @@
 import stat
 from pathlib import Path
 
-FILE_BYTES_MAX = 1024 * 1024  # This is several times a bundle of all public root certificates.
+FILE_BYTES_MAX = 1024 * 1024  # several times a bundle of all public root certificates
 
 
 def file_stamp(path: Path) -> tuple[int, ...]:

@@ -21,7 +21,7 @@ NEW = {EXPECTED_SUBJECT_SEQUENCE: "0"}
 PENDING_MAX = 1 << 17  # messages published and not yet acknowledged: far more than are ever in flight
 SUBJECT_IN_PROGRESS = 10164  # A transient refusal, seen with `sync_interval: always`. A real conflict is 10071.
 RETRIES_MAX = 1000
-READ_BATCH = 1000  # This is more than any command reads.
+READ_BATCH = 1000  # more than any command reads
 
 
 def _partition(stream: str) -> int:

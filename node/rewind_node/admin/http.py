@@ -25,7 +25,7 @@ from rewind_node.admin.routes import Application, State
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.config.options import HttpOptions
 
-# This is far above the largest snapshot. A longer message means that the framing is broken.
+# Far above the largest snapshot. A longer message means that the framing is broken.
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 UNSENT_BYTES_MAX = 1024 * 1024  # If this much is buffered because the node does not read, further messages are dropped.
 

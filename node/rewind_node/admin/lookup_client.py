@@ -16,7 +16,7 @@ from rewind_cluster.wire import convert
 from rewind_node.admin.lookups import LOOKUP_CODEC, RESULT_TYPES, Found, LogLine, NotFound, StatusWanted
 
 IN_FLIGHT_MAX = 32  # Further lookups wait in this process, where they cost the node nothing.
-TIMEOUT_S = 10.0  # This is enough for the last lookup in the queue of a node under full load.
+TIMEOUT_S = 10.0  # enough for the last lookup in the queue of a node under full load
 LOG_INTERVAL_S = 60.0  # An identical line is logged at most once per interval.
 LOG_LINES_MAX = 100  # Lines per message text and interval are limited, because unauthenticated clients can cause them.
 NO_REPLY = "the node that has these events does not answer: try again, or see which nodes are down"

@@ -96,7 +96,7 @@ class State:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._received_at = self._status_at = now()
-        self._has_status = asyncio.Event()  # This is set while the last snapshot includes a status document.
+        self._has_status = asyncio.Event()  # set while the last snapshot includes a status document
         self.snapshot: dict[str, Any] | None = None
         self.has_had_status = False
         self.throughput = Throughput()

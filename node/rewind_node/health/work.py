@@ -89,7 +89,7 @@ def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
 
 def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
     """Return whether a node's name now belongs to another: one that stays while this one leaves, or a later one."""
-    # These are in the order of joining.
+    # They are in the order in which they joined.
     namesakes = [other for other in cluster_map.nodes.values() if other.name == node.name]
     staying = [other for other in namesakes if cluster_map.state(other.id) is not NodeState.LEAVING]
     return (staying or namesakes)[-1].id != node.id

@@ -59,7 +59,7 @@ class Defragmenter:
         self._state = state
         self._replica_deletion = replica_deletion
         self._omitted: set[int] = set()  # The last attempt has left out these undeletable replicas.
-        self._failures: list[str] = []  # These are the reasons of the last two attempts that have failed in a row.
+        self._failures: list[str] = []  # the reasons of the last two attempts that have failed in a row
         self._stored = Note()
         with suppress(DamagedError, msgspec.MsgspecError):  # Without the note, the node only defragments again.
             self._stored = msgspec.msgpack.decode(state.store.node_value(NOTE_KEY) or b"", type=Note)

@@ -24,7 +24,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State, is_map_current
 from rewind_node.trackers.in_sync import FRESH_US
 
-Files = Mapping[str, FilesReport]  # These are the reports on one partition, by node ID.
+Files = Mapping[str, FilesReport]  # the reports on one partition, by node ID
 
 
 def pending_since(state: State, replica: DataPartition) -> int:

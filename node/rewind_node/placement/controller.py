@@ -88,7 +88,7 @@ class Controller:
         moving = {partition: state.cluster_map.placement(partition).index for partition in state.cluster_map.moving}
         if not moving:
             return []
-        # These are pairs of a partition and the index of the placement that its leader has reached.
+        # Pairs of a partition and the index of the placement that its leader has reached.
         reached = set(state.converged.items())
         for report in state.peers.reports.values():
             reached.update((row.partition, row.place) for row in report.status.replicas if row.partition in moving)

@@ -146,7 +146,7 @@ def _document(store: Store, options: NodeOptions, report: LogReport | None) -> d
     node_id = (store.node_value(NODE_ID_KEY) or b"").decode()
     nodes, lost, logs = (report.nodes, report.lost, report.logs) if report else ((), (), ())
     survivors = [node for node in nodes if node.id == node_id or (node.name not in lost and node.id not in lost)]
-    missing = []  # These are the partitions of which no survivor is expected to have a usable log.
+    missing = []  # the partitions of which no survivor is expected to have a usable log
     if report and nodes and (cluster_map := old_cluster_map(store, report.logs)):
         others = {node.id for node in survivors} - {node_id}
         here = {log.partition for log in logs if log.voter}

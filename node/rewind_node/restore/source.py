@@ -140,7 +140,7 @@ def _needed_blocks(file: BackupFile, ends: Mapping[int, LogEnd], until: int) -> 
 
 def _continues(file: BackupFile, ends: Mapping[int, LogEnd]) -> bool:
     """Return whether logs with these ends have all the entries of a file's ancestors."""
-    # This is each log's last index before the file: before its first block there, or else its unchanged end.
+    # Each log's last index before the file: before its first block there, or else its unchanged end.
     before = {partition: end.index for partition, end in enumerate(file.table.ends)}
     before |= {block.partition: block.first_index - 1 for block in reversed(file.table.blocks)}
     return all(before.get(partition, 0) <= end.index for partition, end in ends.items())

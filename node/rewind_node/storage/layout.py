@@ -183,10 +183,10 @@ class SnapshotRow(NamedTuple):
     verified: int = 0  # The last entry of the newest snapshot that did not differ from the replica's own state.
     last_gap: int = 0
     last_deletion: int = 0  # The newest entry with a deletion or a watermark.
-    pending: bytes = b""  # This is the packed `PendingDeletions`.
+    pending: bytes = b""  # the packed `PendingDeletions`
 
 
-@cache  # This is called for each log write. The cache is bounded, because partition numbers have 16 bits.
+@cache  # Every log write calls it. The cache is bounded, because partition numbers have 16 bits.
 def log_table(partition: int) -> str:
     """Return the name of the table that holds a partition's log."""
     return f"{LOG_PREFIX}{partition}"

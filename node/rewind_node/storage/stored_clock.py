@@ -23,7 +23,7 @@ class StoredClock:
         loaded = _load(store)
         self.was_corrupt = loaded is None
         self.durable = self._written = loaded or 0
-        self.required = 0  # This is the highest resolved timestamp that the node proposes or confirms.
+        self.required = 0  # the highest resolved timestamp that the node proposes or confirms
 
     def require(self, timestamp: int) -> None:
         """Make this iteration of the node's loop commit, unless the bound on disk reaches `timestamp` already."""

@@ -17,7 +17,7 @@ from rewind_node.storage.store import Store
 RETENTION_CLOCK_KEY = "retention-clock"
 JUMP_US = 60_000_000  # A smaller step forward is followed at once.
 HOLD_US = 3_600_000_000  # A jump is ignored for this long.
-STORE_INTERVAL_US = 10_000_000  # This is well below `JUMP_US`, so that a quick restart does not count as a jump.
+STORE_INTERVAL_US = 10_000_000  # well below `JUMP_US`, so that a quick restart does not count as a jump
 QUIET_DOWNTIME_US = 3_600_000_000  # A shorter downtime is no reason to suspect the wall clock, so it is not reported.
 
 

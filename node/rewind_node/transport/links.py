@@ -53,7 +53,7 @@ class Links:
         self._attempts: dict[str, ConnectionAttempts] = {}
         self._keyring_state = keyring.keys, keyring.stage
         self._by_address: dict[str, Link] = {}
-        self._sockets: set[object] = set()  # These are the sockets and monitors of all links.
+        self._sockets: set[object] = set()  # the sockets and monitors of all links
         self._connected: set[Link] = set()  # The links whose handshake has succeeded.
         self._undiallable: set[str] = set()  # ZeroMQ has rejected these addresses, so they are not tried again.
 

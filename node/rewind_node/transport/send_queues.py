@@ -16,8 +16,8 @@ from rewind_node.transport.poller import Poller
 
 CLIENT_QUEUE_MESSAGES = 16  # ZeroMQ queues this many per client: 20 MiB, apart from tracked ones.
 TRACKED_BYTES = 1280 * 1024  # Only a large append makes a frame larger than this, so few messages pay for tracking.
-CONGESTED_BYTES = 1024 * 1024  # Less than this is a burst of small messages, which ZeroMQ takes in a moment.
-HEADERS_BYTES_MAX = 8 * 1024 * 1024  # These are the answers to some hundred thousand appends.
+CONGESTED_BYTES = 1024 * 1024  # Less than this is a burst of small messages, which ZeroMQ soon accepts.
+HEADERS_BYTES_MAX = 8 * 1024 * 1024  # room for the answers to some hundred thousand appends
 
 
 def start_tracking() -> None:

@@ -1,4 +1,4 @@
-"""What people and their tools type is kept or refused, never misread, and the advice in a refusal works."""
+"""Input from people and their tools is kept or refused, never misread, and the advice in a refusal works."""
 
 import socket
 import time

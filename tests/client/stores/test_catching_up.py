@@ -13,7 +13,7 @@ from rewind import NewEvent
 
 WAIT_MAX_S = 20.0
 HOUR_US = 3_600_000_000
-LATE_S = 0.1  # how late partitions answer: long enough for a client to have taken in what the others say
+LATE_S = 0.1  # how late partitions answer: long enough for a client to have processed the others' answers
 
 Look = Callable[[Any, bool], None]  # what a program does with each event, and with what `caught_up` is then
 

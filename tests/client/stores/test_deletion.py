@@ -17,7 +17,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_node.testing import MemoryCluster
 
-SHORT_S = 0.3  # This is the timeout of a call that is to fail.
+SHORT_S = 0.3  # the timeout of a call that is to fail
 NUMBERS = itertools.count()
 
 

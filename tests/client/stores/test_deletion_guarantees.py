@@ -25,7 +25,7 @@ from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
 
 OLD, NEW = NewEvent("Old", b"{}"), NewEvent("New", b"{}")
-SHORT_S = 0.5  # This is the timeout of a call that is to fail.
+SHORT_S = 0.5  # the timeout of a call that is to fail
 NUMBERS = itertools.count()
 DELETIONS: dict[str, Callable[..., Any]] = {
     "delete": lambda store, expected: store.delete_stream("s", expected),

@@ -324,12 +324,12 @@ def test_replicas_bootstrapped_into_one_zone_are_separated_automatically():
 
 def test_a_new_disk_that_falls_silent_is_given_up_where_the_old_one_was_back_before_it_was_missed():
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 4)))
-    cluster.join(node("n3", node_id="n3-anew"))
-    cluster.silent = {"n3-anew": 5_000_000}
+    cluster.join(node("n3", node_id="n3-new"))
+    cluster.silent = {"n3-new": 5_000_000}
 
     cluster.run(Random(1))
 
-    assert cluster.map.removed == {"n3-anew": "n3"}
+    assert cluster.map.removed == {"n3-new": "n3"}
 
 
 @pytest.mark.parametrize("drained", [False, True])
@@ -337,11 +337,11 @@ def test_of_two_running_nodes_of_one_name_the_newcomer_goes(drained):
     cluster = PlacedCluster(*nodes(1, 2, 3))
     if drained:
         cluster.write(StateChange("n3", NodeState.DRAINED))
-    cluster.join(node("n3", node_id="anew"))
+    cluster.join(node("n3", node_id="new"))
     cluster.unconfirmed.add("n3")
     assert not cluster.step()
 
     cluster.unconfirmed.clear()
     cluster.run(Random(1))
 
-    assert (cluster.map.removed, cluster.copies) == ({"anew": "n3"}, 0)
+    assert (cluster.map.removed, cluster.copies) == ({"new": "n3"}, 0)

@@ -102,7 +102,7 @@ def test_a_read_asks_only_the_needed_follower_and_leaves_the_reserve_as_it_is(gr
     assert holders(group, append(group)) == [1, 2]
 
 
-def test_a_needed_follower_that_is_silent_delays_a_read_by_the_timeout_of_the_reserve(group: Any) -> None:
+def test_a_needed_follower_that_is_silent_delays_a_read_by_the_timeout_of_the_deferral(group: Any) -> None:
     group.isolate(2)
 
     number = group.raft(1).read()

@@ -12,7 +12,7 @@ from rewind_cluster.protocol.ranges import WHOLE_LOG, Cut, CutIs, CutRow
 from rewind_node.clients import cuts
 from rewind_node.storage.layout import NODE
 
-DEFAULT = 1  # This is the number of the default context.
+DEFAULT = 1  # the number of the default context
 NOW = 0  # A request with this clock asks for the node's time.
 STREAM = "order-1"
 

@@ -1,4 +1,4 @@
-"""What the short steps of the steady state must keep: the stored map, and staggered checkpoints."""
+"""The short steps of the steady state keep the stored map, and staggered checkpoints."""
 
 import pytest
 

@@ -100,7 +100,7 @@ def test_nodes_that_must_be_upgraded_first_are_named() -> None:
 def test_of_two_nodes_of_one_name_the_former_is_called_so() -> None:
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 4)), partitions=3)
     cluster.silent = {"n2": 5 * 10**6}
-    cluster.join(node("n2", node_id="n2-anew"))
+    cluster.join(node("n2", node_id="n2-new"))
     cluster.step()
 
     assert reported(cluster).lines == ["the former n2 leaves: 0 of 3 partitions moved"]

@@ -192,12 +192,12 @@ def test_at_the_parking_limit_the_position_stays_unsettled(claimed):
     for first in range(1, PARKED_MAX, 20):
         claimed.settle(parks=[(position, 1, "no") for position in range(first, first + 20)])
 
-    reported = claimed.settle(parks=[(PARKED_MAX, 4, "anew"), (PARKED_MAX + 1, 1, "no")])
+    reported = claimed.settle(parks=[(PARKED_MAX, 4, "again"), (PARKED_MAX + 1, 1, "no")])
 
     assert reported.code is Code.OK
     assert reported.unparked == [PARKED_MAX + 1]
     assert claimed.state.checkpoint == PARKED_MAX
-    assert claimed.state.parked[PARKED_MAX].reason == "anew"
+    assert claimed.state.parked[PARKED_MAX].reason == "again"
 
 
 def test_at_the_parking_limit_an_event_that_crashes_consumers_is_still_delivered(claimed):

@@ -207,7 +207,7 @@ def a_node_that_was_down_takes_the_time_from_one_that_was_not(script: Script) ->
 def a_clock_that_is_corrected_within_a_step_expires_nothing(script: Script) -> None:
     script.cluster.turns(2_000)
     for host in script.cluster.hosts:
-        host.wall_ahead_us = 50_000_000  # This is too little to count as a jump.
+        host.wall_ahead_us = 50_000_000  # too little to count as a jump
     script.cluster.turns(1_200)
     script.ask_controller(SetRetention, "default", 30_000_000, 0)
     script.cluster.turns(300)

@@ -39,7 +39,7 @@ class Script:
 
     def __init__(self, cluster, named, monkeypatch):
         self.cluster, self.hosts, self.monkeypatch, self._named = cluster, cluster.hosts, monkeypatch, named
-        self.deleted = {}  # This is the timestamp at which each word was deleted.
+        self.deleted = {}  # the timestamp at which each word was deleted
         self._gone_before = 0
         for host in self.hosts:
             host.engine = RememberingEngine()

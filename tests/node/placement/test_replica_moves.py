@@ -318,7 +318,7 @@ def test_a_node_that_loses_its_disk_twice_in_a_row_comes_back_once(elastic):
 
     known = wiped.state.map
     assert [node.id for node in known.nodes.values() if node.name == "n2"] == ids[2:]
-    assert ids[1] not in known.removed, "it was never taken in"
+    assert ids[1] not in known.removed, "it was never admitted"
 
 
 def test_a_replica_that_lost_its_vote_is_recreated_under_another_id(elastic, named):

@@ -402,7 +402,7 @@ def test_a_switch_does_not_wait_for_a_repository_that_hangs(site, monkeypatch):
     assert (code, "Restored" in out, "a newer backup may exist" in err) == (0, True, True)
 
 
-# What the operator is told.
+# Messages to the operator.
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])

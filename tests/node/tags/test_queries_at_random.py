@@ -131,7 +131,7 @@ class Partition:
                 self.index.apply(entry)
 
     def rebuild(self):
-        """Build the index anew from the log, as a restore, a repair and a new replica do."""
+        """Rebuild the index from the log, as a restore, a repair and a new replica do."""
         self.store = Store(MemoryEngine())
         self.store.raise_format(layout.TAGGED_ENTRIES)
         self.store.create_partition(1)

@@ -186,7 +186,7 @@ def test_timers_and_projections_survive_a_restore(make_cluster, tmp_path, flags)
         assert timers.fire_due(early) == 8
         Projection(store, "log", CODEC, valid, record).catch_up()
         assert command("--servers", source.url, "backup", "run", tmp_path / "backup").code == 0
-        with index() as tx:  # This is the index of a worker that was killed before it read its own events.
+        with index() as tx:  # the index of a worker that was killed before it read its own events
             [checkpoint] = tx.execute("SELECT checkpoint FROM rewind_checkpoints")
             assert timers.fire_due(late) == 8
             tx.execute("UPDATE rewind_checkpoints SET checkpoint = ?", checkpoint)

@@ -19,7 +19,7 @@ from rewind_node.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 
-DEFAULT = 1  # This is the number of the default context.
+DEFAULT = 1  # the number of the default context
 
 
 class UnreplicatedCluster(RealCluster):

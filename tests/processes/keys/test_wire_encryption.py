@@ -1,4 +1,4 @@
-"""What an eavesdropper sees on the wire, and a plaintext client that meets an encrypted port for a while."""
+"""An eavesdropper's view of the wire, and a plaintext client that meets an encrypted port for a while."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress

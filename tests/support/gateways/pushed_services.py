@@ -25,7 +25,7 @@ class Service:
 
     def __init__(self) -> None:
         self.judge = lambda _: (200, "")
-        self.requests = []  # These are the path, the headers and the event of each.
+        self.requests = []  # the path, the headers and the event of each
         self.handled = []
         self._lock = threading.Lock()
         self._sockets = []

@@ -37,7 +37,7 @@ class View:
 
     events: tuple[Visible, ...] = ()
     expired: int = 0
-    deleted_streams: frozenset[int] = frozenset()  # These are the positions of the tombstones of whole streams.
+    deleted_streams: frozenset[int] = frozenset()  # the positions of the tombstones of whole streams
     # A leader also refuses appends between those of one entry. These are the streams and versions at such moments.
     within_entry: frozenset[tuple[str, int]] = frozenset()
 

@@ -203,7 +203,7 @@ class MarkDone:
 
 
 class ContextEvent(StrEnum):
-    """What a client did with a context, or learnt about it."""
+    """A client's operation on a context, or its observation of one."""
 
     OPENED = "opened"  # created, or found by its name
     MAYBE_DELETED = "maybe deleted"  # a deletion was sent

@@ -8,7 +8,7 @@ from rewind.core.appends.writer import Writer
 
 PLANTS = (
     Plant(
-        "retry numbered anew",
+        "retry numbered again",
         "what is sent again gets a new number",
         "the leader cannot know it again, and takes it twice",
         3,

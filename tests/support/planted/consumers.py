@@ -46,7 +46,7 @@ PLANTS = (
     ),
     Plant(
         "resumed after what was consumed",
-        "a feed begins anew after what the consumer is done with, though more has been handed on",
+        "a feed begins again after what the consumer is done with, though more has been handed on",
         "what waits before a slow consumer comes again",
         7,
         ("everything", "crashes", "cuts"),

@@ -25,7 +25,7 @@ from simulator.plan import Fault, Operation, Plan
 from planted.order_plans import SHAPE, Scheduled
 
 N1, N2, N3, N4 = range(4)
-IN_PARTITION = {1: "account-4", 2: "account-1"}  # These are streams of the default context.
+IN_PARTITION = {1: "account-4", 2: "account-1"}  # streams of the default context
 NEXT_S = SPAN_US / 1e6  # The second generation begins here.
 
 

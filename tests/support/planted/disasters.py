@@ -19,7 +19,7 @@ from rewind_node.peers.prepared_node import belongs_in, refusal_by_member
 from rewind_node.recovery.inheritance import inherit_logs
 from rewind_node.restore.logs import RestoredLogs
 
-STABILITY, DURABILITY, CONSUMERS, ORDER = 0, 1, 7, 11  # These are the numbers of promises.
+STABILITY, DURABILITY, CONSUMERS, ORDER = 0, 1, 7, 11  # the numbers of promises
 
 
 def _plant(name: str, what: str, why: str, promise: int, *changes: tuple[Callable[..., Any], str]) -> Plant:

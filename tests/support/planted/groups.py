@@ -75,7 +75,7 @@ PLANTS = (
     ),
     Plant(
         "attempts forgotten on takeover",
-        "a new owner begins to count anew",
+        "a new owner begins to count from zero",
         "an event that fails everywhere is delivered for ever",
         7,
         ("everything", "calm", "crashes", "cuts"),
@@ -214,7 +214,7 @@ PLANTS = (
     Plant(
         "reset without an end of the claim",
         "a reset moves the checkpoint, and the owner keeps its claim",
-        "it goes on where it is, and nothing is delivered anew",
+        "it goes on where it is, and nothing is delivered again",
         7,
         ("everything", "calm", "crashes", "cuts"),
         (
@@ -284,7 +284,7 @@ PLANTS = (
     Plant(
         "groups left out of checkpoints",
         "the states of groups are kept in memory alone",
-        "a node that starts anew knows only what its log holds beyond the last checkpoint",
+        "a node that restarts knows only what its log holds beyond the last checkpoint",
         1,
         ("everything", "crashes", "disks"),
         (

@@ -166,7 +166,7 @@ SHOWN_BY = {
     "unheard node counts as up": "no dialling out",
     "own address not logged": "moved majority",
     "older place obeyed": "outrun",
-    "silence not counted anew": "silent controller",
+    "silence not counted again": "silent controller",
     "level raised over an old node": "half upgraded",
     "balance from reports": "two at once",
     **group_plans.SHOWN_BY,

@@ -234,7 +234,7 @@ PLANTS = (
         elastic=True,
     ),
     Plant(
-        "silence not counted anew",
+        "silence not counted again",
         "a new controller counts silences from before it led",
         "it may have been cut off itself, and replaces nodes that all others have heard",
         10,

@@ -25,7 +25,7 @@ Place = tuple[int, UUID]  # position and ID
 
 @dataclass(frozen=True, slots=True)
 class WatchSpec:
-    """What a watcher subscribes to, and how."""
+    """A watcher's subscription and its options."""
 
     context: str
     types: tuple[str, ...] | None = None

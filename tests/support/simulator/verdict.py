@@ -84,7 +84,7 @@ class Verdict:
         self._cut_pair: set[int] = set()  # the hosts at the ends of the cut that is kept
         is_set_back = any(host.clock.jump_us for host in world.hosts)  # Healing it is a jump too.
         self._has_clock_jumped = is_set_back or any(fault.kind == "clock-jump" for fault in plan.faults)
-        self._last_deletions: dict[int, int] = {}  # This is the newest deletion or watermark of each partition.
+        self._last_deletions: dict[int, int] = {}  # the newest deletion or watermark of each partition
 
     def reach(self) -> None:
         """Heal all faults and check that the cluster recovers."""
@@ -372,7 +372,7 @@ class Verdict:
                     terms[partition] = max(terms[partition], replica.raft.term)
         return terms
 
-    # What its replicas hold.
+    # The content of its replicas.
 
     def logs(self) -> list[StoredLog]:
         """Return the final logs of all replicas, partition 0 included.

@@ -59,5 +59,5 @@ async def _in_task(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float)
             async with time_limit(int(timeout_s * 1e6)):
                 await asyncio.wait([task])
     finally:
-        task.cancel()  # This is not awaited, because a driver may need its server in order to cancel.
+        task.cancel()  # Not awaited, because a driver may need its server in order to cancel.
     return task

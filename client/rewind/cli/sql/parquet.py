@@ -86,7 +86,7 @@ def _advising(directory: Path) -> Iterator[None]:
             else "the copy's checkpoint is stale, because the cluster was restored to an earlier state"
         )
         raise RewindError(
-            f"{cause}; delete the directory {directory}, which gets no further erasures, and export anew"
+            f"{cause}; delete the directory {directory}, which gets no further erasures, and export again"
         ) from None
     except RewindError as error:
         if not any(directory.glob("day=*/*.parquet")):

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 # The node works on one batch while the other waits. Appends that arrive meanwhile make the next batch larger.
 BATCHES_IN_FLIGHT_MAX = 2
 LINGER_US = 2000  # the wait for a fuller batch, like Kafka's `linger.ms`: about one iteration of a busy node's loop
-# This is the linger time while a batch is in flight. It is longer than a batch takes within a rack; on slower links two
+# The linger time while a batch is in flight. It is longer than a batch takes within a rack; on slower links two
 # batches should be in flight.
 BEHIND_US = 10_000
 SMALL_BYTES = 24 * 1024  # below this size, a batch's fixed cost on the nodes exceeds that of its events
@@ -89,7 +89,7 @@ class Writer:
         self._linger_until_us = 0  # when lingering ends; 0 while nothing lingers
         self._pipeline_linger_until_us = 0  # the same for lingering while a batch is in flight
         self._in_flight: deque[int] = deque()  # the last number of each batch of this epoch that may be unanswered
-        # This is the code and text of the last refusal. It is cleared when an append succeeds or none is left.
+        # The code and text of the last refusal. It is cleared when an append succeeds or none is left.
         self.refusal: tuple[int, str] | None = None
         self.session_lost = False  # the node has forgotten the session, and its last answers are awaited
         self._orphans: list[Append] = []  # appends that the lost session refused, to be resent in a new one

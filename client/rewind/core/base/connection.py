@@ -89,7 +89,7 @@ class Connection:
         self.waiting_since_us = 0  # when the oldest unanswered message was sent; 0 if there is none
         self.progress_us = 0  # when a partial message last made progress while an answer was pending
         self._polled_us = 0  # when the kernel was last asked
-        # These are the statistics at the first poll of a wait, or at the last progress since.
+        # The statistics at the first poll of a wait, or at the last progress since.
         self._baseline = Traffic(0, 0, 0, is_jammed=False)
         self._baseline_wait_us = 0  # the value of `waiting_since_us` for which `_baseline` is valid
         self._pings_unanswered = 0
@@ -191,7 +191,7 @@ class Connection:
     def ponged(self, pong: Pong, now_us: int) -> None:
         """Update the offset of the node's clock."""
         self._clock_offset_us = pong.time_us - now_us
-        drift_us = self._ping_interval_us // 20  # This is far more than two clocks drift apart between two pings.
+        drift_us = self._ping_interval_us // 20  # far more than two clocks drift apart between two pings
         self._highest_offset_us = max(self._clock_offset_us, self._highest_offset_us - drift_us)
 
     def ping(self, now_us: int, clock: int) -> bool:

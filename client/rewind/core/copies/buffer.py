@@ -45,7 +45,7 @@ class LeasedBuffer(BaseBuffer):
         self._withheld: list[Batch] = []  # These ranges were consumed by setting their events aside.
         self._requested: set[int] = set()  # These partitions have a read in flight.
         self._wait_until_us: int | None = None  # The consumer waits for such reads until this time.
-        self._final: tuple[str, bool] | None = None  # These are `checkpoint` and `caught_up` at the end.
+        self._final: tuple[str, bool] | None = None  # `checkpoint` and `caught_up` at the end
 
     @property
     def checkpoint(self) -> str:

@@ -78,7 +78,7 @@ class LeasedRead:
         self._rereader = read.rereader()
         self._leases = Leases()  # Its positions are negated in a reverse read.
         self._until_ns: dict[int, int] = {}  # No lease of a partition ends before this time.
-        self._outdated: Event | None = None  # This is the next event, if it must be read again.
+        self._outdated: Event | None = None  # the next event, if it must be read again
         self._skipped = 0  # So many events were gone when they were read again, and still count towards `limit`.
 
     @property

@@ -70,7 +70,7 @@ class Merge:
         self._count_before = 0  # So many events were delivered before the current slice.
         self._slice: list[Event] = []
         self._iterator = iter(self._slice)  # Its length tells how many were delivered, at no cost per event.
-        self._output: Iterator[Event] = self._iterator  # This is `_iterator`, as far as it is released.
+        self._output: Iterator[Event] = self._iterator  # `_iterator`, as far as it is released
         self._partitions: set[int] = set()  # The slice has events of these.
         self._deliverable = 0  # `limit` and `hold_last` allow so many of the slice's events.
         self._ending: list[tuple[int, Callable[[], None]]] = []  # The slice's ranges: last sort key, and `on_merged`.

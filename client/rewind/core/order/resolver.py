@@ -22,7 +22,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.ranges import Cut, CutIs, CutRow
 
-# This is the timeout of a single request. Requests are repeated for as long as a caller waits.
+# The timeout of a single request. Requests are repeated for as long as a caller waits.
 REQUEST_TIMEOUT_US = WARN_AFTER_US
 NOW_CLOCK = 0  # A `Cut` with this `clock` asks for the node's current time.
 

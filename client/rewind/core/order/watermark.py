@@ -78,7 +78,7 @@ class Watermark:
         self._is_cutting = False
         self._latest = subscription.start_cut or 0  # The watermark has to reach this timestamp.
         self._delivered: tuple[int, int | None] = (0, None)  # The consumer has this watermark and start cut.
-        self._unconsumed: dict[Batch, None] = {}  # These are kept only to count the waiting events for a warning.
+        self._unconsumed: dict[Batch, None] = {}  # kept only to count the waiting events for a warning
         self._next_warning_us = 0
 
     def close(self) -> None:

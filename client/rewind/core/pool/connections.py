@@ -77,7 +77,7 @@ class Connections:
         self._changed = False
         self._node_by_seed: dict[str, str] = {}  # the ID of the node that each seed last led to
         self._has_lingering = False  # a seed that is no longer needed stays connected until its write is answered
-        # This is since when calls have waited with no node reachable: 0 if they do not, and None once that was logged.
+        # Since when calls have waited with no node reachable: 0 if none waits, and None once that was logged.
         self._unreachable_since_us: int | None = 0
         self.traffic: Callable[[str], Traffic | None] | None = None  # returns an address's TCP statistics
         self.dial_wanted()

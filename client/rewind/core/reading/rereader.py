@@ -22,7 +22,7 @@ PAGE_BYTES = 128 * 1024
 # A consumer waits this long for a page, even in a `poll` that should not wait, before it turns to other partitions.
 # Otherwise a slow consumer would find each page outdated at its next call, and would never get its events.
 REREAD_WAIT_US = 1_000_000
-REREAD_TIMEOUT_US = 60_000_000  # This is for consumers without a deadline, and lets a large append cross a slow link.
+REREAD_TIMEOUT_US = 60_000_000  # for consumers without a deadline; enough for a large append on a slow link
 
 
 class Missing(Enum):
@@ -91,7 +91,7 @@ class Rereader:
         self._timeout_us = timeout_us
         self._fresh = fresh
         self._pages: dict[int, Page] = {}
-        self._skipped: dict[int, int] = {}  # This is the low watermark of each partition at its last warning.
+        self._skipped: dict[int, int] = {}  # the low watermark of each partition at its last warning
         self._was_late = False
 
     def find(self, event: Event, now_us: int) -> tuple[Event, CopyLease] | Missing | None:

@@ -98,7 +98,7 @@ def seek_checkpoint_limit(
 
     `ancestor` is the ID of that cluster, from which this one was restored or recovered.
     """
-    # This is a search by time in which the node supplies the time, the ancestor's limit. So the timestamp is unused.
+    # The node supplies the time for this search, the ancestor's limit, so the timestamp is unused.
     request = seek_time(0, origin, partition, consistency, timeout_us)
     request.make = lambda number, deadline_us: FindTime(
         number,

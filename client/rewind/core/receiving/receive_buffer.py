@@ -120,7 +120,7 @@ class ReceiveBuffer(BaseBuffer):
         self._progress: dict[int, FeedProgress] = {}  # the shared feed of each partition that has one
         self._catching_up = True  # events are held back only until `caught_up` is true for the first time
         self._incomplete = set(positions)  # partitions whose past events have not all arrived
-        # This is the current batch while its last event is held back. It has already been reported as consumed.
+        # The current batch while its last event is held back. It has already been reported as consumed.
         self._held: Batch | None = None
         self._held_until_us: int | None = None  # set by the first `wait_us` after progress
         self._may_hold = True  # false once the incomplete partitions have made no progress for `HOLD_US`

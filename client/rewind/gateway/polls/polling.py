@@ -59,7 +59,7 @@ class Poll:
 
     @property
     def membership_key(self) -> object:
-        """What the polls that share a membership have in common."""
+        """The settings that polls must have in common to share a membership."""
         return self.scope, self.types, self.prefix, self.max_attempts, self.skip_expired
 
 

@@ -82,5 +82,5 @@ class Receipts:
                 "these receipts are from another gateway; send the same request again, and let the load balancer "
                 "route by the parameter group"
             )
-            closing = {"connection": "close"}  # A balancer of TCP connections then chooses anew.
+            closing = {"connection": "close"}  # A balancer of TCP connections then chooses again.
             raise ProblemError(HTTPStatus.MISDIRECTED_REQUEST, WRONG_GATEWAY, detail, extra_headers=closing)

@@ -101,13 +101,13 @@ class Appender:
         self._has_space = has_space
         self._audit = audit
         self._conditions = conditions
-        self._overlays = conditions.overlays  # This is the same dictionary, kept for the hot path.
+        self._overlays = conditions.overlays  # an alias, to save a lookup on the hot path
         self._partition = index.partition
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
         self._sessions_to_open: list[tuple[Client, int]] = []
         self._uncommitted = UncommittedState(index, log_tail)
-        self._watermarks = self._uncommitted.watermarks  # This is the same dictionary, kept for the hot path.
+        self._watermarks = self._uncommitted.watermarks  # an alias, to save a lookup on the hot path
         self._watermarks_to_log: dict[int, LowWatermark] = {}
         self._validator = AppendValidator(index, self._uncommitted, cluster_map)
 

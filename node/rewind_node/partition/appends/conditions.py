@@ -27,10 +27,10 @@ from rewind_node.partition.reads.stream_reader import OtherTagsError
 
 # Budgets are in the bytes of `Range.cost`. A MiB takes a few milliseconds.
 CHECK_COST_MAX = 512 * 1024
-CLIENT_COST_MAX = 1024 * 1024  # This is for one connection in one turn.
+CLIENT_COST_MAX = 1024 * 1024  # for one connection in one turn
 NODE_COST_MAX = 2 * 1024 * 1024  # Beyond this in one turn, each further connection gets one check, up to twice as much.
-NAME_COST = 512  # This is for preparing a query, for each of its types and tags.
-EVENT_COST = 128  # This is for examining an event in the overlay or in a row.
+NAME_COST = 512  # for preparing a query, for each of its types and tags
+EVENT_COST = 128  # for examining an event in the overlay or in a row
 
 OVERLAY_IDLE_US = 10_000_000  # An overlay makes appends slower, so it is dropped when it has been unused for so long.
 OVERLAY_EVENTS_MAX = 200_000  # It is also dropped at this size, which bounds its memory.
@@ -68,7 +68,7 @@ class Conditions:
         self._index = index
         self._ranges = ranges
         self._costs = costs
-        self._cost = 0  # This is the cost of the current check.
+        self._cost = 0  # the cost of the current check
 
     def check(
         self, client: Client, context: int, single: AppendRun, *, head: int, expired: int

@@ -16,7 +16,7 @@ from rewind_node.partition.indexes.tag_index import TAG, TYPE
 
 
 class OverlayEvent(NamedTuple):
-    """What a condition needs to know of an event."""
+    """The fields of an event that a condition needs."""
 
     position: int
     stream: str
@@ -42,7 +42,7 @@ class Overlay:
         self.start = start
         self.events: deque[OverlayEvent] = deque()
         self.deletions: dict[str, int] = {}
-        self.unused_since: int | None = None  # This is the timestamp of the first entry applied after the last search.
+        self.unused_since: int | None = None  # the timestamp of the first entry applied after the last search
         self._by_key: dict[str, deque[OverlayEvent]] = {}
 
     def add(self, position: int, run: AppendRun) -> None:

@@ -22,7 +22,7 @@ from rewind_node.partition.applied.pending_deletions import Gone, PendingDeletio
 from rewind_node.storage.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
 from rewind_node.storage.store import Store
 
-PART_BYTES = 1024 * 1024  # This is the usual limit of an entry, because replication moves whole entries.
+PART_BYTES = 1024 * 1024  # the usual limit of an entry, because replication moves whole entries
 INCOMPLETE = "this replica is catching up on a compacted log; ask another node"
 
 
@@ -30,10 +30,10 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     """A partition's state at one index. Equal states give equal snapshots, because every list has a fixed order."""
 
     sessions: list[SessionRun]
-    owners: dict[int, str]  # This is the ID of each session's client.
+    owners: dict[int, str]  # the ID of each session's client
     groups: list[GroupRow]
     marks: list[MarkRow]
-    positions: dict[int, int]  # This is the newest position of each context that has had events.
+    positions: dict[int, int]  # the newest position of each context that has had events
     pending: PendingDeletions = PendingDeletions()
 
     def differences(self, other: "Snapshot") -> list[str]:
@@ -107,7 +107,7 @@ class SnapshotState:
         self.pending = PendingDeletions.unpack(self.row.pending)
         self.is_complete = self.row.last >= self.row.horizon
         self.failure: tuple[int, str] | None = None  # After a failed compaction: its snapshot's index and the reason.
-        self._owners: dict[int, str] | None = None  # These are read from the newest snapshot when first needed.
+        self._owners: dict[int, str] | None = None  # read from the newest snapshot when first needed
 
     @property
     def horizon(self) -> int:

@@ -128,7 +128,7 @@ def eligible_members(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
     known = {each for each in wanted.values() if each is not None}
     lists = [each.types for each in known if each.types is not None]
     types = tuple(set(chain.from_iterable(lists))) if len(lists) == len(known) else None
-    # This is the narrowest filter that covers all known ones: the union of their types, and their common prefix.
+    # The narrowest filter that covers all known ones: the union of their types, and their common prefix.
     everything = Wanted(types, commonprefix([each.prefix for each in known]))  # noqa: RUF071 - no paths
     widest = {each for each in known if each.covers(everything)}
     return {member for member, each in wanted.items() if not widest or each is None or each in widest}

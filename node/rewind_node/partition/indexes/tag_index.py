@@ -30,7 +30,7 @@ WHOLE_ENTRY_BYTES_MAX = 8192  # A smaller entry is read whole, which the native 
 TYPES_BESIDE_TAGS_MAX = 8  # A match with tags and more types than this is looked up by its tags alone.
 STEP_ROWS = 64  # The first step of a read fetches about so many rows, of all keys together.
 KEY_ROWS_MIN = 4
-KEY_COST, ROW_COST = 8192, 512  # These are the costs of a lookup, in the bytes of `Range.cost`.
+KEY_COST, ROW_COST = 8192, 512  # the costs of a lookup, in the bytes of `Range.cost`
 
 
 def tag_key(tag: str) -> str:

@@ -77,7 +77,7 @@ class Range:
     size: int = 0  # the bytes in `rows`
     events: int = 0
     deleted: int = 0  # This counts the range's positions whose events are deleted, or in a sibling partition.
-    expired: int = 0  # This is the context's low watermark: the position of its last expired event.
+    expired: int = 0  # the context's low watermark: the position of its last expired event
     is_blocked: bool = False  # Nothing was read, because the first event is missing and must not be skipped.
     cost: int = 0
     stuck: bool = False  # nothing was read, because the first row is over its limit
@@ -192,7 +192,7 @@ class RangeReader:
                 rows = index.positions.rows(context, min(after, head), reverse=reverse)
                 if add_entries(read, rows) and read.next_position != (0 if reverse else head + 1):
                     raise _hole(index, context, read.next_position)
-            found.cost = max(found.cost, ENTRY_COST_BYTES)  # This is what a read and its message cost at least.
+            found.cost = max(found.cost, ENTRY_COST_BYTES)  # the least that a read and its message cost
         return found
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
@@ -230,7 +230,7 @@ class RangeReader:
         data = self._store.entry(index.partition, entry_index)
         if is_compacted(data):  # Its records have moved since they were indexed.
             return read.add_entry(_row_of(index, context, rows[0].first_version))
-        read.found.cost += ENTRY_COST_BYTES + len(data) // 8  # This is the cost of fetching it.
+        read.found.cost += ENTRY_COST_BYTES + len(data) // 8  # the cost of fetching it
         for row in rows:
             runs, cost = _unpack_one_run(data, row), RUN_OVERHEAD_BYTES + row.length
             if index.deletions.may_affect(context, entry_index):

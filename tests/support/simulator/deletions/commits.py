@@ -24,7 +24,7 @@ class Commits:
         self._floors: defaultdict[int, int] = defaultdict(int)
         self._ceilings: defaultdict[int, int] = defaultdict(int)
         self._replicas: defaultdict[Host, dict[int, Replica]] = defaultdict(dict)
-        self._history: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)  # These are times and ceilings.
+        self._history: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)  # times and ceilings
         world.turn_listeners.append(self._observe)
 
     def _observe(self, host: Host) -> None:

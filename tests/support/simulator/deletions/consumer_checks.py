@@ -220,7 +220,7 @@ class GroupChecks:
         self._history = history
         self._lifetimes = lifetimes
         self._name = f"group {history.group}"
-        self._settled: dict[tuple[int, int], int] = {}  # This is the ceiling at each event's first settlement.
+        self._settled: dict[tuple[int, int], int] = {}  # the ceiling at each event's first settlement
 
     def check(self, writes: Mapping[int, Sequence[Write]]) -> Iterator[Finding]:
         """Check all rules. `writes` are by partition."""

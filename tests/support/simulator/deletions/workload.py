@@ -32,7 +32,7 @@ from simulator.plan import Operation, Plan
 from simulator.world import World
 
 OPEN_US = 480_000
-COUNTED = {  # These are messages in the nodes' logs.
+COUNTED = {  # messages in the nodes' logs
     "a replica has been repaired": "repairs",
     "got a replica": "replicas moved or recreated",
     "defragmented the database": "defragmentations",

@@ -49,7 +49,7 @@ RunWorld = Callable[[World, Plan, History], "Outcome"]
 
 FILE_BLOCKS = 2  # With logs this short, a full backup would otherwise always be one file.
 SNAPSHOT_MARGIN_US = 100_000  # The wall clocks differ by less.
-OLD_CLIENTS_FROM = 100_000  # This is added to the numbers of an earlier generation's clients.
+OLD_CLIENTS_FROM = 100_000  # added to the numbers of an earlier generation's clients
 
 
 def run_generations(plan: Plan, run_world: RunWorld, *, keep_trace: bool) -> "Outcome":

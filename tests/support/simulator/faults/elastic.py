@@ -106,7 +106,7 @@ def leave(it: ActiveFault) -> None:
     """Remove a node, or let another that is there replace it."""
     seeds = [host for host in it.world.hosts if host.is_seed and host is not it.host]
     if it.host.is_seed and not all(host.bootstrap_record and host.node_id in active_nodes(it.world) for host in seeds):
-        it.left_out("clients that start anew would find nobody")
+        it.left_out("new clients would find nobody")
         return
     others = [node for node in active_nodes(it.world) if node != it.host.node_id]
     if others and it.random.random() < 0.3:

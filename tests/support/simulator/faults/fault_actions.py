@@ -381,7 +381,7 @@ def clock_jump(it: ActiveFault) -> None:
         it.finally_(undo)
 
 
-# What a controller does.
+# A controller's actions.
 
 
 def transfer(it: ActiveFault) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simulator.host import Host
 
 CHANCE = 0.2
-LARGE_BYTES = 120  # This is about two of the workload's events.
+LARGE_BYTES = 120  # about two of the workload's events
 WRITE_US_MAX = 30_000  # A large message takes up to this long to leave, and longer while the network holds it back.
 
 

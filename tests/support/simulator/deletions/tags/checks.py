@@ -35,7 +35,7 @@ from rewind_cluster.records import RecordKind, unpack_marking
 from simulator.findings import CONDITION_IGNORED, WRONG_RANGE, WRONG_REFUSAL, WRONG_WRITE, Finding
 
 Lifetimes = Mapping[int, Lifetime]  # by position
-Copy = Sequence[Lifetime]  # These are the events of one stored append.
+Copy = Sequence[Lifetime]  # the events of one stored append
 Parts = dict[str, list[NewEvent]]  # by stream
 
 CONFLICTS = ConditionFailed, EventsDeleted, StaleMark, WrongExpectedVersion

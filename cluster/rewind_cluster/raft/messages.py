@@ -153,18 +153,19 @@ InlineEnvelope: TypeAlias = tuple[Number, _Replica, _Replica, InlineMessage]
 
 _CLASSES: tuple[type[Any], ...] = (Vote, VoteReply, _AppendHead, AppendReply, Heartbeat, HeartbeatReply, TimeoutNow)
 _KINDS = {cls: kind for kind, cls in enumerate(_CLASSES, start=1)}
-_APPEND = _KINDS[_AppendHead]
+APPEND_KIND = _KINDS[_AppendHead]
 _ADDRESS_FIELDS = 4
 _DATA = attrgetter("data")
 
 
-def pack_envelope(envelope: Envelope) -> tuple[list[int | bool], list[bytes]]:
+def pack_envelope(envelope: Envelope | InlineEnvelope) -> tuple[list[int | bool], list[bytes]]:
     """Return the envelope's array, ready for msgpack, and the bytes of its entries, one frame each."""
-    message = envelope.message
-    if type(message) is not Append:
-        return [_KINDS[type(message)], envelope.partition, envelope.sender, envelope.to, *astuple(message)], []
-    head = message.term, message.prev_index, message.prev_term, message.commit, len(message.entries)
-    return [_APPEND, envelope.partition, envelope.sender, envelope.to, *head], [*map(_DATA, message.entries)]
+    partition, sender, to, message = astuple(envelope) if isinstance(envelope, Envelope) else envelope
+    if not isinstance(message, (Append, InlineAppend)):
+        return [_KINDS[type(message)], partition, sender, to, *astuple(message)], []
+    entries = [*map(_DATA, message.entries)] if isinstance(message, Append) else message.entries
+    head = message.term, message.prev_index, message.prev_term, message.commit, len(entries)
+    return [APPEND_KIND, partition, sender, to, *head], entries
 
 
 def unpack_envelope(packed: Any, frames: Iterator[bytes]) -> Envelope:

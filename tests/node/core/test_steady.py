@@ -8,7 +8,16 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import V0_4, V0_5
 from rewind_cluster.protocol.client_messages import AppendsDone, Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
-from rewind_cluster.raft.messages import Append, AppendReply, Envelope, Heartbeat, TimeoutNow, unpack_inline
+from rewind_cluster.raft.messages import (
+    TIMESTAMP_MAX,
+    Append,
+    AppendReply,
+    Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    TimeoutNow,
+    unpack_inline,
+)
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
 from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
@@ -150,6 +159,48 @@ def test_large_entries_travel_in_frames_of_their_own(start, named):
 
     assert {type(batch) for _, _, batch, frames in batches if frames} == {RaftBatch}
     assert max(len(PEER_CODEC.encode(batch)) for _, _, batch, _ in batches) < INLINE_BYTES_MAX
+
+
+def test_a_leader_survives_sending_an_entry_that_its_followers_refuse(start, named):
+    cluster = start(level=V0_4)
+    client, leader = cluster.client(), cluster.leader(1)
+    client.session(1)
+    after_heartbeat(cluster)
+    for _ in range(2):  # After these, the leader has chosen a follower to stream to.
+        client.append(STREAM, named("event"))
+    leader.state.replicas[1].raft.log.last_timestamp = TIMESTAMP_MAX
+
+    send_append(client, named("event"))
+    cluster.turns(3)
+
+    assert leader.state.metrics.steady_events == 3
+    assert any(host.state.metrics.handshakes_refused["malformed"] for host in cluster.hosts)
+
+
+def test_a_follower_that_was_stalled_answers_only_the_highest_round(start):
+    cluster = start()
+    after_heartbeat(cluster)
+    leader = cluster.leader(1)
+    follower = next(host for host in cluster.hosts if host is not leader)
+    follower.paused = True
+    batches = record_batches(cluster)
+    for _ in range(3):
+        leader.state.touch(leader.state.replicas[1]).raft.read()
+        leader.state.replicas[1].raft.peer_connected(follower.state.replicas[1].raft.replica, cluster.now_us)
+        cluster.turns(1)
+    sent = [
+        each.message.round for _, to, batch, _ in batches if to is follower for each in envelopes_of(batch, Heartbeat)
+    ]
+    batches.clear()
+
+    follower.paused = False
+    cluster.turns(1)
+
+    replies = [
+        each for host, _, batch, _ in batches if host is follower for each in envelopes_of(batch, HeartbeatReply)
+    ]
+    assert len(set(sent)) == 3
+    assert [each.message.round for each in replies] == [max(sent)]
 
 
 def test_a_follower_whose_write_fails_acknowledges_nothing(start, named, monkeypatch):

@@ -11,6 +11,7 @@
     └── UnknownFormatError       a newer version of the program wrote the data, or a build before the first release
 
 Corrupt data raises `rewind_cluster.errors.DamagedError` instead: that replica is repaired and the node keeps running.
+`NotCachedError` is no failure, and never leaves `PageCache.attempt`.
 """
 
 import errno
@@ -21,6 +22,10 @@ FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # The error n
 RESTORE = (
     "put it back as it last was, or move the data directory away and start empty: an older copy has forgotten its votes"
 )
+
+
+class NotCachedError(Exception):
+    """A lookup within an attempt would wait for the disk; see `page_cache`. The row is *not* missing or corrupt."""
 
 
 class StorageError(Exception):

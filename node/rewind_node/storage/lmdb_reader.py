@@ -9,21 +9,25 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from struct import Struct
+from time import monotonic
 from typing import Any, NoReturn
 
 import lmdb
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import NATIVE
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.storage.disk_reserve import DiskReserve
 from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError, disk_failure
 from rewind_node.storage.journal import FILE_MODE, JournalState
 from rewind_node.storage.layout import seal, unseal
 from rewind_node.storage.lmdb_pages import holds_all_pages
-from rewind_node.storage.tables import Pair
+from rewind_node.storage.page_cache import PageCache, Pages
+from rewind_node.storage.tables import TABLE_END, Pair
 
 TABLES_MAX = PARTITIONS_MAX + 17  # One log per partition and for partition 0, and up to 16 shared tables.
 # The errors that mean corruption. Three of them are not obvious:
@@ -49,6 +53,8 @@ JOURNAL_STATE = Struct(">QI")
 # LMDB reports a write that a full disk cut short as EIO. With less free space than this, EIO means a full disk.
 FULL_BYTES = 1 << 20
 CLOSING_THREAD = "close-deleted-file"
+CHECKED_ROWS_MAX = 256  # A scan checks twice as many rows each time, so that a short one fetches little in vain.
+VALUES_AT_ONCE = 16  # An attempt reads the clock after so many values, each of which may be a page fault.
 
 
 class TableHandles(dict[str, Any]):
@@ -64,6 +70,8 @@ class TableHandles(dict[str, Any]):
 
 class LmdbReader:
     """Tables in an LMDB environment, as one transaction sees them."""
+
+    cache = PageCache(Pages())  # It is never enabled, so reads block. The engine has its own.
 
     def __init__(self, environment: lmdb.Environment) -> None:
         self._environment = environment
@@ -86,6 +94,8 @@ class LmdbReader:
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
         try:
+            if monotonic() >= self.cache.check_at:
+                self.cache.check(table, key)
             return self._cursor(table).get(key)
         except lmdb.Error as error:
             raise self._failure(error) from error
@@ -94,13 +104,20 @@ class LmdbReader:
     def getter(self, table: str) -> Iterator[Callable[[bytes], bytes | None]]:
         """Return a block with a faster `get` for one table. The block must not write or commit."""
         try:
-            yield self._cursor(table).get
+            if not self.cache.is_attempt:
+                yield self._cursor(table).get
+            elif NATIVE is None:
+                yield partial(self.get, table)
+            else:
+                yield NATIVE.CheckedGet(self._cursor(table).get, self.cache, table).get
         except lmdb.Error as error:
             raise self._failure(error) from error
 
     def floor(self, table: str, key: bytes) -> Pair | None:
         """Return the pair with the greatest key at or below `key`, or None."""
         try:
+            if monotonic() >= self.cache.check_at:
+                self._check_around(table, key)
             cursor = self._cursor(table)
             if cursor.set_range(key):
                 if cursor.key() == key or cursor.prev():
@@ -113,6 +130,8 @@ class LmdbReader:
     def last(self, table: str) -> Pair | None:
         """Return the table's last pair, or None if it is empty."""
         try:
+            if monotonic() >= self.cache.check_at:
+                self.cache.check(table, TABLE_END, reverse=True)
             cursor = self._cursor(table)
             return cursor.item() if cursor.last() else None
         except lmdb.Error as error:
@@ -127,8 +146,14 @@ class LmdbReader:
 
     def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order."""
-        writes = self._writes
+        writes, cache, rows = self._writes, self.cache, 1
+        checked: bytes | None = stop if reverse else start  # The rows up to this key need no further check.
         try:
+            if monotonic() >= cache.check_at:
+                if reverse:
+                    self._check_around(table, stop, 2)
+                else:
+                    cache.check(table, start)
             # A cursor of its own, because the caller may call `get` or `floor` between two pairs.
             with self._transaction.cursor(self._tables[table]) as cursor:
                 found = _seek_below(cursor, stop) if reverse else cursor.set_range(start)
@@ -139,25 +164,50 @@ class LmdbReader:
                         return
                     yield pair
                     assert writes == self._writes, "a scan goes on after a write"
+                    if (now := monotonic()) >= cache.check_at and (
+                        now >= cache.sample_at
+                        or (checked is not None and (pair[0] <= checked if reverse else pair[0] >= checked))
+                    ):
+                        checked = cache.check(table, pair[0], 1 + rows, reverse=reverse)
+                        rows = min(2 * rows, CHECKED_ROWS_MAX)
         except lmdb.Error as error:
             raise self._failure(error) from error
 
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
         """Return the values of the first `count` pairs from `start` on."""
+        cache = self.cache
         try:
+            if monotonic() >= cache.check_at:
+                cache.check(table, start, count)
             cursor = self._cursor(table)
-            return list(islice(cursor.iternext(keys=False), count)) if cursor.set_range(start) else []
+            if not cursor.set_range(start):
+                return []
+            values = cursor.iternext(keys=False)
+            if count <= VALUES_AT_ONCE or not cache.is_attempt:
+                return list(islice(values, count))
+            found: list[bytes] = []
+            while some := list(islice(values, min(VALUES_AT_ONCE, count - len(found)))):
+                found += some
+                if monotonic() >= cache.sample_at:
+                    cache.check(table, cursor.key(), 1 + count - len(found))
         except lmdb.Error as error:
             raise self._failure(error) from error
+        return found
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return the pairs that follow the existing key `after`, in stored order; an empty `after` means the start."""
+        cache = self.cache
         try:
+            if monotonic() >= cache.check_at:
+                self._check_around(table, after, 2)
+                cache.check(table, after, 2 + count)
             cursor = self._transaction.cursor(self._tables[table])
             found = seek_after(cursor, after)
             pairs: list[Pair] = []
             while found and len(pairs) < count:
                 pairs.append(cursor.item())
+                if cache.is_attempt and monotonic() >= cache.sample_at:
+                    cache.check(table, cursor.key(), 2 + count - len(pairs))
                 found = cursor.next()
         except lmdb.Error as error:
             raise self._failure(error) from error
@@ -169,6 +219,8 @@ class LmdbReader:
         If a corrupt key has misdirected the search, it is among them: see `damaged_keys`.
         """
         try:
+            if monotonic() >= self.cache.check_at:
+                self._check_around(table, key, count + 2)
             # This takes a new cursor, as `scan` does. A cached one first searches the page that it is on, so in a
             # corrupt table its search could end elsewhere.
             cursor = self._transaction.cursor(self._tables[table])
@@ -207,6 +259,13 @@ class LmdbReader:
             raise StorageFailedError(
                 f"{self._path / DATA_FILE} does not say which journal continues it: {error}; {RESTORE}"
             ) from error
+
+    def _check_around(self, table: str, key: bytes, count: int = 1) -> None:
+        """Check the rows on both sides of a key, because LMDB reads the value at which a search ends."""
+        try:
+            self.cache.check(table, key, count)
+        finally:
+            self.cache.check(table, key, count, reverse=True)
 
     def _begin(self) -> None:
         self._transaction = self._environment.begin()

@@ -8,6 +8,8 @@ written in the same transaction.
 Keys are 1 to `KEY_BYTES_MAX` bytes, compared bytewise. A batch of items must not be changed until the next commit,
 because the engine may have to replay it. A missing table raises `DamagedError`.
 
+Within `cache.attempt`, a read may raise `NotCachedError`, and writes and commits are forbidden; see `page_cache`.
+
 There are two implementations, `lmdb_engine.LmdbEngine` and, for the simulator, `memory_engine.MemoryEngine`. One
 contract suite checks both.
 """
@@ -17,6 +19,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from rewind_node.storage.errors import AppendOrderError
+from rewind_node.storage.page_cache import PageCache
 
 KEY_BYTES_MAX = 511  # LMDB's limit in its default build.
 TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key, even a corrupt one.
@@ -28,6 +31,8 @@ TableRange = tuple[str, bytes, bytes]  # A table, and a `KeyRange` in it.
 
 class TablesReader(Protocol):
     """The read side of `Tables`. `LmdbReader` implements only this."""
+
+    cache: PageCache
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""

@@ -24,9 +24,11 @@ from rewind_node.server import NODE_ID_KEY
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.errors import StorageError
 from rewind_node.storage.layout import NODE, unseal
+from rewind_node.storage.page_cache import PageCache, Pages
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.transport.transport import SEND_QUEUE_POLL_US
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
+from simulator.faults.cache_misses import SimulatedPages
 from simulator.machine import Machine
 from simulator.randomness import source
 from simulator.short_timeouts import SMALL_RUN_OPTIONS
@@ -152,6 +154,9 @@ class Host(Machine):
 
     def _make_node(self) -> Node:
         world, random = self.world, self.random
+        if world.shape.cold:
+            pages = SimulatedPages.draw(source(world.seed, f"pages-{self.name}-{self.starts}"), self.watch)
+            self.engine.cache = PageCache(pages)
         init_or_check_format(self.engine)
         store = RecordingStore(self.engine, self.world.uncompacted)
         stored = store.node_value(NODE_ID_KEY)
@@ -206,6 +211,7 @@ class Host(Machine):
         for receive_queue in self.receive_queues.values():
             receive_queue.clear()
         self.engine.cut_power(self.world.now_us, torn=torn)
+        self.engine.cache = PageCache(Pages())
 
     @property
     def busy(self) -> bool:

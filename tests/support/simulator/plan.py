@@ -25,6 +25,7 @@ class Shape:
     `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
     `split`: how many partitions the restore after the first disaster makes of each.
     `tags`: see `simulator.deletions.tags`. `large`: see `simulator.faults.large_appends`.
+    `cold`: see `simulator.faults.cache_misses`.
     """
 
     profile: str
@@ -45,6 +46,7 @@ class Shape:
     split: int = 1
     tags: bool = False
     large: bool = False
+    cold: bool = False
 
 
 @dataclass(frozen=True, slots=True)

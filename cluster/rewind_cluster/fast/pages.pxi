@@ -1,0 +1,146 @@
+# The prediction of page faults, for `rewind_node.storage.file_pages`. `lmdb_pages` beside it has the format of a page.
+# This file has no Python reference: without it, a node limits the time that it waits for its disk.
+
+from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
+
+cdef extern from *:
+    """
+    #include <sys/mman.h>
+    #include <unistd.h>
+    static int is_resident(const uint8_t *byte) {
+        unsigned char flags = 0;
+        uintptr_t address = (uintptr_t)byte;
+        return mincore((void *)(address - address % sysconf(_SC_PAGESIZE)), 1, (void *)&flags) || flags & 1;
+    }
+    """
+    bint is_resident(const uint8_t *byte)  # It does not read the byte. If the system cannot tell, the answer is yes.
+
+cdef enum:
+    PAGE_HEADER_BYTES = 16
+    NODE_HEADER_BYTES = 8
+    TREE_DEPTH_MAX = 32  # LMDB's own limit. A corrupt tree can have a cycle.
+    MISSING_PAGES_MAX = 512  # per lookup, which is more than may be requested at once
+    RECENT_PAGES = 4096
+
+cdef double RECENT_S = 0.1  # A page that was cached is believed to stay so for this long, which saves system calls.
+
+
+cdef inline double monotonic_s() noexcept:
+    cdef timespec now
+    clock_gettime(CLOCK_MONOTONIC, &now)
+    return now.tv_sec + 1e-9 * now.tv_nsec
+
+
+@cython.final
+cdef class PageTrees:
+    """The trees in a memory map of an LMDB file. A page is read only if it is cached."""
+
+    cdef const uint8_t[::1] file
+    cdef uint64_t page_bytes, last_node, visits_left
+    cdef uint64_t[RECENT_PAGES] recent  # numbers of cached pages
+    cdef double forget_at
+    cdef list found
+
+    def __init__(self, file, page_bytes):
+        self.file, self.page_bytes = file, page_bytes
+
+    def is_cached(self, uint64_t number):
+        """Return whether a page is in memory now."""
+        return number >= self.file.shape[0] // self.page_bytes or is_resident(&self.file[number * self.page_bytes])
+
+    def missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse):
+        """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages."""
+        cdef double now = monotonic_s()
+        if now >= self.forget_at:
+            self.forget_at = now + RECENT_S
+            for slot in range(RECENT_PAGES):
+                self.recent[slot] = 0
+        self.found, self.visits_left = [], count + 2 * TREE_DEPTH_MAX
+        try:
+            if self.walk(root, key, count, reverse, TREE_DEPTH_MAX) == 0:
+                if count > 1:
+                    start = self.last_node + NODE_HEADER_BYTES
+                    key = bytes(self.file[start : start + self.u16(self.last_node + 6)])
+                return key, self.found
+        except IndexError:  # The table is empty, or a page is malformed, which LMDB will report.
+            pass
+        return None, self.found
+
+    cdef inline uint64_t u16(self, uint64_t at) except? 65536:
+        return self.file[at] | self.file[at + 1] << 8
+
+    cdef inline uint64_t u48(self, uint64_t at) except? 65536:
+        return self.u16(at) | self.u16(at + 2) << 16 | self.u16(at + 4) << 32
+
+    cdef inline uint64_t node_at(self, uint64_t page, Py_ssize_t slot) except? 0:
+        return page + self.u16(page + PAGE_HEADER_BYTES + 2 * slot)
+
+    cdef int has(self, uint64_t number) except -1:
+        """Return whether a page is cached, and otherwise add it to `found`."""
+        if number >= self.file.shape[0] // self.page_bytes:
+            raise IndexError
+        if self.recent[number % RECENT_PAGES] != number:
+            if not is_resident(&self.file[number * self.page_bytes]):
+                self.found.append(number)
+                return False
+            self.recent[number % RECENT_PAGES] = number
+        return True
+
+    cdef Py_ssize_t compare(self, uint64_t node, bytes key) except? -65536:
+        """Return a number below, at or above 0 if a node's key is below, at or above `key`."""
+        cdef Py_ssize_t at, order, size = self.u16(node + 6)
+        for at in range(min(size, len(key))):
+            order = <Py_ssize_t>self.file[node + NODE_HEADER_BYTES + at] - <uint8_t>key[at]
+            if order:
+                return order
+        return size - len(key)
+
+    cdef Py_ssize_t walk(self, uint64_t number, bytes key, Py_ssize_t wanted, bint reverse, int depth) except -2:
+        """Check the rows below a page. Return how many are still wanted after them, or -1 if the walk cannot go on."""
+        cdef uint64_t node, first, each, page = number * self.page_bytes
+        cdef Py_ssize_t slot, high, middle, count, order
+        if not depth or not self.visits_left or not self.has(number):
+            return -1
+        self.visits_left -= 1
+        cdef bint is_branch = self.file[page + 10] & 1
+        count = (<Py_ssize_t>self.u16(page + 12) - PAGE_HEADER_BYTES) // 2
+        slot, high = is_branch, count  # The first node of a branch has no key.
+        while slot < high:
+            middle = (slot + high) // 2
+            order = self.compare(self.node_at(page, middle), key)
+            if order < 0 or (order == 0 and (is_branch or reverse)):
+                slot = middle + 1
+            else:
+                high = middle
+        slot -= is_branch or reverse
+        while wanted > 0 and 0 <= slot < count:
+            node = self.node_at(page, slot)
+            if is_branch:
+                wanted = self.walk(self.u48(node), key, wanted, reverse, depth - 1)
+            else:
+                wanted, self.last_node = wanted - 1, node
+                if self.u16(node + 4) & 1:  # The value has pages of its own.
+                    first = self.u48(node + NODE_HEADER_BYTES + self.u16(node + 6))
+                    value_bytes = self.u16(node) | self.u16(node + 2) << 16
+                    for each in range(first, first + 1 + (PAGE_HEADER_BYTES + value_bytes - 1) // self.page_bytes):
+                        if not self.has(each) and len(self.found) >= MISSING_PAGES_MAX:
+                            return -1
+            slot += -1 if reverse else 1
+        return wanted
+
+
+@cython.final
+cdef class CheckedGet:
+    """`LmdbReader.get` for one table, which costs no Python call unless the page cache wants a check."""
+
+    cdef object lookup, cache, table
+    cdef double check_at
+
+    def __init__(self, lookup, cache, table):
+        self.lookup, self.cache, self.table, self.check_at = lookup, cache, table, cache.check_at
+
+    def get(self, key):
+        if monotonic_s() >= self.check_at:
+            self.cache.check(self.table, key)
+            self.check_at = self.cache.check_at
+        return self.lookup(key)

@@ -1,0 +1,321 @@
+"""Reads that do not make the event loop wait for the disk: attempt, fetch, repeat. See node/PAGE_CACHE.md.
+
+Work that only reads runs within `PageCache.attempt`. There the engine calls `check` before a lookup. If a page is
+missing, `check` requests it from the kernel and raises `NotCachedError`, which ends the attempt. The work's *owner*
+then waits until `poll` finds the page, and makes another attempt.
+
+The checks only predict, and all data still comes from the engine. A wrong prediction costs a page fault or a needless
+wait, never a wrong answer. Between attempts only page numbers are kept, so repeated work sees the deletions meanwhile.
+
+* **The gate.** Predictions are made only for `GATE_S` after a major fault or a missing page.
+* **The time budget.** Once attempts have blocked for `BUDGET_S`, their lookups raise until the next `poll`. This alone
+  keeps turns short where predictions are impossible or wrong.
+* **Progress.** An owner that keeps stopping at the same places, because its pages are evicted again, may block instead.
+"""
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from enum import Enum
+from itertools import islice
+from typing import Final, TypeVar, TypeVarTuple
+
+from rewind_node.storage.errors import NotCachedError
+
+SAMPLE_S = 0.002  # Attempts count the thread's major faults this often, which takes a system call.
+GATE_S = 5.0
+BUDGET_S = 0.02  # An append needs three turns, and an election timeout has room for fifty.
+STALLS_MAX = 2  # After so many attempts without progress an owner may block, each further one twice as long.
+HISTORY_S = 2.0  # An owner that has not come back so long after its wait is forgotten.
+REQUEST_TIMEOUT_S = 1.0
+EXTENT_BYTES = 128 * 1024  # Sequential work fetches this much around a missing page. No request is larger.
+# The requests in flight are limited, because syncs share the disk's queue. Each takes a slot for every `SLOT_BYTES`.
+SLOT_BYTES = 32 * 1024
+AHEAD_SLOTS = 64  # for pages that are needed later: 64 requests, or 2 MiB
+FIRST_SLOTS = 96  # for the page at which an attempt has stopped
+URGENT_SLOTS = 32  # Appends and catch-up have so many more of both kinds.
+AHEAD_ITEMS_MAX = 256  # This limits the processor time of a look-ahead whose items are mostly cached.
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class Waiting(Enum):
+    """The type of `WAITING`, the result of an attempt that must be repeated."""
+
+    WAITING = "waiting"
+
+
+WAITING: Final = Waiting.WAITING
+
+
+class Pages:
+    """The pages of an engine, and the clock by which they come. In this base class all are always in memory."""
+
+    page_bytes = 4096
+    can_predict = True
+
+    def now(self) -> float:
+        """Return the time in seconds."""
+        return 0.0
+
+    def major_faults(self) -> int:
+        """Return how often this thread has waited for a page."""
+        return 0
+
+    def missing(self, table: str, key: bytes, count: int, reverse: bool) -> tuple[bytes | None, list[int]]:  # noqa: ARG002 - for subclasses
+        """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages."""
+        return None, []
+
+    def is_cached(self, page: int) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether a page is in memory."""
+        return True
+
+    def request(self, pages: range) -> None:
+        """Start to read pages into memory, and return at once."""
+
+
+@dataclass(slots=True)
+class _Wait:
+    """An owner's latest wait, and what its attempts have met since one last succeeded."""
+
+    began_at: float = 0.0
+    until: float = 0.0
+    requests: set[range] = field(default_factory=set)
+    slots_max: int = 0  # Unless it is 0, the wait is for the number of used slots to fall below this.
+    places: set[Hashable] = field(default_factory=set)  # the pages or keys at which attempts have stopped
+    stalls: int = 0  # the attempts that have stopped at one of those again
+
+
+class PageCache:
+    """The attempts on one engine, and the owners in `waits`. Attempts simply block until `enable` is called.
+
+    Before a lookup, the engine must call `check` if `pages.now()` has reached `check_at`.
+    """
+
+    def __init__(self, pages: Pages) -> None:
+        self.pages = pages
+        self.check_at = math.inf
+        self.sample_at = 0.0  # From then on a scan must call `check` even for rows that it has checked.
+        self.is_attempt = False
+        self.waits: dict[Hashable, _Wait] = {}
+        self.wait_count = 0
+        self.waited_s = 0.0  # the sum over all waits that have ended
+        self.blocked_s = 0.0  # the time that attempts have spent in page faults
+        self._is_enabled = False
+        self._ended: dict[Hashable, _Wait] = {}  # in the order of their ends, which `until` has
+        self._in_flight: dict[range, tuple[int, float]] = {}  # with each request's wanted page and its time
+        self._slots = 0
+        self._faults = pages.major_faults()
+        self._is_open = False  # the gate, as of the last sample
+        self._open_until = self._sampled_at = self._arrived_at = self._suspended_until = 0.0
+        self._suspension_s = REQUEST_TIMEOUT_S
+        self._polled_blocked_s = 0.0  # `blocked_s` at the last poll
+        # The current attempt:
+        self._wait: _Wait | None = None  # It is set by the first lookup that raises.
+        self._earlier: _Wait | None = None
+        self._began_blocked_s = self._patience_s = 0.0
+        self._is_sequential = self._is_urgent = False
+
+    def enable(self) -> None:
+        """Let attempts wait from now on. The caller must `poll` while there are `waits`."""
+        self._is_enabled = True
+
+    @contextmanager
+    def blocking(self) -> Iterator[None]:
+        """Return a block in which attempts block, for work that must finish at once."""
+        was_enabled, self._is_enabled = self._is_enabled, False
+        try:
+            yield
+        finally:
+            self._is_enabled = was_enabled
+
+    @property
+    def predicts(self) -> bool:
+        """Whether missing pages are requested. Otherwise only the time budget applies."""
+        return self.pages.can_predict and self.pages.now() >= self._suspended_until
+
+    # Attempts.
+
+    def attempt(
+        self,
+        owner: Hashable,
+        action: Callable[[*Ts], T],
+        *arguments: *Ts,
+        sequential: bool = False,
+        urgent: bool = False,
+    ) -> T | Waiting:
+        """Return the result of an action, or `WAITING` if it would wait for the disk or `owner` still waits.
+
+        The action must not write, and must be safe to repeat from any lookup on. It may catch `NotCachedError`, to look
+        ahead or to return what it has. An attempt within another is part of that one. `sequential` fetches a missing
+        page's neighbours too, and `urgent` work is preferred when the disk is busy.
+        """
+        if self.is_attempt or not self._is_enabled:
+            return action(*arguments)
+        if self.waits and owner in self.waits:
+            return WAITING
+        if self._ended or self._earlier:
+            self._recall(owner)
+        self._is_sequential, self._is_urgent, self._began_blocked_s = sequential, urgent, self.blocked_s
+        now = self.pages.now
+        self._sampled_at, self._wait = now(), None
+        self.is_attempt, self.check_at = True, 0.0 if self._is_open else self.sample_at
+        try:
+            return action(*arguments)
+        except NotCachedError:
+            assert self._wait is not None
+            self.waits[owner] = self._wait
+            self.wait_count += 1
+            return WAITING
+        finally:
+            if now() - self._sampled_at >= SAMPLE_S:  # The last lookup may have blocked.
+                self._sample(now())
+            self.is_attempt, self.check_at = False, math.inf
+
+    def _recall(self, owner: Hashable) -> None:
+        """Take up an owner's earlier attempts. If they have stalled, this one may block, unless others just did."""
+        self._earlier = earlier = self._ended.pop(owner, None)
+        self._patience_s = 0.0
+        if earlier and earlier.stalls >= STALLS_MAX and self.blocked_s - self._polled_blocked_s < BUDGET_S:
+            self._patience_s = BUDGET_S * 2 ** (earlier.stalls - STALLS_MAX)
+
+    def look_ahead(self, action: Callable[[T], object], items: Iterable[T]) -> None:
+        """After a `NotCachedError`, request the pages an action lacks for further items, so that reads overlap."""
+        if not self.is_attempt or self._wait is None or not self._wait.requests:
+            return
+        with suppress(NotCachedError):  # The iterator itself may lack a page.
+            for item in islice(items, AHEAD_ITEMS_MAX):
+                if self._slots >= AHEAD_SLOTS + URGENT_SLOTS * self._is_urgent:
+                    return
+                with suppress(NotCachedError):
+                    action(item)
+
+    def check(self, table: str, key: bytes, count: int = 1, *, reverse: bool = False) -> bytes | None:
+        """Raise `NotCachedError` unless `count` rows from `key` on may be read.
+
+        Returns the key up to which a scan needs no further check, or None for the table's end.
+        """
+        pages = self.pages
+        now = pages.now()
+        if now >= self.sample_at:
+            self._sample(now)
+        if not self._is_open:
+            return key
+        if self.blocked_s - self._polled_blocked_s >= (self._patience_s or BUDGET_S):
+            raise self._out_of_time(now, hash((table, key)))
+        if self._patience_s or now < self._suspended_until:
+            return key
+        last, missing = pages.missing(table, key, count, reverse)
+        if missing:
+            raise self._fetch(now, missing)
+        return last
+
+    def _sample(self, now: float) -> None:
+        """Open the gate if there were major faults, and count the attempt's time since the last sample as blocked."""
+        faults = self.pages.major_faults()
+        if faults != self._faults:
+            self._faults, self._open_until = faults, now + GATE_S
+            self.blocked_s += now - self._sampled_at
+        self._sampled_at, self.sample_at, self._is_open = now, now + SAMPLE_S, now < self._open_until
+        self.check_at = 0.0 if self._is_open else self.sample_at
+
+    def _stop_at(self, now: float, place: Hashable | None) -> _Wait:
+        """Begin the current attempt's wait. `place` is None if others are the reason for it."""
+        self._wait = wait = self._earlier or _Wait()
+        wait.began_at, wait.until, wait.requests, wait.slots_max = now, now, set(), 0
+        if place in wait.places:
+            wait.stalls += 1
+        elif place is not None:
+            wait.places.add(place)
+        return wait
+
+    def _out_of_time(self, now: float, place: Hashable) -> NotCachedError:
+        if self._wait is None:
+            blocked_s = self.blocked_s - self._began_blocked_s
+            wait = self._stop_at(now, place if blocked_s >= SAMPLE_S else None)
+            if blocked_s:  # The others that wait for the budget get as much time first.
+                wait.until += blocked_s * sum(not each.requests and not each.slots_max for each in self.waits.values())
+        return NotCachedError()
+
+    # Requests to the disk.
+
+    def _fetch(self, now: float, missing: list[int]) -> NotCachedError:
+        """Request missing pages as far as there are slots, and add them to the current attempt's wait."""
+        self._open_until = now + GATE_S
+        urgent_slots = URGENT_SLOTS * self._is_urgent
+        slots_max, wait = AHEAD_SLOTS + urgent_slots, self._wait
+        extents = self._extents(missing)
+        if wait is None:
+            if not self.waits:  # Nobody has polled for the requests of attempts that returned what they had.
+                self._collect_arrivals(now)
+            slots_max = FIRST_SLOTS + urgent_slots
+            has_slot = self._slots < slots_max or next(iter(extents)) in self._in_flight
+            wait = self._stop_at(now, missing[0] if has_slot else None)
+            wait.slots_max = 0 if has_slot else slots_max
+        for extent, page in extents.items():
+            if extent not in self._in_flight:
+                if self._slots >= slots_max:
+                    break
+                self._in_flight[extent] = page, now
+                self._slots += self._slots_of(extent)
+                self.pages.request(extent)
+                if page != extent.start:  # The kernel cuts a request to the size of the disk's read-ahead.
+                    self.pages.request(range(page, extent.stop))
+            wait.requests.add(extent)
+            slots_max = AHEAD_SLOTS + urgent_slots
+        return NotCachedError()
+
+    def _extents(self, missing: list[int]) -> dict[range, int]:
+        """Return the requests for missing pages, each with the first of those pages."""
+        size = max(1, EXTENT_BYTES // self.pages.page_bytes)
+        blocks: dict[int, list[int]] = {}
+        for page in missing:
+            blocks.setdefault(page - page % size, []).append(page)
+        if self._is_sequential:
+            return {range(start, start + size): pages[0] for start, pages in blocks.items()}
+        return {range(min(pages), max(pages) + 1): pages[0] for pages in blocks.values()}
+
+    def _slots_of(self, extent: range) -> int:
+        return max(1, len(extent) * self.pages.page_bytes // SLOT_BYTES)
+
+    def _collect_arrivals(self, now: float) -> None:
+        """Drop the requests that have been served or have timed out."""
+        for extent, (page, requested_at) in list(self._in_flight.items()):
+            if self.pages.is_cached(page):
+                self._arrived_at, self._suspension_s = now, REQUEST_TIMEOUT_S
+            elif now - requested_at < REQUEST_TIMEOUT_S:
+                continue
+            elif self.waits and self._arrived_at <= requested_at and self._suspended_until <= now:
+                # No page at all has come. Some file systems ignore the requests, so each further try comes later.
+                self._suspension_s *= 2
+                self._suspended_until = now + self._suspension_s
+            del self._in_flight[extent]
+            self._slots -= self._slots_of(extent)
+
+    def forget_pages(self) -> None:
+        """Drop all requests, because the file was replaced. The next `poll` ends the waits for them."""
+        self._in_flight.clear()
+        self._slots = 0
+
+    def poll(self) -> bool:
+        """Renew the time budget and end the waits that are over, and return whether there were any."""
+        now = self.pages.now()
+        self._polled_blocked_s = self.blocked_s
+        self._collect_arrivals(now)
+        slots, in_flight, over = self._slots, self._in_flight.keys(), []
+        for owner, wait in self.waits.items():
+            if not wait.slots_max:
+                if wait.until <= now and in_flight.isdisjoint(wait.requests):
+                    over.append(owner)
+            elif slots < wait.slots_max:
+                slots += 1
+                over.append(owner)
+        while self._ended and self._ended[oldest := next(iter(self._ended))].until < now - HISTORY_S:
+            del self._ended[oldest]
+        for owner in over:
+            self._ended[owner] = wait = self.waits.pop(owner)
+            wait.until = now
+            self.waited_s += now - wait.began_at
+        return bool(over)

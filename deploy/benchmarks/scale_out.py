@@ -17,9 +17,9 @@ from statistics import median
 
 import click
 import psutil
-from cpu_quotas import PERIOD_US, QUOTA_US_MIN, CpuQuotas, cpu_hierarchy
 from own_cluster import NODES, cpu_s_of, running, status_of
 from programs import exit_on_error, numbers, rotated, say
+from stores.cgroups import PERIOD_US, QUOTA_US_MIN, CpuQuotas, hierarchy
 from stores.rewind_servers import PARTITIONS
 from tables import OUTPUT, Table, cell, conditions, publish
 from workloads import SINGLES, Workload, clients_of, tasks_of
@@ -160,7 +160,7 @@ def main(
     output: Path | None,
 ) -> None:
     """Compare clusters of several sizes with one of three nodes, each node under the same CPU quota."""
-    with exit_on_error("scale_out"), CpuQuotas(cgroup or cpu_hierarchy(Path("/proc/mounts").read_text())) as quotas:
+    with exit_on_error("scale_out"), CpuQuotas(cgroup or hierarchy(Path("/proc/mounts").read_text(), "cpu")) as quotas:
         load = sample_machine_load([])
         say(f"machine: {load}")
         if max(nodes) * quota >= load.cores:

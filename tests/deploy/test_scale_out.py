@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from cpu_quotas import CpuQuotas, cpu_hierarchy, set_quota
 from scale_out import BUSY, COST, RATE, row_of
+from stores.cgroups import CpuQuotas, hierarchy, set_quota
 
 from rewind.bench.fleet import BenchError
 
@@ -13,10 +13,10 @@ V1 = "cgroup /sys/fs/cgroup/cpuset cgroup rw,cpuset 0 0\ncgroup /sys/fs/cgroup/c
 
 
 def test_version_1_is_used_where_it_has_the_cpu_controller() -> None:
-    assert cpu_hierarchy(V2 + V1) == Path("/sys/fs/cgroup/cpu")
-    assert cpu_hierarchy(V2) == Path("/sys/fs/cgroup/unified")
+    assert hierarchy(V2 + V1, "cpu") == Path("/sys/fs/cgroup/cpu")
+    assert hierarchy(V2, "cpu") == Path("/sys/fs/cgroup/unified")
     with pytest.raises(BenchError, match="no cgroup"):
-        cpu_hierarchy("proc /proc proc rw 0 0\n")
+        hierarchy("proc /proc proc rw 0 0\n", "cpu")
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_a_quota_is_set_and_lifted_in_either_version(tmp_path: Path, file: str, 
 def test_the_controllers_of_a_parent_are_left_alone(tmp_path: Path) -> None:
     (tmp_path / "cgroup.subtree_control").write_text("cpuset memory")
 
-    with pytest.raises(BenchError, match="no CPU controller"), CpuQuotas(tmp_path):
+    with pytest.raises(BenchError, match="no CPU quotas"), CpuQuotas(tmp_path):
         pass
 
     assert [each.read_text() for each in tmp_path.iterdir()] == ["cpuset memory"]

@@ -5,7 +5,7 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -20,6 +20,7 @@ OWNER = "postgres"  # PostgreSQL refuses to run as root
 USER = "bench"
 CONNECTIONS = 32  # Each client process has this many, and each carries one append at a time.
 STANDBYS = ("s1", "s2")
+SERVERS = ("primary", *STANDBYS)
 SYNCHRONOUS = "ANY 1 (s1, s2)"
 FOLLOWERS = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
 SCHEMA = """
@@ -57,9 +58,10 @@ class PostgresqlServers(Servers):
         not_promised="a takeover by itself when the primary is lost; writes on more than one machine",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, ports: Sequence[int] = (), settings: Mapping[str, str] | None = None) -> None:
         super().__init__()
-        self._ports: list[int] = []
+        self._ports = list(ports)
+        self._settings = dict(settings or {})
 
     @staticmethod
     def missing() -> str | None:
@@ -78,25 +80,27 @@ class PostgresqlServers(Servers):
         if os.geteuid() == 0:
             shutil.chown(directory, OWNER, OWNER)
         log = directory / "setup.log"
-        self._ports = free_ports(1 + len(STANDBYS))
+        self._ports = self._ports or free_ports(len(SERVERS))
         primary = directory / "primary"
         run([_program("initdb"), "-D", str(primary), "-U", USER, "--auth", "trust", "-E", "UTF8"], log, OWNER)
-        self._start_one(directory, "primary", self._ports[0])
+        self.start_server(directory, "primary")
 
     def start(self, directory: Path) -> None:
         """Initialize the primary, copy the standbys from it, and make commits wait for them."""
         self.start_primary(directory)
         log = directory / "setup.log"
-        for name, port in zip(STANDBYS, self._ports[1:], strict=True):
+        for name in STANDBYS:
             source = f"host={HOST} port={self._ports[0]} user={USER} application_name={name}"
             run([_program("pg_basebackup"), "-R", "-D", str(directory / name), "-d", source], log, OWNER)
-            self._start_one(directory, name, port)
+            self.start_server(directory, name)
         asyncio.run(self._prepare())
 
-    def _start_one(self, directory: Path, name: str, port: int) -> None:
+    def start_server(self, directory: Path, name: str) -> None:
+        """Start one of `SERVERS`, whose data exists."""
+        port = self._ports[SERVERS.index(name)]
         settings = {"port": str(port), "listen_addresses": HOST, "unix_socket_directories": str(directory / name)}
         settings["max_connections"] = str(8 * CONNECTIONS)  # the clients of all workloads stay connected
-        flags = [word for key, value in settings.items() for word in ("-c", f"{key}={value}")]
+        flags = [word for key, value in (settings | self._settings).items() for word in ("-c", f"{key}={value}")]
         command = [_program("postgres"), "-D", str(directory / name), *flags]
         # SIGINT is its fast shutdown; with SIGTERM it would wait for clients to leave.
         self.processes.start(command, directory / f"{name}.log", user=OWNER, stop=signal.SIGINT)

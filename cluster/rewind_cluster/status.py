@@ -20,6 +20,7 @@ class ActivityStatus(TypedDict):
     clients: int
     cpu_percent: float  # 100 is one core.
     memory_bytes: int
+    disk_wait_percent: float  # At 100, one request or task on average has been waiting for a read from the disk.
 
 
 class NodeStatus(TypedDict):

@@ -43,6 +43,7 @@ SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(17))
 # `Activity` covers a sliding window of this many steps of this length: one minute.
 ACTIVITY_STEP_US = 10_000_000
 ACTIVITY_STEPS = 6
+ACTIVITY_WINDOW_US = ACTIVITY_STEPS * ACTIVITY_STEP_US
 
 
 class Histogram:
@@ -121,6 +122,21 @@ class Metrics:
     turn_seconds: Histogram = field(
         default_factory=Histogram,
         metadata=_histogram("turn_seconds", "Time of one iteration of the loop, without the wait for messages."),
+    )
+    major_faults: int = field(
+        default=0,
+        metadata=_counter("major_faults_total", "Page faults in which the loop itself has waited for the disk."),
+    )
+    disk_waiters: int = field(
+        default=0, metadata=_gauge("disk_waiters", "Requests and background tasks that wait for pages from the disk.")
+    )
+    disk_waits: int = field(
+        default=0,
+        metadata=_counter("disk_waits_total", "Times that work was put aside until the disk had read a page."),
+    )
+    disk_wait_s: float = field(
+        default=0.0,
+        metadata=_counter("disk_wait_seconds_total", "Time that work has waited for reads from the disk, added up."),
     )
     leader_changes: int = field(
         default=0, metadata=_counter("leader_changes_total", "Times that this node saw a partition get another leader.")
@@ -231,6 +247,7 @@ class _Sample(NamedTuple):
     commit_s: float
     refusals: dict[str, int]
     cpu_s: float
+    disk_wait_s: float
 
 
 class Activity:
@@ -259,15 +276,19 @@ class Activity:
         bounds, commits = self._metrics.commit_seconds.bounds, counts[-1]
         p99_s = bounds[min(bisect_left(counts, commits * 0.99), len(bounds) - 1)]
         refusals = {reason: count - first.refusals.get(reason, 0) for reason, count in now.refusals.items()}
+        window_us = max(now_us - first.at_us, 1_000_000)
         return ActivityReport(
             commit_us=round((now.commit_s - first.commit_s) / commits * 1e6) if commits else None,
             commit_p99_us=round(p99_s * 1e6) if commits else None,
             refusals={reason: count for reason, count in refusals.items() if count},
             clients=self._metrics.clients_connected,
-            cpu_permille=round((now.cpu_s - first.cpu_s) * 1e9 / max(now_us - first.at_us, 1_000_000)),
+            cpu_permille=round((now.cpu_s - first.cpu_s) * 1e9 / window_us),
             memory_bytes=self.memory_bytes,
+            disk_wait_permille=round((now.disk_wait_s - first.disk_wait_s) * 1e9 / max(window_us, ACTIVITY_WINDOW_US)),
         )
 
     def _sample(self, now_us: int) -> _Sample:
-        commits = self._metrics.commit_seconds
-        return _Sample(now_us, list(commits.counts), commits.sum, dict(self._metrics.refusals), self.cpu_s)
+        metrics, commits = self._metrics, self._metrics.commit_seconds
+        return _Sample(
+            now_us, list(commits.counts), commits.sum, dict(metrics.refusals), self.cpu_s, metrics.disk_wait_s
+        )

@@ -28,6 +28,7 @@ from rewind_cluster.status import NodeStatus, PartitionStatus
 from rewind_cluster.util.formatting import format_age, listed, partition_list
 from rewind_node.peers.bootstrap import duplicate_address_message
 
+DISK_WAIT_PERCENT_MAX = 50  # The scrub alone stays well below this on an SSD.
 SAFE_REPLICAS = 3  # the fewest that survive the loss of one
 
 Nodes = Mapping[str, NodeStatus]  # node ID → its row in the status
@@ -96,6 +97,16 @@ def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionSta
         f"only if their data is lost for good, use `rewind-node recover` on cluster {cluster_id}"
     )
     return [line]
+
+
+def disk_notes(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return a line for each node that waits much for its disk. It is slow but safe, so it needs no attention."""
+    return [
+        f"node {row['name']} waits much for its disk, because the data in use does not fit into its memory: "
+        "if that lasts, give it more memory or a faster disk"
+        for row in nodes
+        if row["activity"] is not None and row["activity"]["disk_wait_percent"] >= DISK_WAIT_PERCENT_MAX
+    ]
 
 
 def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:

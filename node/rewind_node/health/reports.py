@@ -112,6 +112,7 @@ class Reporter:
         check_compactions(self._state)
         state = self._state
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
+        _measure_disk_waits(state)
         state.activity.advance(state.now_us)
         state.last_backup.observe_clock(state.wall_us)
         state.metrics.backup_age = state.last_backup.metric_age_s(state.wall_us)
@@ -142,6 +143,13 @@ class Reporter:
         # A nonce identifies a process, so this list changes when another node restarts.
         processes = [link.nonce for link in state.peers.primary_links]
         return led, list(state.converged.items()), processes, unheard_nodes(state), state.draining, is_level_due(state)
+
+
+def _measure_disk_waits(state: State) -> None:
+    metrics, cache = state.metrics, state.store.engine.cache
+    metrics.major_faults = cache.pages.major_faults()
+    metrics.disk_waiters, metrics.disk_waits = len(cache.waits), cache.wait_count
+    metrics.disk_wait_s = cache.waited_s + cache.blocked_s
 
 
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:

@@ -20,6 +20,7 @@ from rewind_node.health.attention import (
     SAFE_REPLICAS,
     DomainRisks,
     attention,
+    disk_notes,
     domain_risks,
     lost_majority,
     redundancy_notes,
@@ -93,6 +94,7 @@ def status(state: State) -> Status:
         "notes": [
             *redundancy_notes(nodes, replicas),
             *risks.notes,
+            *disk_notes(nodes),
             *backup_notes(state),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],
@@ -235,6 +237,7 @@ def _activity(activity: ActivityReport) -> ActivityStatus:
         "clients": activity.clients,
         "cpu_percent": activity.cpu_permille / 10,
         "memory_bytes": activity.memory_bytes,
+        "disk_wait_percent": activity.disk_wait_permille / 10,
     }
 
 

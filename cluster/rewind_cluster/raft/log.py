@@ -36,6 +36,9 @@ class LogStore(Protocol):
     def entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:
         """Return the entries that cover `first` to `last`: at least one, and no more once `bytes_max` is reached."""
 
+    def ready_entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:
+        """Return the first of `entries`, perhaps none, without waiting for the disk. It fetches the rest meanwhile."""
+
 
 class RaftLog:
     """The log of one replica. `persisted` is the last index known durable, `first_cached` the first one in memory.
@@ -88,15 +91,16 @@ class RaftLog:
             return self._cache.get(index) or self._cached_gap(index)
         return self._check_term(self._load(index))
 
-    def slice(self, first: int, last: int, bytes_max: int) -> list[Entry]:
+    def slice(self, first: int, last: int, bytes_max: int, *, waits: bool = True) -> list[Entry]:
         """Return entries from `first` to at most `last`: at least one, at most `bytes_max` unless one is larger.
 
         A result never mixes stored and cached entries, so it may end early where the cache begins. A gap that begins
         before `first` is trimmed. A gap that covers `last` is returned whole, so the result may end after `last`.
+        Without `waits`, the result ends at the first entry that the disk has yet to deliver, and so may be empty.
         """
         assert 1 <= first <= last <= self.last_index
         if first < self.first_cached:
-            return self._slice_stored(first, min(last, self.first_cached - 1), bytes_max)
+            return self._slice_stored(first, min(last, self.first_cached - 1), bytes_max, waits=waits)
         try:
             entry = self._cache[first]
         except KeyError:
@@ -242,10 +246,11 @@ class RaftLog:
             raise DamagedError(f"entry {entry.index} has term {entry.term}, its neighbours {self.term_at(entry.index)}")
         return entry
 
-    def _slice_stored(self, first: int, last: int, bytes_max: int) -> list[Entry]:
+    def _slice_stored(self, first: int, last: int, bytes_max: int, *, waits: bool) -> list[Entry]:
+        read = self._store.entries if waits else self._store.ready_entries
         entries: list[Entry] = []
         index = first
-        for data in self._store.entries(first, last, bytes_max):
+        for data in read(first, last, bytes_max):
             entry = self._check_term(Entry.decode(data))
             if not entries and entry.first_index < first <= entry.index:
                 entry = entry.trimmed(first)
@@ -253,6 +258,6 @@ class RaftLog:
                 raise DamagedError(f"stored entry {entry.index} does not continue the log at {index}")
             entries.append(entry)
             index = entry.index + 1
-        if not entries:
+        if waits and not entries:
             raise DamagedError(f"entry {first} is missing")
         return entries

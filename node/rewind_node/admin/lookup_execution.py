@@ -4,7 +4,9 @@ No quorum is consulted, because operators need to see events most when the clust
 committed, but can lack the latest appends.
 """
 
+from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from http import HTTPStatus
 from itertools import islice
 from typing import Any
@@ -36,6 +38,7 @@ from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
 from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import NOT_CURRENT, State, is_map_current
+from rewind_node.storage.page_cache import WAITING, Waiting
 
 # A lookup stops after reading this many bytes of records: an eighth of a client read's limit.
 READ_BYTES_MAX = 128 * 1024
@@ -70,8 +73,8 @@ def best_node(state: State, lookup: PartitionLookup) -> str:
     return max(progress, key=progress.__getitem__)
 
 
-def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
-    """Run a lookup on this node's replica."""
+def find(state: State, lookup: PartitionLookup) -> Found | NotFound | Waiting:
+    """Run a lookup on this node's replica, unless that has to wait for the disk."""
     if state.map is None or lookup.context not in state.map.context_numbers:
         return _no_context(state, lookup.request, lookup.context)
     try:
@@ -83,8 +86,9 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
     replica = state.replicas.get(partition)
     if isinstance(replica, DataPartition) and replica.damage is None and replica.is_complete:
         results: list[object] = []
-        if replica.guard(lambda: results.append(_read(replica, context, lookup))):
-            return Found(lookup.request, results[0])
+        attempt = partial(state.store.engine.cache.attempt, "lookup", _read, replica, context, lookup)
+        if replica.guard(lambda: results.append(attempt())):
+            return WAITING if results[0] is WAITING else Found(lookup.request, results[0])
         state.touch(replica)  # The read has found corruption, which the loop must now handle.
     text = f"no healthy replica of partition {partition} is reachable: see which nodes are down"
     return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
@@ -118,6 +122,7 @@ def _names(lookup: PartitionLookup) -> list[str]:
 
 def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> object:
     if isinstance(lookup, FindVersions):
+        replica.store.engine.cache.read_each(partial(replica.index.head, context), deque(_names(lookup)))
         return [replica.index.head(context, stream) for stream in _names(lookup)]
     if isinstance(lookup, FindParked):
         return _parked(replica, context, lookup)

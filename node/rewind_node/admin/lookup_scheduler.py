@@ -14,10 +14,12 @@ from rewind_cluster.protocol.peer_messages import PeerFound, PeerLookup
 from rewind_node.admin.lookup_execution import best_node, find, find_contexts
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
 from rewind_node.state import State
+from rewind_node.storage.page_cache import WAITING
 
 PAUSE_FACTOR = 19  # The pause is this many times as long as the work before it.
 PAUSE_US_MAX = 2_000_000  # A longer pause would be due to a stopped process or a stalled disk, not to work.
 POLL_INTERVAL_US = 10_000  # Polls are spaced out, because each is a system call.
+RETRY_US = 1000  # A lookup that waits for the disk is repeated after this long at the earliest.
 # After a lookup, the loop keeps waking to poll for this long, because a page needs several in a row.
 ACTIVE_POLLING_US = 1_000_000
 STATUS_WANTED = LOOKUP_CODEC.encode(StatusWanted())
@@ -72,20 +74,26 @@ class LookupScheduler:
             return
         while peers.lookup_answers:
             self._channel.send(peers.lookup_answers.popleft())
+        pause_us_min = 0
         if peers.lookups:
+            oldest = peers.lookups.popleft()
             with suppress(ProtocolError):  # The lookup may be from a later version. Its sender will time out.
-                self._handle(*peers.lookups.popleft())
+                if not self._handle(*oldest):
+                    peers.lookups.appendleft(oldest)
+                    pause_us_min = RETRY_US
         ended_us = self._clock()
-        self._due_us = ended_us + min(PAUSE_FACTOR * (ended_us - began_us), PAUSE_US_MAX)
+        self._due_us = ended_us + max(pause_us_min, min(PAUSE_FACTOR * (ended_us - began_us), PAUSE_US_MAX))
         self._polling_until_us = self._due_us + ACTIVE_POLLING_US
 
-    def _handle(self, route: bytes | None, packed: bytes) -> None:
-        """Handle a lookup that a peer has forwarded over `route`, or that the HTTP process has sent if that is None."""
+    def _handle(self, route: bytes | None, packed: bytes) -> bool:
+        """Handle a lookup that a peer has forwarded over `route`, or that the HTTP process has sent if that is None.
+
+        Returns False if it waits for the disk.
+        """
         state, lookup = self._state, LOOKUP_CODEC.decode(packed, LOOKUP_BYTES_MAX)
         if route is not None:
-            if isinstance(lookup, PartitionLookup):
-                state.peers.reply(route, PeerFound(state.cluster_id, LOOKUP_CODEC.encode(find(state, lookup))))
-        elif isinstance(lookup, LogLine):
+            return not isinstance(lookup, PartitionLookup) or self._answer(route, lookup)
+        if isinstance(lookup, LogLine):
             (state.log.warning if lookup.is_warning else state.log.info)(lookup.text, **lookup.details)
         elif isinstance(lookup, FindContexts):
             self._channel.send(LOOKUP_CODEC.encode(find_contexts(state, lookup)))
@@ -93,4 +101,16 @@ class LookupScheduler:
         elif link := state.peers.link_to(best_node(state, lookup)):
             state.peers.send(link, PeerLookup(state.cluster_id, packed))
         else:
-            self._channel.send(LOOKUP_CODEC.encode(find(state, lookup)))
+            return self._answer(None, lookup)
+        return True
+
+    def _answer(self, route: bytes | None, lookup: PartitionLookup) -> bool:
+        state = self._state
+        found = find(state, lookup)
+        if found is WAITING:
+            return False
+        if route is None:
+            self._channel.send(LOOKUP_CODEC.encode(found))
+        else:
+            state.peers.reply(route, PeerFound(state.cluster_id, LOOKUP_CODEC.encode(found)))
+        return True

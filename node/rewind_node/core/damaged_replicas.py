@@ -93,6 +93,13 @@ class DamagedReplicas:
                 self._finish_repair(partition, repair)
         self._scrub_slice()
 
+    def resume(self) -> None:
+        """Continue the slices that have waited for the disk."""
+        for repair in self._state.repairs.values():
+            repair.resume()
+        if self._scrub is not None and self._scrub.check.is_waiting:
+            self._scrub_slice()
+
     def _fetch_entries(self, repair: Repair, first: int) -> None:
         state = self._state
         partition = repair.partition

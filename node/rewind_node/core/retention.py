@@ -16,12 +16,14 @@ from math import ceil
 from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Retention
+from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.names import CONTROL
 from rewind_cluster.util.formatting import format_age
 from rewind_node.health.reports import set_warnings
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.expiry import due_position, watermark_up_to
 from rewind_node.state import State, is_map_current
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.trackers.retention_clock import RetentionClock
 
 STEP_US = 10_000_000
@@ -50,6 +52,8 @@ class RetentionEnforcer:
         # The steps are advanced again when it changes, or at `_next_us`, when the first of them ends.
         self._situation: object = None
         self._next_us = 0
+        self._is_waiting = False  # A step cannot begin or end until the disk has delivered a page.
+        self._lagging: set[tuple[int, int, str]] = set()  # The groups that are reported: partition, context and name.
         # These are the times of the last call of `work`, and of the first call after the process was last suspended.
         self._worked_us = self._awake_us = state.now_us
         self._clock = RetentionClock(state.store, state.now_us, state.wall_us)
@@ -79,6 +83,12 @@ class RetentionEnforcer:
             if (limits_age or self._is_map_confirmed()) and not state.storage_exhausted:
                 self._clock.store(state.now_us, is_needed=limits_age)
             self._warn(leaders, cluster_map, limits_age=limits_age)
+
+    def resume(self) -> None:
+        """Continue the searches that have waited for the disk."""
+        if self._is_waiting:
+            self._is_waiting = False
+            self.work()
 
     # Reasons to pause.
 
@@ -115,12 +125,12 @@ class RetentionEnforcer:
         situation = cluster_map.index, [(replica.partition, replica.led_term) for replica in leaders]
         if situation == self._situation and state.now_us < self._next_us:
             return
-        previous, self._steps = self._steps, {}
+        previous, self._steps, self._is_waiting = self._steps, {}, False
         for replica in leaders:
             # `guard` returns False if it has quarantined the replica.
             if not replica.guard(self._expire, replica, cluster_map, previous):
                 state.touch(replica)
-        self._situation = situation
+        self._situation = None if self._is_waiting else situation
         self._next_us = min((step.end_us for step in self._steps.values()), default=state.now_us + STEP_US)
 
     def _expire(
@@ -135,18 +145,32 @@ class RetentionEnforcer:
             for limit in limits:
                 step = previous.get((replica.partition, limit))
                 if step is None or step.end_us <= state.now_us:
-                    due = due_position(replica.index, state.ranges, limit, replica.retention_time_us)
-                    # An event must still be due now, because the clock may have been wrong when the step began.
-                    if step is None or self._log(replica, context, min(step.position, due)):
-                        step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)
-                        step = _Step(due, state.now_us + step_us - 2 * POLL_US)
-                self._steps[replica.partition, limit] = step
+                    step = self._next_step(replica, limit, step)
+                if step is not None:
+                    self._steps[replica.partition, limit] = step
 
-    def _log(self, replica: DataPartition, context: int, position: int) -> bool:
-        """Have the events up to a position expire. Return False if the leader cannot log anything now."""
-        watermark = watermark_up_to(replica.index, self._state.store, context, position)
-        if watermark is None:
-            return True
+    def _next_step(self, replica: DataPartition, limit: Retention, ended: _Step | None) -> _Step | None:
+        """Log the watermark of a step that has ended, and return the next step. If that must wait, return `ended`."""
+        state = self._state
+
+        def search() -> tuple[int, LowWatermark | None]:
+            due = due_position(replica.index, state.ranges, limit, replica.retention_time_us)
+            # An event must still be due now, because the clock may have been wrong when the step began.
+            position = 0 if ended is None else min(ended.position, due)
+            return due, watermark_up_to(replica.index, state.store, limit.context, position)
+
+        found = state.store.engine.cache.attempt((self, replica.partition), search)
+        if found is WAITING:
+            self._is_waiting = True
+            return ended
+        due, watermark = found
+        if watermark is not None and not self._log(replica, watermark):
+            return ended
+        step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)
+        return _Step(due, state.now_us + step_us - 2 * POLL_US)
+
+    def _log(self, replica: DataPartition, watermark: LowWatermark) -> bool:
+        """Have events expire. Return False if the leader cannot log anything now."""
         self._state.touch(replica)
         return replica.log_watermark(watermark)
 
@@ -167,10 +191,11 @@ class RetentionEnforcer:
                 "long; retention by age ignores that for an hour: if the time is wrong, correct it before events "
                 "expire early"
             )
-        lagging: set[tuple[str, str]] = set()
+        before, self._lagging = self._lagging, set()
         for replica in leaders:
-            if not replica.guard(self._find_lagging_groups, replica, cluster_map, lagging):
+            if not replica.guard(self._find_lagging_groups, replica, cluster_map, before):
                 state.touch(replica)
+        lagging = {(cluster_map.contexts[context].name, group) for _, context, group in self._lagging}
         lines += [
             f"group {group} of context {context} lags by over four fifths of the retention, and stops when events "
             f"expire before it has them: see rewind group show {group}"
@@ -180,12 +205,17 @@ class RetentionEnforcer:
             set_warnings(state, "retention", lines)
 
     def _find_lagging_groups(
-        self, replica: DataPartition, cluster_map: ClusterMap, found: set[tuple[str, str]]
+        self, replica: DataPartition, cluster_map: ClusterMap, before: set[tuple[int, int, str]]
     ) -> None:
+        """Add a leader's groups to `_lagging`. While the search for one waits for the disk, it stays as `before`."""
+        state = self._state
         for (context, group), group_state in replica.index.groups.items():
             if (policy := cluster_map.retentions.get(context)) is not None:
                 # Rounding up keeps a small limit from becoming 0, which is no limit.
                 shortened = Retention(context, ceil(policy.max_age_us * LAG_SHARE), ceil(policy.max_events * LAG_SHARE))
-                due = due_position(replica.index, self._state.ranges, shortened, replica.retention_time_us)
-                if group_state.settled_through < due:
-                    found.add((cluster_map.contexts[context].name, group))
+                key, time_us = (replica.partition, context, group), replica.retention_time_us
+                due = state.store.engine.cache.attempt(
+                    key, due_position, replica.index, state.ranges, shortened, time_us
+                )
+                if key in before if due is WAITING else group_state.settled_through < due:
+                    self._lagging.add(key)

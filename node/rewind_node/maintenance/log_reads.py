@@ -22,11 +22,12 @@ class _Read(NamedTuple):
 
 
 class LogReads:
-    """The `ReadLog` requests that wait at one node: for the throttle, a commit, or a congested client."""
+    """The `ReadLog` requests that wait at one node: for the throttle, a commit, the disk, or a congested client."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._reads: list[_Read] = []
+        self._fetching: list[_Read] = []  # These of them have found their entries missing from the page cache.
 
     @property
     def has_work(self) -> bool:
@@ -48,12 +49,17 @@ class LogReads:
         """Whether a request can be answered now."""
         return any(map(self._can_answer, self._reads))
 
+    def resume(self) -> None:
+        """Let the requests that wait for the disk try again."""
+        self._fetching.clear()
+
     def serve_one(self) -> bool:
         """Answer the oldest request that can be answered, and return whether there was one."""
         read = next(filter(self._can_answer, self._reads), None)
         if read is None:
             return False
         self._reads.remove(read)
+        self._fetching = [each for each in self._fetching if each is not read]
         state, message = self._state, read.message
         replica = state.replicas.get(message.partition)
         if replica is None:
@@ -77,13 +83,19 @@ class LogReads:
         state, message = self._state, read.message
         if read.client.route in state.outbox.congested:
             return state.now_us > message.deadline_us
+        if read in self._fetching and state.store.engine.cache.waits:
+            return False
         replica = state.replicas.get(message.partition)
         return replica is None or replica.raft.commit >= message.first or state.now_us > message.deadline_us
 
     def _send(self, read: _Read, replica: Replica) -> None:
         state, message, commit = self._state, read.message, replica.raft.commit
         assert state.bootstrap_record is not None
-        entries = replica.raft.log.slice(message.first, min(message.last, commit), RESPONSE_BYTES_MAX)
+        entries = replica.raft.log.slice(message.first, min(message.last, commit), RESPONSE_BYTES_MAX, waits=False)
+        if not entries:
+            self._reads.append(read)
+            self._fetching.append(read)
+            return
         # `slice` cuts a gap (one entry that replaces several compacted ones) to begin at `first`. A backup needs the
         # whole gap, to compare it with the history that it has.
         if entries[0].is_trimmed:

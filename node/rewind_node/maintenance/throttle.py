@@ -95,6 +95,10 @@ class BackgroundThrottle:
         self._log_reads.add(client, message)
         self.active = True
 
+    def resume(self) -> None:
+        """Let the work that has waited for the disk try again."""
+        self._log_reads.resume()
+
     def _has_served(self, replicas: list[Replica]) -> bool:
         """Return whether clients have read or written since the last poll, ignoring entries of elections and moves.
 

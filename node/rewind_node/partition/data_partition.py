@@ -63,6 +63,7 @@ from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, R
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import Chunk, StreamReader
 from rewind_node.partition.replica import PendingRead, Replica
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.store import Store
 
 CHUNK_BYTES_MAX = 1024 * 1024  # the records in one reply, not counting the last
@@ -130,6 +131,7 @@ class DataPartition(Replica):
         # The retention enforcer sets this to the wall-clock time against which it measures the age of events, or 0.
         self.retention_time_us = 0
         self._snapshot_requested = False  # While this is set, new entries wait until the log is applied.
+        self._is_snapshot_prepared = False
         self._next_snapshot_us = now_us
         # Stagger the checkpoints of a node's partitions.
         self._checkpoint_us = now_us - partition * CHECKPOINT_INTERVAL_US // (len(cluster_map.partitions) + 1)
@@ -207,6 +209,10 @@ class DataPartition(Replica):
         self._outbox.refuse(send_epoch, runs, (code, *detail), (code, *detail))
 
     # The `Replica` interface.
+
+    def may_apply(self, entry: Entry) -> bool:
+        """Return whether an entry can be applied without waiting for the disk."""
+        return self.index.may_apply(entry)
 
     def apply_entry(self, entry: Entry) -> None:
         """Apply a committed entry to the index and answer its waiters."""
@@ -293,11 +299,20 @@ class DataPartition(Replica):
     def request_snapshot(self) -> bool:
         """Request a snapshot if deletions await compaction and the pause is over; return whether that needs a turn."""
         if self.leading and self.index.snapshots.is_due and self._now() >= self._next_snapshot_us:
-            if not self.guard(self._reasons.prepare) or not self._reasons.is_prepared:
+            if not self.guard(self._prepare_snapshot) or not self._is_snapshot_prepared:
                 return True  # A replica that `guard` has quarantined needs a turn too.
             # A snapshot may use the disk reserve, because it is the way to free space.
             self._snapshot_requested = not self.raft.storage_full and not self.raft.quorum_full()
         return self._snapshot_requested
+
+    def _prepare_snapshot(self) -> None:
+        """Read a part of what `_log_snapshot` needs, which must neither read much nor wait for the disk."""
+        cache = self.store.engine.cache
+        self._is_snapshot_prepared = (
+            cache.attempt(self._reasons, self._reasons.prepare) is not WAITING
+            and self._reasons.is_prepared
+            and cache.attempt(self.index.snapshots, self.index.prefetch_snapshot) is not WAITING
+        )
 
     def _log_snapshot(self, appender: Appender, wall_us: int) -> None:
         """Log the applied state, which is exact because the whole log is applied."""

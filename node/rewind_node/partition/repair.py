@@ -26,12 +26,15 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
-from rewind_node.storage.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
+from rewind_node.storage.layout import INDEX_TABLES, LEVEL_5_RECORDS, TAGGED_ENTRIES, partition_range
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.tables import are_cached
 
 SLICE_BYTES = 512 * 1024  # log bytes verified in one slice: about 2 ms
 DROP_ROWS = 2000  # index rows dropped in one slice
 FETCH_ENTRIES = 256
+RESTORE_FAULTS_MAX = 8  # page faults after which the rest of the fetched entries is left for the next fetch
 TAIL_ROWS_MAX = 5000  # more than an isolated leader appends before it steps down; scanned in about 40 ms
 REPLACED = "must be replaced under a new ID"
 
@@ -40,6 +43,7 @@ class LogCheck:
     """A scan of a stored log that verifies entries and their chain. `next_index` is the first not yet verified.
 
     `covered` counts the verified indexes that have no stored entry, because one gap replaces several entries.
+    `is_waiting` means that the last `walk` has stopped at a page that the disk has yet to deliver.
     """
 
     def __init__(self, store: Store, partition: int) -> None:
@@ -49,12 +53,22 @@ class LogCheck:
         self.digest = NO_DIGEST
         self.term = 0
         self.covered = 0
+        self.is_waiting = False
+        self._bytes_left = 0
 
     def walk(self, last_index: int, bytes_max: int) -> bool:
         """Verify about `bytes_max` bytes of entries up to `last_index`; return whether the walk is over.
 
-        Raises `DamagedError` at the first corrupt entry; `next_index` is then its index.
+        After a wait, it only finishes that slice. Raises `DamagedError` at the first corrupt entry; `next_index` is
+        then its index.
         """
+        if not self.is_waiting:
+            self._bytes_left = bytes_max
+        self.is_waiting = False
+        self.is_waiting = self._store.engine.cache.attempt(self, self._walk, last_index, sequential=True) is WAITING
+        return self.next_index > last_index
+
+    def _walk(self, last_index: int) -> None:
         size = 0
         for data in self._store.scan_entries(self._partition, self.next_index, last_index):
             entry = Entry.decode(data)
@@ -63,9 +77,9 @@ class LogCheck:
                 entry = entry.trimmed(self.next_index, self.digest)
             self.advance(entry)
             size += len(data)
-            if size >= bytes_max:
+            self._bytes_left -= len(data)
+            if self._bytes_left <= 0:
                 break
-        return self.next_index > last_index
 
     def advance(self, entry: Entry) -> None:
         """Verify that an entry continues the chain, and advance past it."""
@@ -92,6 +106,7 @@ class Repair:
         self._check = LogCheck(store, partition)
         self._fork_index = fork_index
         self._verified = False
+        self._is_waiting = False
         self._last_corrupt = 0  # the index at which corruption was last found
         self._state = self._read_state()
         # A log that ends before what was applied has lost its end: that is fetched as well.
@@ -114,8 +129,14 @@ class Repair:
         """The ID of the replica under repair, 0 where even that is lost."""
         return 0 if self._state is None else self._state.replica
 
+    def resume(self) -> None:
+        """Continue a slice that has waited for the disk."""
+        if self._is_waiting or self._check.is_waiting:
+            self.work()
+
     def work(self) -> None:
         """Do one slice of the repair."""
+        self._is_waiting = False
         if self.unrepairable or self.wanted is not None or self.done:
             return
         try:
@@ -136,6 +157,11 @@ class Repair:
         """Drop a slice of the indexes, and rewrite the state each time, in case it has been corrupted since."""
         state = self._state
         assert state is not None
+        ranges = [(table, *partition_range(self.partition)) for table in INDEX_TABLES]
+        with suppress(DamagedError):  # The deletion decides whether a corrupt page matters.
+            self._is_waiting = not are_cached(self._store.engine, self, ranges, DROP_ROWS)
+        if self._is_waiting:
+            return
         term = max(state.term, self._check.term)
         vote = state.vote if term == state.term else 0
         self._store.put_replica_state(self.partition, replace(state, applied=0, term=term, vote=vote))
@@ -154,6 +180,11 @@ class Repair:
     def _handle_corruption(self) -> None:
         """Reorder misplaced rows; otherwise request the next entry from the leader, or give up if that cannot help."""
         index = self._check.next_index
+        cache = self._store.engine.cache
+        with suppress(DamagedError):  # The steps below meet that error again.
+            self._is_waiting = cache.attempt(self, self._store.rows_to_reorder, self.partition, index) is WAITING
+        if self._is_waiting:
+            return
         # Reordering is tried only once at each index. If the scan stops there again, it has not helped.
         again, self._last_corrupt = index == self._last_corrupt, index
         if not again and self._store.reorder_entries(self.partition, index):
@@ -220,7 +251,10 @@ class Repair:
         """
         state = self._state
         assert state is not None
-        rows = self._store.rows_from(self.partition, index, TAIL_ROWS_MAX)
+        cache = self._store.engine.cache
+        rows = cache.attempt(self, self._store.rows_from, self.partition, index, TAIL_ROWS_MAX, sequential=True)
+        if rows is WAITING:
+            return  # The next fetch brings these entries again.
         ours = [entry for data in rows if (entry := _decode_or_none(data)) is not None]
         digests = {entry.index: entry.digest for entry in committed}
         if index <= state.applied or any(digests.get(entry.index) == entry.digest for entry in ours):
@@ -247,6 +281,8 @@ class Repair:
         if horizon := max(entry.horizon for entry in entries):
             self._store.raise_format(LEVEL_5_RECORDS)
             self._raise_horizon(horizon)
+        major_faults = self._store.engine.cache.pages.major_faults
+        faults_max = major_faults() + RESTORE_FAULTS_MAX
         for entry in entries:
             try:
                 self._check.advance(entry)
@@ -254,6 +290,8 @@ class Repair:
                 self.wanted = self._check.next_index
                 raise ProtocolError(f"what the leader sent does not fit: {error}") from error
             self._put(entry)
+            if major_faults() > faults_max:
+                break
         self.wanted = None
 
     def _raise_horizon(self, horizon: int) -> None:

@@ -89,6 +89,7 @@ class Replica(ABC):
         self._reads_left = False  # more reads are ready, and will be served in the next turn
         self._has_new_round = False  # a read-index round has succeeded in this turn
         self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
+        self._apply_blocked = False  # the last `_apply` has stopped at an entry that needs pages from the disk
         self.logged_bytes = 0  # counted since this replica was loaded
         self.reads_accepted = 0  # counted since this replica was loaded
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied
@@ -101,6 +102,10 @@ class Replica(ABC):
     @abstractmethod
     def apply_entry(self, entry: Entry) -> None:
         """Apply a committed entry to the state, raising `DamagedError` where it does not fit."""
+
+    def may_apply(self, entry: Entry) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether `apply_entry` can run now, without waiting for the disk."""
+        return True
 
     @abstractmethod
     def lead(self) -> None:
@@ -290,11 +295,10 @@ class Replica(ABC):
             self._advance(now_us)
             if self._state_changed:
                 self.guard(self.put_state)
-        if (
-            self.awaiting_sync
-            or self._reads_left
-            or (self.applied < self.raft.commit and self.damage is None and not self._apply_deferred)
-        ):
+        is_behind = self.applied < self.raft.commit and self.damage is None and not self._apply_deferred
+        if is_behind and self._apply_blocked and self.store.engine.cache.waits:
+            is_behind = False  # The end of a wait gives every replica a turn.
+        if self.awaiting_sync or self._reads_left or is_behind:
             return 0
         return min(self.raft.deadline_us, self.next_proposal_us()) if self.led_term else self.raft.deadline_us
 
@@ -393,17 +397,23 @@ class Replica(ABC):
     # Applying.
 
     def _apply(self) -> None:
-        """Apply committed entries, a bounded number of bytes.
+        """Apply committed entries, a bounded number of bytes, and none that would wait for the disk.
 
         A gap (one entry that stands for several compacted ones) may reach beyond the commit index known here. Applying
         all of it is safe, because only committed entries are ever compacted.
         """
-        size = 0
+        size, self._apply_blocked = 0, True
         while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
-            for entry in self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX):
+            entries = self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX, waits=False)
+            if not entries:
+                return
+            for entry in entries:
+                if not self.may_apply(entry):
+                    return
                 self.apply_entry(entry)
                 self.applied = entry.index
                 size += len(entry.data)
+        self._apply_blocked = False
 
     def guard(self, action: Callable[P, object], *arguments: P.args, **options: P.kwargs) -> bool:
         """Run `action`, and quarantine the replica if it finds corruption. Return whether it succeeded.
@@ -435,11 +445,12 @@ class Replica(ABC):
             read.fail(reason)
 
     def committed_entries(self, first: int, last: int) -> list[bytes]:
-        """Return committed entries for another replica's repair, as many as one message may hold."""
+        """Return committed entries for another replica's repair, as many as are cached and fit into one message."""
         last = min(last, self.raft.commit)
         if not 1 <= first <= last:
             return []
-        return [entry.data for entry in self.raft.log.slice(first, last, REPAIR_BYTES_MAX)][:REPAIR_ENTRIES_MAX]
+        entries = self.raft.log.slice(first, last, REPAIR_BYTES_MAX, waits=False)
+        return [entry.data for entry in entries[:REPAIR_ENTRIES_MAX]]
 
     def unapplied_entries(self) -> Iterator[Entry]:
         """Yield the entries after the applied ones."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
+from time import monotonic
 
 import lmdb
 
@@ -37,11 +38,13 @@ from rewind_node.storage.lmdb_reader import (
     pack_journal_state,
 )
 from rewind_node.storage.lmdb_writer import Change, LmdbWriter
-from rewind_node.storage.tables import TABLE_END, KeyRange, Pair, TableRange, TablesReader
+from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.tables import TABLE_END, KeyRange, Pair, TableRange, Tables, TablesReader
 
 DRAFT_SUFFIX = ".defrag"  # The new file is in the folder `shard-0.defrag`, beside `shard-0`.
 INNER_DRAFT = "defrag"  # If `shard-0` is on another file system than its parent, it is in this folder of `shard-0`.
 SLICE_BYTES = 256 * 1024  # This much is copied or compared at once, which takes about a millisecond.
+COMPARE_S_MAX = 0.05  # A slice reads the new file for at most this long, because that waits for pages not in the cache.
 ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because even an empty one takes time.
 COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
 SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and delay its journal's syncs too.
@@ -128,7 +131,7 @@ class FileDefragmentation:
 
     def __init__(
         self,
-        source: TablesReader,
+        source: Tables,
         shard: Path,
         opened: os.stat_result,
         *,
@@ -170,11 +173,13 @@ class FileDefragmentation:
             draft = self._running_draft()
             check_room(self._shard, 0)
             # A slice grows with the load, because the copy must outpace the logs.
-            slice_bytes, self._growth_bytes = SLICE_BYTES + min(self._growth_bytes, SYNC_BYTES), 0
+            slice_bytes = SLICE_BYTES + min(self._growth_bytes, SYNC_BYTES)
             if table := self._first_unfinished(self._copied):
                 self._copy(draft, table, slice_bytes)
             elif table := self._first_unfinished(self._compared):
                 self._compare(draft, table, slice_bytes)
+            if self not in self._source.cache.waits:
+                self._growth_bytes = 0
             return table is None
 
     def repeat(self, change: Change) -> None:
@@ -237,32 +242,50 @@ class FileDefragmentation:
         return next((table for table in self._source.tables() if progress.get(table) != TABLE_END), None)
 
     def _copy(self, draft: _Draft, table: str, slice_bytes: int) -> None:
+        after = self._copied.get(table, b"")
+        found = self._source.cache.attempt(self, self._checked_slice, table, after, slice_bytes, sequential=True)
+        if found is WAITING:
+            return
         if table not in self._copied:
             draft.apply(("create", table))
-        after = self._copied.get(table, b"")
-        rows, self._copied[table] = self._slice(self._source, table, after, slice_bytes)
-        if (start := self._next_range(table, after)[0]) != TABLE_END:
-            _check_order(self._source, table, start, rows)
+        rows, self._copied[table] = found
         draft.apply(("append", table, rows))
         self._count_written(draft, _cost(rows))
 
+    def _checked_slice(self, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:
+        rows, last = self._slice(table, after, slice_bytes)
+        if (start := self._next_range(table, after)[0]) != TABLE_END:
+            _check_order(self._source, table, start, rows)
+        return rows, last
+
     def _compare(self, draft: _Draft, table: str, slice_bytes: int) -> None:
         after = self._compared.get(table, b"")
-        expected = self._slice(self._source, table, after, slice_bytes)
-        if self._slice(draft, table, after, slice_bytes) != expected:
+        expected = self._source.cache.attempt(self, self._slice, table, after, slice_bytes, sequential=True)
+        if expected is WAITING:
+            return
+        rows, last = self._slice(table, after, slice_bytes, draft)
+        is_cut_short = len(rows) < len(expected[0]) and rows and last == rows[-1][0]
+        if rows != expected[0][: len(rows)] if is_cut_short else (rows, last) != expected:
             raise DefragmentationError(f"table {table} differs in the new file")
-        self._compared[table] = expected[1]
-        self._mapped_bytes += _cost(expected[0])
+        self._compared[table] = last
+        self._mapped_bytes += _cost(rows)
         if self._mapped_bytes >= UNMAP_BYTES:
             draft.commit(sync=False, unmap=True)
             self._mapped_bytes = 0
 
-    def _slice(self, reader: TablesReader, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:
-        """Return a slice of the rows after a key, and the key to continue after, or `TABLE_END` if no row follows."""
+    def _slice(
+        self, table: str, after: bytes, slice_bytes: int, draft: _Draft | None = None
+    ) -> tuple[list[Pair], bytes]:
+        """Return a slice of the rows after a key, and the key to continue after, or `TABLE_END` if no row follows.
+
+        They are those of the old file, or else of `draft`, whose slice also ends after `COMPARE_S_MAX`.
+        """
+        reader: TablesReader = draft or self._source
+        deadline_s = monotonic() + COMPARE_S_MAX
         start, stop = self._next_range(table, after)
         rows: list[Pair] = []
         for row in reader.scan(table, start, stop) if start != TABLE_END else ():
-            if slice_bytes <= 0:
+            if slice_bytes <= 0 or (draft and rows and monotonic() > deadline_s):
                 return rows, rows[-1][0]
             if row[0] != after:
                 rows.append(row)

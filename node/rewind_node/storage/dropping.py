@@ -15,6 +15,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.damaged_keys import delete_out_of_order, restore_index_keys
 from rewind_node.storage.log_pieces import is_piece, restore_piece_keys
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.tables import TABLE_END, Pair, TableRange, Tables, TablesReader
 
 DELETING, DELETED = b"\x00", b"\x01"  # The values of a drop marker.
@@ -42,6 +43,8 @@ def delete_drop_marker(engine: Tables, partition: int) -> None:
 
 def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
     """Delete up to `bytes_max` bytes of a partition's rows, and at least one row. Return whether all are gone.
+
+    While the rows are on their way from the disk, it deletes none.
 
     Raises `DamagedError` once the only rows left are in tables where a corrupt page blocks the deletion.
     """
@@ -103,7 +106,10 @@ def _delete_rows(engine: Tables, table: str, start: bytes, stop: bytes, budget: 
             restore_piece_keys(engine, start, stop)
         elif table in layout.INDEX_TABLES:
             restore_index_keys(engine, table, start, stop)
-        count_max = budget.spend(engine.scan(table, start, stop))
+        rows = engine.scan(table, start, stop)
+        count_max = engine.cache.attempt(("drop", table, start), budget.spend, rows, sequential=True)
+        if count_max is WAITING:
+            return False
         deleted = engine.delete_range(table, start, stop, count_max)
         if count_max is not None:
             return False

@@ -14,6 +14,7 @@ wait, never a wrong answer. Between attempts only page numbers are kept, so repe
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -191,6 +192,16 @@ class PageCache:
                     return
                 with suppress(NotCachedError):
                     action(item)
+
+    def read_each(self, action: Callable[[T], object], pending: deque[T]) -> None:
+        """Within an attempt, call an action for each item and remove it. The next attempt continues at the miss."""
+        try:
+            while pending:
+                action(pending[0])
+                pending.popleft()
+        except NotCachedError:
+            self.look_ahead(action, islice(pending, 1, None))
+            raise
 
     def check(self, table: str, key: bytes, count: int = 1, *, reverse: bool = False) -> bytes | None:
         """Raise `NotCachedError` unless `count` rows from `key` on may be read.

@@ -27,13 +27,14 @@ from rewind_node.storage.layout import StreamRow
 from rewind_node.storage.segment_catalogue import Catalogue
 from rewind_node.storage.segments import Blocks, Merge, Prune, Segment, SegmentWriter
 from rewind_node.storage.stream_blocks import LOWEST_STREAM, Block, row_key, suspects
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.tables import Tables, are_cached
 
 # So many segments of one level are merged. A row is then rewritten once for each power of eight, and looking up a new
 # stream checks the filters of about four segments per level.
 MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
+OWED_ROWS_MAX = 4096  # After a wait for the disk, a merge makes up for so many rows, which takes a few milliseconds.
 _LAST_VERSION = attrgetter("last_version")
 _FILTER = attrgetter("filter")
 
@@ -56,6 +57,7 @@ class StreamSegments:
         self._engine = engine
         self._catalogue = Catalogue(partition, engine, applied)
         self._merging: tuple[int, Merge] | None = None  # The merge in progress, with its context.
+        self._owed_rows = 0
         # The keys of segments to be deleted, as an ordered set.
         self._garbage = dict.fromkeys(self._catalogue.orphans())
         self._unchecked = set(self._catalogue.segments)  # The contexts that may have segments to merge.
@@ -189,8 +191,12 @@ class StreamSegments:
         return bool(self._garbage or self._unchecked) or self._merging is not None
 
     def merge(self, rows: int) -> None:
-        """Do about `rows` rows' worth of merging and deleting."""
+        """Do about `rows` rows' worth of merging and deleting, or less if that has to wait for the disk."""
+        rows, self._owed_rows = rows + self._owed_rows, 0
         while rows > 0 and self.needs_merge:
+            if self._is_waiting:
+                self._owed_rows = min(rows, OWED_ROWS_MAX)
+                return
             rows -= STEP_COST
             if self._garbage:
                 rows -= self._delete_slice()
@@ -202,6 +208,11 @@ class StreamSegments:
                 if merge.work(rows):
                     self._finish_merge(context, merge)
                 rows -= merge.row_count - written
+
+    @property
+    def _is_waiting(self) -> bool:
+        waits = self._engine.cache.waits
+        return self in waits or (self._merging is not None and self._merging[1] in waits)
 
     def _begin_merge(self, context: int) -> None:
         if expired := self._expired_segments(context):
@@ -228,8 +239,11 @@ class StreamSegments:
         """Delete a slice of a segment that is not live, and return the number of rows."""
         key = next(iter(self._garbage))
         end = layout.prefix_end(key)
+        tables = layout.STREAMS, layout.FILTERS
+        if not are_cached(self._engine, self, [(table, key, end) for table in tables], DELETED_AT_ONCE):
+            return 0
         count = 0
-        for table in (layout.STREAMS, layout.FILTERS):
+        for table in tables:
             count += delete_index_range(self._engine, table, key, end, DELETED_AT_ONCE - count)
             if count == DELETED_AT_ONCE:
                 return count

@@ -16,6 +16,7 @@ from struct import Struct
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.stream_blocks import (
     LOWEST_STREAM,
     ROW,
@@ -181,26 +182,39 @@ class Merge:
     def __init__(self, engine: Tables, inputs: Sequence[Segment], key: bytes, prune: Prune | None = None) -> None:
         self.inputs = inputs
         self.row_count = 0  # This counts the rows read so far.
+        self._engine = engine
         self._prune = prune
+        self._taken: list[Item] = []  # These have left their sources, and are not written yet.
         self._sources = [_Source(engine, segment.key) for segment in inputs]
         self._last_written: list[Item] = []  # The last item written, if any.
         self._writer = SegmentWriter(engine, key, sum(segment.row_count for segment in inputs))
 
     def work(self, rows_max: int) -> bool:
-        """Write about `rows_max` rows, and return whether the merge is complete."""
+        """Write about `rows_max` rows, fewer if it has to wait for the disk. Return whether the merge is complete."""
         end = self.row_count + rows_max
         while self.row_count < end:
-            self._sources = [source for source in self._sources if source.fill()]
+            kept = self._engine.cache.attempt(self, self._next_items, sequential=True)
+            if kept is WAITING:
+                break
             if not self._sources:
                 return self._writer.finish()
+            self.row_count += len(self._taken)
+            self._taken = []
+            if kept:
+                self._write(kept)
+        return False
+
+    def _next_items(self) -> list[Item]:
+        """Take the next items from the sources, unless an earlier attempt has, and return those that are needed."""
+        if not self._taken:
+            self._sources = [source for source in self._sources if source.fill()]
+            if not self._sources:
+                return []
             # All rows up to the smallest of the sources' last buffered rows are in memory. Concatenated, they are a few
             # sorted runs, which Python's sort merges quickly.
             bound = min(source.items[-1] for source in self._sources)
-            items = sorted(chain.from_iterable([source.take(bound) for source in self._sources]))
-            self.row_count += len(items)
-            if kept := items if self._prune is None else self._prune(items):
-                self._write(kept)
-        return False
+            self._taken = sorted(chain.from_iterable([source.take(bound) for source in self._sources]))
+        return self._taken if self._prune is None else self._prune(self._taken)
 
     def _write(self, items: list[Item]) -> None:
         names, rows = split_items(items)

@@ -14,12 +14,13 @@ There are two implementations, `lmdb_engine.LmdbEngine` and, for the simulator, 
 contract suite checks both.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from itertools import chain, islice, starmap
 from typing import Protocol
 
 from rewind_node.storage.errors import AppendOrderError
-from rewind_node.storage.page_cache import PageCache
+from rewind_node.storage.page_cache import WAITING, PageCache
 
 KEY_BYTES_MAX = 511  # LMDB's limit in its default build.
 TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key, even a corrupt one.
@@ -163,6 +164,19 @@ class Tables(TablesReader, Protocol):
         The rows in `omitted` are not read, and are gone after the switch. Nothing may be written there meanwhile.
         """
         ...
+
+
+def are_cached(engine: Tables, owner: Hashable, ranges: Sequence[TableRange], count: int) -> bool:
+    """Return whether the first `count` rows of some ranges are in the page cache, and request them if not.
+
+    A deletion cannot be an attempt, because it writes. It calls this first, since LMDB reads each page that it frees.
+    """
+
+    def read() -> None:
+        for _ in islice(chain.from_iterable(starmap(engine.scan, ranges)), count):
+            pass
+
+    return engine.cache.attempt(owner, read, sequential=True) is not WAITING
 
 
 def check_append(table: str, last_key: bytes, items: Sequence[Pair]) -> None:

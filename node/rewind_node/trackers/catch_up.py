@@ -6,7 +6,6 @@ how many bytes a log has.
 
 from collections import deque
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 from rewind_cluster.entry import Entry, is_compacted
@@ -123,32 +122,52 @@ class Sizes:
     """
 
     def __init__(self) -> None:
-        self._at_load: dict[int, tuple[Replica, int]] = {}  # the replica in service, and its size when it was loaded
+        self._samples: dict[int, _LogSample] = {}
 
     def of(self, replica: Replica) -> int:
         """Return about how many bytes a replica's log holds."""
-        known, before = self._at_load.get(replica.partition, (None, 0))
-        if known is not replica:
-            # The estimate is of the log as it is now, so the changes since loading are taken out of it.
-            before = 0
-            with suppress(DamagedError):  # the scrub finds the corruption too, and starts the repair
-                before = max(0, _estimate(replica) + replica.freed_bytes - replica.logged_bytes)
-            self._at_load[replica.partition] = replica, before
-        return max(0, before + replica.logged_bytes - replica.freed_bytes)
+        sample = self._samples.get(replica.partition)
+        if sample is None or sample.replica is not replica:
+            sample = self._samples[replica.partition] = _LogSample(replica)
+            sample.read()
+        return max(0, sample.bytes_at_load + replica.logged_bytes - replica.freed_bytes)
+
+    def resume(self) -> None:
+        """Continue the samples that have waited for the disk."""
+        for sample in self._samples.values():
+            sample.read()
 
 
-def _estimate(replica: Replica) -> int:
-    """Return a log's estimated size in bytes: the mean size of sampled entries, times the number of entries."""
-    last = replica.applied  # later entries may be in memory only
-    size = read = 0
-    for index in sample_indexes(last):
-        data = replica.store.entry(replica.partition, index)
-        # A gap is one small entry that stands for many compacted ones, so each of its indexes counts as 0 bytes.
-        size += 0 if is_compacted(data) and Entry.decode(data).is_gap else len(data)
-        read += 1
-        if size >= SAMPLES_BYTES_MAX:
-            break
-    return size * last // read if read else 0
+class _LogSample:
+    """A sample of one log's entries. While some wait for the disk, the others stand for the whole log."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self._last = replica.applied  # later entries may be in memory only
+        self._grown_bytes = replica.logged_bytes - replica.freed_bytes
+        self._unread = deque(sample_indexes(self._last))
+        self._sizes: dict[int, int] = {}
+
+    @property
+    def bytes_at_load(self) -> int:
+        """The mean size of the sampled entries times the number of entries, without the changes since loading."""
+        return max(0, sum(self._sizes.values()) * self._last // max(1, len(self._sizes)) - self._grown_bytes)
+
+    def read(self) -> None:
+        """Read as much of the rest as is cached."""
+        cache = self.replica.store.engine.cache
+        try:
+            if self._unread:
+                cache.attempt(self, cache.read_each, self._measure, self._unread)
+        except DamagedError:  # the scrub finds the corruption too, and starts the repair
+            self._unread.clear()
+            self._sizes.clear()
+
+    def _measure(self, index: int) -> None:
+        if sum(self._sizes.values()) < SAMPLES_BYTES_MAX:
+            data = self.replica.store.entry(self.replica.partition, index)
+            # A gap is one small entry that stands for many compacted ones, so each of its indexes counts as 0 bytes.
+            self._sizes[index] = 0 if is_compacted(data) and Entry.decode(data).is_gap else len(data)
 
 
 def sample_indexes(last: int) -> list[int]:

@@ -113,7 +113,7 @@ def test_a_replica_that_finds_corruption_is_quarantined_and_sends_nothing(cluste
     replica = host.state.replicas[1]
     cluster.until(lambda: replica.raft.commit)
 
-    def corrupt(*_):
+    def corrupt(*_, **__):
         raise DamagedError("entry 1 fails its checksum")
 
     monkeypatch.setattr(replica.raft.log, "slice", corrupt)

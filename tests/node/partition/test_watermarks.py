@@ -241,7 +241,7 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
         "refused = answer[1] != Code.OK and conflict.mismatch.expected >= 0",
     ),
     events_expire_after_one_step_and_within_two: (
-        RetentionEnforcer._expire,
+        RetentionEnforcer._next_step,
         "step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)",
         "step_us = 0",
     ),
@@ -251,9 +251,9 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
         "if True:",
     ),
     a_clock_that_is_corrected_within_a_step_expires_nothing: (
-        RetentionEnforcer._expire,
-        "if step is None or self._log(replica, context, min(step.position, due)):",
-        "if step is None or self._log(replica, context, step.position):",
+        RetentionEnforcer._next_step,
+        "position = 0 if ended is None else min(ended.position, due)",
+        "position = 0 if ended is None else ended.position",
     ),
     a_jump_of_all_clocks_expires_nothing: (
         RetentionClock.read,

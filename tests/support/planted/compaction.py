@@ -68,9 +68,9 @@ IN_MODEL = (
     ),
     _plant(
         "entries under a later watermark not searched",
-        Compaction._entries_with_deleted_events,
-        "yield [row.index for row in rows]",
-        "yield []",
+        Compaction._find_deleted_events,
+        "targets.update(row.index for row in rows)",
+        "pass",
     ),
     _plant(
         "installed snapshot not checkpointed",

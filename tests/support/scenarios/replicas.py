@@ -65,6 +65,9 @@ class Disk:
             raise DamagedError(f"entry {index} is missing")
         return self.log[index - 1]
 
+    def ready_entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:
+        return self.entries(first, last, bytes_max)
+
     def entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:
         found: list[bytes] = []
         for data in self.log[first - 1 : last]:

@@ -14,6 +14,7 @@ The state is kept in memory and written to the store in checkpoints, see `rewind
 `checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.
 """
 
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +23,7 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.deletion.records import LowWatermark, unpack_deletion, unpack_watermark
+from rewind_cluster.deletion.records import Deletion, LowWatermark, unpack_deletion, unpack_watermark
 from rewind_cluster.entry import FLAGS_AT, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import (
@@ -39,6 +40,7 @@ from rewind_node.partition.applied.group_table import GroupKey, GroupOutcome, Gr
 from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.applied.pending_deletions import unpack_gone
 from rewind_node.partition.applied.sessions import (
+    Session,
     SessionKey,
     SessionTable,
     appended_outcome,
@@ -50,6 +52,7 @@ from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.layout import SnapshotRow
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
 # This many rows in memory, over all partitions of a node, trigger early checkpoints. They take about 50 MB, and twice
@@ -155,6 +158,7 @@ class EventIndex:
         self.tags = TagIndex(self.streams)
         self.snapshots = SnapshotState(store, partition)
         self.streams.allows_holes = self.snapshots.horizon > 0
+        self.engine = store.engine
         self._store = store
         self._replaces_tables = False  # If set, the next checkpoint rewrites all sessions, groups and marks.
         self._checkpoint: Checkpoint | None = None
@@ -166,6 +170,40 @@ class EventIndex:
     def position(self, context: int) -> int:
         """Return the newest applied position of a context, 0 for none."""
         return self.positions.head(context)
+
+    def may_apply(self, entry: Entry) -> bool:
+        """Return whether `apply` can run without waiting for the disk. If not, its pages are requested.
+
+        A checkpoint that waits for the disk can fall behind. Applying then pauses, because the rows in memory would
+        otherwise grow without limit.
+        """
+        if self.streams.has_waited and self.streams.row_count >= 2 * self._rows_due:
+            return False
+        context = entry.context
+        if entry.event_count and context in self.positions.known_heads and context not in self.deletions.contexts:
+            return True
+        return self.engine.cache.attempt(self, self._prefetch, entry, urgent=True) is not WAITING
+
+    def _prefetch(self, entry: Entry) -> None:
+        """Read the stored rows that applying an entry needs, and change nothing."""
+        if entry.event_count:
+            self.positions.head(entry.context)
+        deletions: deque[Deletion] = deque()
+        for record in iterate_body(entry.body) if entry.kind is RECORDS else ():
+            if record.kind == RecordKind.DELETION:
+                deletions.append(unpack_deletion(record.payload))
+            elif record.kind == RecordKind.WATERMARK:
+                self.positions.head(unpack_watermark(record.payload).context)
+            elif record.kind == RecordKind.SNAPSHOT:
+                first, is_last = unpack_part(record.payload)
+                if is_last and entry.index >= self.snapshots.horizon:
+                    self.prefetch_snapshot()
+                    deque(self._store.scan_entries(self.partition, first, entry.index), maxlen=0)
+        self.engine.cache.read_each(partial(self._prefetch_deletion, entry.context), deletions)
+
+    def _prefetch_deletion(self, context: int, deletion: Deletion) -> None:
+        before = self.deletions.of(context, deletion.stream)
+        self.streams.first_version(context, deletion.stream, before.first_version if before else 1, deletion.version)
 
     def apply(self, entry: Entry, records: Iterable[Record] | None = None) -> Applied:
         """Apply one committed entry and return its contents. `records`: its body's records, if already decoded."""
@@ -302,15 +340,22 @@ class EventIndex:
     def snapshot(self) -> Snapshot:
         """Return the applied state, which must be complete."""
         assert self.snapshots.is_complete
-        owners = {}
-        for number, session in self.sessions.items():
-            if session.owner is None:
-                session.owner = self.snapshots.owner(number)
-            if session.owner is None:
-                session.owner = session_owner(Entry.decode(self._store.entry(self.partition, number)))
-            owners[number] = session.owner
+        owners = {number: self._owner(number, session) for number, session in self.sessions.items()}
         tables = self.sessions.rows(), owners, self.groups.rows(), self.marks.rows()
         return Snapshot(*tables, self.positions.heads(), self.snapshots.pending)
+
+    def prefetch_snapshot(self) -> None:
+        """Within an attempt, read the stored rows that `snapshot` needs, such as an entry for each session."""
+        if self.snapshots.is_complete:
+            self.engine.cache.read_each(lambda each: self._owner(*each), deque(self.sessions.items()))
+        self.positions.heads()
+
+    def _owner(self, number: int, session: Session) -> str:
+        if session.owner is None:
+            session.owner = self.snapshots.owner(number)
+        if session.owner is None:
+            session.owner = session_owner(Entry.decode(self._store.entry(self.partition, number)))
+        return session.owner
 
     def _apply_snapshot(self, entry: Entry, first: int, is_last: bool) -> None:
         """Install a snapshot at an incomplete replica, or compare it with the state of a complete one."""

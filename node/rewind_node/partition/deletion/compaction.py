@@ -15,8 +15,9 @@ all that the earlier one did. A gap keeps the watermarks of the entries that it 
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
+from typing import NamedTuple, TypeVar
 
 from rewind_cluster.deletion.records import Deletion, LowWatermark, unpack_deletion
 from rewind_cluster.entry import MEMBERSHIP, Entry
@@ -32,7 +33,8 @@ from rewind_node.partition.deletion.entry_compaction import (
     watermarks_of,
 )
 from rewind_node.partition.indexes.position_index import ROW_POSITIONS_MAX
-from rewind_node.storage.store import PositionRow, Store
+from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.store import PositionRow, Store, StreamRow
 
 SLICE_BYTES = 256 * 1024  # A slice costs about this much. It takes a few milliseconds, and is one commit.
 ENTRY_COST_BYTES = 2048  # Handling an entry or an index row of any size takes as long as copying this many bytes.
@@ -42,6 +44,15 @@ TARGETS_MAX = 65_536  # The indexes of this many entries are collected, so that 
 NEARBY_ENTRIES = 16  # Entries this close are rewritten together with those between them, which keeps pages full.
 
 CompactionSteps = Iterator[int]  # Each step yields its cost in bytes. Other code runs between two of them.
+T = TypeVar("T")
+
+
+class _Rewrite(NamedTuple):
+    """Consecutive entries `before` and `after` compaction. Those in `emptied` have lost all their events."""
+
+    before: list[Entry]
+    after: list[Entry]
+    emptied: list[Entry]
 
 
 def is_due(index: EventIndex, compacted: int) -> bool:
@@ -82,22 +93,30 @@ class Compaction:
 
     def work(self) -> bool:
         """Do one slice, and return whether the pass is finished."""
-        total = 0
+        cache = self._store.engine.cache
+        total, faults = 0, cache.pages.major_faults()
         for cost in self._steps:
             total += cost
-            if total >= SLICE_BYTES:
+            # A write can wait for a page that no read has needed. One such step is enough for a turn.
+            if total >= SLICE_BYTES or self in cache.waits or cache.pages.major_faults() > faults:
                 return False
         return True
+
+    def _when_cached(self, read: Callable[..., T], *arguments: object) -> Generator[int, None, T]:
+        """Return the result of a function that only reads. The slice ends whenever that waits for the disk."""
+        while (result := self._store.engine.cache.attempt(self, read, *arguments, sequential=True)) is WAITING:
+            yield ENTRY_COST_BYTES
+        return result
 
     # The walk.
 
     def _walk(self, compacted: int) -> CompactionSteps:
-        first = self._first_of_snapshot(compacted) if compacted else 1
+        first = (yield from self._when_cached(self._first_of_snapshot, compacted)) if compacted else 1
         while first <= self._last:
-            entries = self._read(first, self._last)
+            entries = yield from self._when_cached(self._read, first, self._last)
             for entry in entries:
                 self._collect(entry)
-            yield self._rewrite(entries)
+            yield from self._rewrite(entries)
             first = entries[-1].index + 1
             if self._deletion_count >= DELETIONS_MAX or first > self._last:
                 yield from self._carry_out()
@@ -120,9 +139,8 @@ class Compaction:
             yield from self._expire(watermark)
         for context in list(self._deletions):
             targets: set[int] = set()
-            for indexes in self._entries_with_deleted_events(context):
-                targets.update(indexes)
-                yield ENTRY_COST_BYTES * (1 + len(indexes) // 16)
+            for cost in self._find_deleted_events(context, targets):
+                yield cost
                 if len(targets) >= TARGETS_MAX:
                     yield from self._rewrite_all(targets)
                     targets.clear()
@@ -138,7 +156,17 @@ class Compaction:
 
         The last row stays, because it may be the one that has the context's newest position.
         """
-        context = watermark.context
+        context, position = watermark.context, 0
+        reached = yield from self._when_cached(self._before_oldest_row, context)
+        while rows := (yield from self._when_cached(self._position_rows, context, position, watermark.position)):
+            yield from self._rewrite_all(row.index for row in rows)
+            position = reached = rows[-1].last_position
+            self._store.delete_positions(self._partition, context, 0, self._row_at(context, reached).first_position)
+        if reached < watermark.position:
+            raise self._hole(context, reached + 1)
+
+    def _before_oldest_row(self, context: int) -> int:
+        """Return the position up to which earlier passes have deleted a context's rows."""
         oldest = next(self._store.position_rows(self._partition, context, 1), None)
         reached = 0 if oldest is None else oldest.first_position - 1
         # A row that corruption hides would leave its entry in the log for ever. So the oldest row must either begin at
@@ -149,12 +177,7 @@ class Compaction:
             and self._store.entry_position_and_timestamp(self._partition, oldest.index)[0]
         ):
             raise self._hole(context, reached)
-        for rows in self._position_rows(context, watermark.position):
-            yield from self._rewrite_all(row.index for row in rows)
-            reached = rows[-1].last_position
-            self._store.delete_positions(self._partition, context, 0, self._row_at(context, reached).first_position)
-        if reached < watermark.position:
-            raise self._hole(context, reached + 1)
+        return reached
 
     def _row_at(self, context: int, position: int) -> PositionRow:
         """Return the last stored row that begins at or before a position."""
@@ -166,46 +189,46 @@ class Compaction:
     def _hole(self, context: int, position: int) -> DamagedError:
         return DamagedError(f"context {context} has a hole at position {position} of partition {self._partition}")
 
-    def _position_rows(self, context: int, through: int) -> Iterator[list[PositionRow]]:
-        """Yield batches of a context's position rows, up to position `through` and no further than the snapshot."""
-        position = 0  # The oldest rows may be deleted, so the first row begins anywhere.
-        while position < through:
-            stored = self._store.position_rows(self._partition, context, position + 1)
-            rows = list(islice(stored, ROWS_AT_ONCE))
-            # The iterator must be gone before this generator yields, because the store is written meanwhile.
-            del stored
-            for number, row in enumerate(rows):
-                if position and not row.first_position <= position + 1 <= row.last_position:
-                    raise self._hole(context, position + 1)
-                if row.first_position > through or row.index > self._last:
-                    rows, position = rows[:number], through
-                    break
-                position = row.last_position
-            if not rows:
-                return
-            yield rows
+    def _position_rows(self, context: int, after: int, through: int) -> list[PositionRow]:
+        """Return a batch of a context's position rows, up to position `through` and no further than the snapshot.
 
-    def _entries_with_deleted_events(self, context: int) -> Iterator[list[int]]:
-        """Yield batches of the indexes of entries that a context's collected deletions may concern."""
+        The oldest rows may be deleted, so if `after` is 0, the first row begins anywhere.
+        """
+        rows: list[PositionRow] = []
+        stored = self._store.position_rows(self._partition, context, after + 1) if after < through else ()
+        for row in islice(stored, ROWS_AT_ONCE):
+            if after and not row.first_position <= after + 1 <= row.last_position:
+                raise self._hole(context, after + 1)
+            if row.first_position > through or row.index > self._last:
+                break
+            rows.append(row)
+            after = row.last_position
+        return rows
+
+    def _find_deleted_events(self, context: int, targets: set[int]) -> CompactionSteps:
+        """Add to `targets` the indexes of entries that a context's collected deletions may concern."""
         for stream, deletions in self._deletions[context].items():
             for index, deletion in deletions:
-                for first, last in ((1, deletion.first_version - 1), *deletion.erased):
-                    yield from self._entries_of_versions(context, stream, first, last, index)
+                for versions in ((1, deletion.first_version - 1), *deletion.erased):
+                    first, last = versions
+                    while first <= last:
+                        found = yield from self._when_cached(self._stream_rows, context, stream, first, last, index)
+                        targets.update(row.entry_index for row in found)
+                        yield ENTRY_COST_BYTES * (1 + len(found) // 16)
+                        first = found[-1].last_version + 1 if len(found) == ROWS_AT_ONCE else last + 1
         # The stream index omits the rows up to the applied watermark, which may be later than the snapshot. So all
         # entries up to that watermark are candidates too.
-        for rows in self._position_rows(context, self._index.deletions.watermark(context).position):
-            yield [row.index for row in rows]
+        position, expired = 0, self._index.deletions.watermark(context).position
+        while rows := (yield from self._when_cached(self._position_rows, context, position, expired)):
+            targets.update(row.index for row in rows)
+            yield ENTRY_COST_BYTES * (1 + len(rows) // 16)
+            position = rows[-1].last_position
 
-    def _entries_of_versions(self, context: int, stream: str, first: int, last: int, until: int) -> Iterator[list[int]]:
-        """Yield batches of the indexes, up to `until`, of the entries with a stream's versions `first` to `last`."""
-        while first <= last:
-            found = self._index.streams.rows(context, stream, first - 1, reverse=False)
-            wanted = takewhile(lambda row: row.first_version <= last and row.entry_index <= until, found)
-            rows = list(islice(wanted, ROWS_AT_ONCE))
-            # As above, no iterator over the store may survive the `yield`.
-            del found, wanted
-            yield [row.entry_index for row in rows]
-            first = rows[-1].last_version + 1 if len(rows) == ROWS_AT_ONCE else last + 1
+    def _stream_rows(self, context: int, stream: str, first: int, last: int, until: int) -> list[StreamRow]:
+        """Return the next batch of the rows of a stream's versions `first` to `last`, in entries up to `until`."""
+        found = self._index.streams.rows(context, stream, first - 1, reverse=False)
+        wanted = takewhile(lambda row: row.first_version <= last and row.entry_index <= until, found)
+        return list(islice(wanted, ROWS_AT_ONCE))
 
     # Rewriting.
 
@@ -214,13 +237,24 @@ class Compaction:
         for first, last in _stretches(sorted(indexes)):
             index = first
             while index <= last:
-                entries = self._read(index, last)
-                yield self._rewrite(entries)
+                entries = yield from self._when_cached(self._read, index, last)
+                yield from self._rewrite(entries)
                 index = entries[-1].index + 1
 
-    def _rewrite(self, entries: list[Entry]) -> int:
-        """Compact consecutive entries, merge them with the gaps around them, and return the cost."""
-        cost = sum(len(entry.data) + ENTRY_COST_BYTES for entry in entries)
+    def _rewrite(self, entries: list[Entry]) -> CompactionSteps:
+        """Compact consecutive entries, and merge them with the gaps around them."""
+        before, after, emptied = yield from self._when_cached(self._plan, entries)
+        # An entry that needed no change is still the same object. Only the stretch with changes is written.
+        unchanged = set(map(id, before))
+        if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
+            self._store.rewrite_entries(self._partition, after[changed[0] : changed[-1] + 1])
+            self.freed_bytes += sum(len(entry.data) for entry in before) - sum(len(entry.data) for entry in after)
+        for entry in emptied:
+            self._merge_positions(entry)
+        yield sum(len(entry.data) + ENTRY_COST_BYTES for entry in entries)
+
+    def _plan(self, entries: list[Entry]) -> _Rewrite:
+        """Return the checked result of compacting consecutive entries, and write nothing."""
         before = [*self._gap_at(entries[0].first_index - 1), *entries, *self._gap_at(entries[-1].index + 1)]
         thinned = list(map(self._without_deleted_events, before))
         # An entry without events can go, because the snapshot has its effects. Raft still needs membership entries.
@@ -229,15 +263,11 @@ class Compaction:
         ]
         after = merge_gaps(thinned, is_dead, self.horizon)
         self._check(before, after)
-        # An entry that needed no change is still the same object. Only the stretch with changes is written.
-        unchanged = set(map(id, before))
-        if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
-            self._store.rewrite_entries(self._partition, after[changed[0] : changed[-1] + 1])
-            self.freed_bytes += sum(len(entry.data) for entry in before) - sum(len(entry.data) for entry in after)
-        for old, new in zip(before, thinned, strict=True):
-            if old.event_count and new.is_gap:
-                self._merge_positions(old)
-        return cost
+        emptied = [old for old, new in zip(before, thinned, strict=True) if old.event_count and new.is_gap]
+        # This prefetches for `_merge_positions`. A context's rows are adjacent, so one entry of each is enough.
+        for entry in {entry.context: entry for entry in emptied}.values():
+            self._mergeable_rows(entry)
+        return _Rewrite(before, after, emptied)
 
     def _is_expired(self, entry: Entry) -> bool:
         watermark = self._watermarks.get(entry.context)
@@ -254,6 +284,15 @@ class Compaction:
         A merge never includes the row of an entry that the walk has yet to reach. The walk has already passed the
         tombstone that deleted these events. Its row comes after theirs and points to no gap, so merging stops there.
         """
+        store, partition, context, rows = self._store, self._partition, entry.context, self._mergeable_rows(entry)
+        first, count = min(row.first_position for row in rows), sum(row.count for row in rows)
+        if len(rows) > 1 and count <= ROW_POSITIONS_MAX:
+            with store.engine.atomically():
+                store.delete_positions(partition, context, first, first + count)
+                store.put_positions(partition, context, [PositionRow(first, count, max(row.index for row in rows))])
+
+    def _mergeable_rows(self, entry: Entry) -> list[PositionRow]:
+        """Return an entry's row, and the adjacent rows that lead to gaps."""
         store, partition, context = self._store, self._partition, entry.context
         own = self._row_at(context, entry.first_position)
         rows = [own]
@@ -263,11 +302,7 @@ class Compaction:
             # An entry whose first position is 0 is a gap.
             if row is not None and is_adjacent and not store.entry_position_and_timestamp(partition, row.index)[0]:
                 rows.append(row)
-        first, count = min(row.first_position for row in rows), sum(row.count for row in rows)
-        if len(rows) > 1 and count <= ROW_POSITIONS_MAX:
-            with store.engine.atomically():
-                store.delete_positions(partition, context, first, first + count)
-                store.put_positions(partition, context, [PositionRow(first, count, max(row.index for row in rows))])
+        return rows
 
     # Reading the log.
 

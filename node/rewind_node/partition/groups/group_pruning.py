@@ -7,7 +7,8 @@ Replicas cannot decide that on their own, because they compact their logs at dif
 logs a `Prune` for each group before it serves any.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import TypeVar
 
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import Entry
@@ -16,8 +17,11 @@ from rewind_cluster.names import slot
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import GroupState
 from rewind_node.partition.reads.range_reader import RangeReader
+from rewind_node.storage.page_cache import WAITING
 
 LOOKUPS_PER_TURN = 32  # Each lookup may read an entry of a megabyte.
+
+T = TypeVar("T")
 
 
 class GroupPruner:
@@ -42,7 +46,8 @@ class GroupPruner:
     @property
     def has_work(self) -> bool:
         """Whether `next_records` can make progress. An earlier leader's entries may have pruned some groups."""
-        return self._steps is not None and self._index.applied >= self._inherited_index
+        is_waiting = self in self._index.engine.cache.waits
+        return self._steps is not None and not is_waiting and self._index.applied >= self._inherited_index
 
     @property
     def is_finished(self) -> bool:
@@ -67,10 +72,17 @@ class GroupPruner:
                 continue
             missing = []
             for position in sorted({*state.failed, *state.parked}):
-                if not self._ranges.has_event(self._index, context, position):
+                if not (yield from self._when_cached(self._ranges.has_event, self._index, context, position)):
                     missing.append(position)
                 yield b""
-            yield pack_operation(Prune(context, group, missing, self._foreign_backlogs(context, state)))
+            foreign = yield from self._when_cached(self._foreign_backlogs, context, state)
+            yield pack_operation(Prune(context, group, missing, foreign))
+
+    def _when_cached(self, read: Callable[..., T], *arguments: object) -> Generator[bytes, None, T]:
+        """Return the result of a lookup, and pause while it waits for the disk."""
+        while (result := self._index.engine.cache.attempt(self, read, *arguments)) is WAITING:
+            yield b""
+        return result
 
     def _foreign_backlogs(self, context: int, state: GroupState) -> list[str]:
         """Return the streams of a group's backlogs that are in other partitions.

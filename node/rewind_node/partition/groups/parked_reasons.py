@@ -8,6 +8,7 @@ deletion. So the leader keeps two rules, by which a reason is gone from the file
 - It logs no reason for an event whose content is gone already.
 """
 
+from collections import deque
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -42,16 +43,28 @@ class ParkedReasons:
         return settle._replace(parks=parks)
 
     def prepare(self) -> None:
-        """Look up some of the events that `removals` needs, so that it does not read them all in one turn."""
-        known, self._versions, cost = self._versions, {}, 0
-        for (context, _), state in self._index.groups.items():
-            for position in state.parked if self._index.deletions.may_affect(context, 1) else ():
-                key = context, position
-                if key not in known and cost < PREPARE_COST_MAX:
-                    known[key], read_cost = self._look_up(*key)
-                    cost += read_cost
-                if key in known:
-                    self._versions[key] = known[key]
+        """Look up some of the events that `removals` needs, so that it does not read them all in one turn.
+
+        Within an attempt, it keeps what it has found before a miss.
+        """
+        parked = deque(
+            (context, position)
+            for (context, _), state in self._index.groups.items()
+            if self._index.deletions.may_affect(context, 1)
+            for position in state.parked
+        )
+        self._versions = {key: self._versions[key] for key in parked if key in self._versions}
+        self.is_prepared, cost = False, 0
+
+        def look_up(key: tuple[int, int]) -> None:
+            nonlocal cost
+            if key not in self._versions and cost < PREPARE_COST_MAX:
+                self._versions[key], read_cost = self._look_up(*key)
+                cost += read_cost
+            if found := self._versions.get(key):
+                self._index.deletions.of(key[0], found[0])  # `removals` will read this row.
+
+        self._index.engine.cache.read_each(look_up, parked)
         self.is_prepared = cost < PREPARE_COST_MAX
 
     def removals(self) -> Iterator[bytes]:

@@ -9,7 +9,9 @@ Bloom filters in memory rule out most other streams.
 """
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 from operator import itemgetter
 from typing import TypeVar
@@ -111,6 +113,7 @@ class DeletionTable:
         self._streams = _StreamSet()
         self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
         self._frozen: dict[Key, StreamDeletions] = {}  # The checkpoint in progress writes these rows.
+        self._unfetched: deque[bytes] = deque()  # `prefetch` has yet to read the pages of these keys.
         self._sweep_keys: dict[int, bytes] = {}  # The next sweep of each context starts at this key.
         for key, value in scan_verified(self._engine, layout.DELETIONS, partition):
             self._load(key, value)
@@ -213,6 +216,13 @@ class DeletionTable:
         """Begin a checkpoint of the current state."""
         assert not self._frozen
         self._frozen, self._fresh, self._frozen_watermarks = self._fresh, {}, dict(self.watermarks)
+        self._unfetched = deque(self._key(*key) for key in self._frozen)
+
+    def prefetch(self) -> None:
+        """Within an attempt, read the pages that `write` will need. Each row may be on another."""
+        self._engine.cache.read_each(partial(self._engine.get, layout.DELETIONS), self._unfetched)
+        for context in self._last_indexes.keys() & self._frozen_watermarks.keys():
+            self._rows_to_sweep(context, max(SWEEP_ROWS_MIN, 2 * len(self._frozen)))
 
     def write(self) -> None:
         """Put the checkpoint's rows into the store, and delete some rows that have expired."""
@@ -230,15 +240,19 @@ class DeletionTable:
 
     def _sweep(self, context: int, count: int) -> None:
         """Examine the next `count` rows of a context, and delete those that its checkpointed watermark has passed."""
-        # A new sweep starts just after the row of the watermark, whose key has an empty stream name.
-        start = self._sweep_keys.pop(context, self._key(context, "\0"))
-        stop = layout.context_end(self._partition, context)
-        pairs = list(islice(self._engine.scan(layout.DELETIONS, start, stop), count))
+        pairs = self._rows_to_sweep(context, count)
+        self._sweep_keys.pop(context, None)
         if len(pairs) == count:
             self._sweep_keys[context] = pairs[-1][0] + b"\0"
         expired_index = self.checkpointed_watermarks[context].index
         if expired := [key for key, value in pairs if _unpack(key, value, StreamDeletions).index <= expired_index]:
             self._engine.delete(layout.DELETIONS, expired)
+
+    def _rows_to_sweep(self, context: int, count: int) -> list[tuple[bytes, bytes]]:
+        # A new sweep starts just after the row of the watermark, whose key has an empty stream name.
+        start = self._sweep_keys.get(context, self._key(context, "\0"))
+        stop = layout.context_end(self._partition, context)
+        return list(islice(self._engine.scan(layout.DELETIONS, start, stop), count))
 
 
 def _unpack(key: bytes, value: bytes, row_type: type[T]) -> T:

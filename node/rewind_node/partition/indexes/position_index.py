@@ -25,20 +25,20 @@ class PositionIndex:
     def __init__(self, partition: int, store: Store) -> None:
         self._partition = partition
         self._store = store
-        self._heads: dict[int, int] = {}  # newest position by context
+        self.known_heads: dict[int, int] = {}  # newest position by context; `head` reads the others from the store
         self._fresh: dict[int, list[PositionRow]] = {}  # the rows applied since the last checkpoint began, by context
         self._frozen: dict[int, list[PositionRow]] = {}  # the rows of the checkpoint in progress
 
     def head(self, context: int) -> int:
         """Return the newest applied position of a context, 0 for none."""
-        position = self._heads.get(context)
+        position = self.known_heads.get(context)
         if position is None:
-            position = self._heads[context] = self._store.position_head(self._partition, context)
+            position = self.known_heads[context] = self._store.position_head(self._partition, context)
         return position
 
     def add(self, context: int, row: PositionRow) -> None:
         """Add the row of an entry that has been applied."""
-        self._heads[context] = row.first_position + row.count - 1
+        self.known_heads[context] = row.first_position + row.count - 1
         self._fresh.setdefault(context, []).append(row)
 
     def skip_to(self, context: int, position: int, gap: int) -> None:

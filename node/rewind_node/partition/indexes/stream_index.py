@@ -15,7 +15,8 @@ the segments. Rows of truncated events stay until the log is compacted, because 
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat, takewhile
@@ -25,6 +26,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import DeletionTable
+from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import Prune, SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
@@ -85,7 +87,7 @@ class _Writing:
 
     context: int
     sorting: SampleSort
-    slices: Iterator[Slice]
+    slices: Iterator[Slice | None]
     writer: SegmentWriter
     written: bool = False
 
@@ -173,6 +175,8 @@ class StreamIndex:
         self._row_counts: dict[int, int] = {}  # `row_count` by context
         self.added = 0  # rows added since this counter was last reset
         self.allows_holes = False
+        self.has_waited = False  # whether the checkpoint in progress has had to wait for the disk
+        self._engine = store.engine
         self.deletions = DeletionTable(partition, store)
         self.segments = StreamSegments(partition, store.engine, applied, self._pruning)
         self._watermarks = self.deletions.watermarks  # This is the same dictionary, kept for the hot path.
@@ -379,11 +383,20 @@ class StreamIndex:
                 count_max = self._write(writing, count_max)
             if count_max <= 0:
                 return False
-        return True
+        return self._is_read(self.deletions.prefetch)
+
+    def _is_read(self, read: Callable[[], None]) -> bool:
+        """Attempt the reads that the checkpoint needs next, and return False if they wait for the disk."""
+        is_waiting = self._engine.cache.attempt(self, read) is WAITING
+        self.has_waited |= is_waiting
+        return not is_waiting
 
     def _write(self, writing: _Writing, count_max: int) -> int:
         """Write about `count_max` rows of a context, and return how many more may follow in this slice."""
-        for names, rows in writing.slices:
+        for each in writing.slices:
+            if each is None:
+                return 0
+            names, rows = each
             writing.writer.add(names, rows)
             count_max -= len(rows)
             if count_max <= 0:
@@ -391,8 +404,8 @@ class StreamIndex:
         writing.written = writing.writer.finish()
         return count_max if writing.written else 0
 
-    def _slices(self, context: int, table: Table, in_order: Iterator[str]) -> Iterator[Slice]:
-        """Yield a table's rows, each with its stream, in the order of their keys and some at a time."""
+    def _slices(self, context: int, table: Table, in_order: Iterator[str]) -> Iterator[Slice | None]:
+        """Yield a table's rows with their streams, in key order and some at a time. None is a wait for the disk."""
         while streams := list(islice(in_order, ROWS_AT_ONCE)):
             names = list(map(str.encode, streams))
             in_memory = list(map(table.__getitem__, streams))
@@ -401,14 +414,17 @@ class StreamIndex:
             # Rows begin with their first version, big-endian, so one comparison shows whether all these streams are
             # new.
             if max(first_rows) >= _CONTINUING and streams[-1] >= LOWEST_STREAM:
-                for stream, row in zip(streams, first_rows, strict=True):
-                    self._check_continued(context, stream, row)
+                unchecked = deque(zip(streams, first_rows, strict=True))
+                check = partial(self._engine.cache.read_each, partial(self._check_continued, context), unchecked)
+                while not self._is_read(check):
+                    yield None
             if has_several:
                 yield from _slices_of_several(names, in_memory)
             else:
                 yield names, first_rows
 
-    def _check_continued(self, context: int, stream: str, row: bytes) -> None:
+    def _check_continued(self, context: int, first: tuple[str, bytes]) -> None:
+        stream, row = first
         first_version = _first_version(row)
         if first_version > 1 and stream >= LOWEST_STREAM:
             before = self.segments.row_at(context, stream, first_version - 1)
@@ -426,7 +442,7 @@ class StreamIndex:
         self.segments.publish([(writing.context, writing.writer) for writing in self._writing], applied)
         self.segments.expire(expired or {})
         self._frozen = {}
-        self._writing = []
+        self._writing, self.has_waited = [], False
         self._names.clear()
 
     # Merges.

@@ -19,6 +19,8 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
+from itertools import count
+from os import getpid
 
 import zmq
 from zmq.utils.monitor import parse_monitor_message
@@ -28,6 +30,7 @@ from rewind.core.core import Core
 from rewind.core.pool.connections import Work
 from rewind.core.pool.keychain import Keychain
 from rewind.engine import traffic
+from rewind.engine.shared_context import SharedContext, shared_context
 from rewind_cluster.access.dialling import ConnectionAttempts
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.util.resolver import Resolution, Resolver
@@ -61,6 +64,9 @@ _EVENTS = (
     | zmq.EVENT_DISCONNECTED
 )
 
+# pyzmq names a monitor after its socket's descriptor, which another store can get before the name is free again.
+_monitor_numbers = count()
+
 Polled = list[tuple["zmq.Socket[bytes]", int]]  # the argument of `zmq_poll`: sockets with their event masks
 
 
@@ -77,6 +83,12 @@ class Link:
     attempts: ConnectionAttempts
     attempt_us: int | None = None  # when the current connection attempt began
     descriptor: int | None = None  # the file descriptor of its TCP connection
+
+    def close(self) -> None:
+        """Close the sockets. Monitoring ends first, because an event that nobody can receive blocks the I/O thread."""
+        self.dealer.disable_monitor()
+        self.monitor.close()
+        self.dealer.close()
 
 
 class Sockets:
@@ -99,7 +111,7 @@ class Sockets:
         self._retrying: list[Link] = []  # links whose handshake failed; each is reopened when its `attempts` is due
         self._opened = opened
         self._closing = closing
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context: SharedContext | None = shared_context()
         self._wanted: dict[str, int] = {}  # the socket generation that the core wants for each address
         self._connected: dict[str, Link] = {}  # the connected link of each address
         self._all_links: set[Link] = set()
@@ -112,7 +124,7 @@ class Sockets:
             self._heartbeat_timeout_ms = 0
             core.watch(self._traffic)
         self.closed = False
-        self._finalizer = weakref.finalize(self, _close_leaked, self._all_links, self._context)
+        self._finalizer = weakref.finalize(self, _close_links, self._all_links, self._context)
         self._finalizer.atexit = False  # an exiting program must not wait for its sockets
 
     def perform(self, work: Work) -> None:
@@ -210,22 +222,14 @@ class Sockets:
 
     def _open(self, address: str, endpoint: str, attempts: ConnectionAttempts | None = None) -> None:
         attempts = attempts or ConnectionAttempts(endpoint, self._keychain.security_options, self._wake)
-        dealer = self._context.socket(zmq.DEALER)
-        attempts.prepare(dealer)
-        dealer.setsockopt(zmq.LINGER, 0)
-        dealer.setsockopt(zmq.IPV6, int(endpoint.startswith("[")))
-        dealer.setsockopt(zmq.SNDHWM, 0)  # the core bounds what is in flight, and none of it may be dropped here
-        dealer.setsockopt(zmq.RCVHWM, 0)
-        dealer.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
-        dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_INTERVAL_MS)
-        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, self._heartbeat_timeout_ms)
-        dealer.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
-        dealer.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
-        dealer.setsockopt(zmq.RECONNECT_IVL, RECONNECT_FIRST_MS)
-        dealer.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
-        monitor = dealer.get_monitor_socket(_EVENTS)
-        monitor.setsockopt(zmq.LINGER, 0)
-        dealer.connect(f"tcp://{endpoint}")
+        assert self._context is not None
+        dealer = self._context.zmq.socket(zmq.DEALER)
+        try:
+            self._configure(dealer, endpoint, attempts)
+            monitor = dealer.get_monitor_socket(_EVENTS, f"inproc://monitor-{next(_monitor_numbers)}")
+        except BaseException:
+            dealer.close()
+            raise
         link = Link(
             address,
             endpoint,
@@ -237,24 +241,37 @@ class Sockets:
         )
         self._all_links.add(link)
         self._opened(link)
+        dealer.connect(f"tcp://{endpoint}")
+
+    def _configure(self, dealer: "zmq.Socket[bytes]", endpoint: str, attempts: ConnectionAttempts) -> None:
+        attempts.prepare(dealer)
+        dealer.setsockopt(zmq.IPV6, int(endpoint.startswith("[")))
+        dealer.setsockopt(zmq.SNDHWM, 0)  # the core bounds what is in flight, and none of it may be dropped here
+        dealer.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
+        dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_INTERVAL_MS)
+        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, self._heartbeat_timeout_ms)
+        dealer.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+        dealer.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
+        dealer.setsockopt(zmq.RECONNECT_IVL, RECONNECT_FIRST_MS)
+        dealer.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
 
     def _close(self, link: Link) -> None:
         self._closing(link)
         self._all_links.discard(link)
-        link.dealer.disable_monitor()
-        link.monitor.close()
-        link.dealer.close()
+        link.close()
 
     def close(self) -> None:
         """Close everything."""
         self.closed = True
-        self._finalizer.detach()
         for address in list(self._resolving):
             self._stop_resolving(address)
-        for link in list(self._all_links):
-            self._close(link)
-        self._connected.clear()
-        self._context.destroy()  # this also closes sockets whose setup failed before they became a link
+        try:
+            for link in list(self._all_links):
+                self._close(link)
+        finally:
+            self._finalizer()  # It closes the remaining links if the engine has raised.
+            self._connected.clear()
+            self._context = None
 
     # ── receiving ───────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -371,12 +388,14 @@ def _failure_reason(link: Link, now_us: int) -> str:
     return reason if link.endpoint == link.address else f"{reason} ({link.endpoint})"
 
 
-def _close_leaked(links: set[Link], context: "zmq.Context[zmq.Socket[bytes]]") -> None:
-    """Close the sockets of an unclosed client, because a context that is collected before its sockets hangs."""
+def _close_links(links: set[Link], context: SharedContext) -> None:
+    """Close the links that a client has left open. Their context must outlive them, so it is held until then."""
     for link in links:
-        link.monitor.close()
-        link.dealer.close()
-    context.term()
+        if context.pid == getpid():
+            link.close()
+        else:  # A forked child must not call ZeroMQ on its parent's sockets. There `close` only marks them as closed.
+            link.monitor.close()
+            link.dealer.close()
 
 
 def _receive(dealer: "zmq.Socket[bytes]") -> list[bytes]:

@@ -1,13 +1,18 @@
 """The steady state of whole nodes: who takes its short steps, the messages that they send, and failed writes."""
 
 import pytest
+from node_cores.tag_writer import Writer
 from raw_protocol.appends import AppendPart, AppendRequest
+from raw_protocol.groups import Member
+from raw_protocol.ranges import Subscriber
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import V0_4, V0_5
-from rewind_cluster.protocol.client_messages import AppendsDone, Code
+from rewind_cluster.protocol.client_messages import AppendsDone, Code, SetRetention
+from rewind_cluster.protocol.group_messages import SettledIs
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
+from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_cluster.raft.messages import (
     TIMESTAMP_MAX,
     Append,
@@ -19,6 +24,7 @@ from rewind_cluster.raft.messages import (
     unpack_inline,
 )
 from rewind_cluster.tags import EMPTY_MAP, join_tags
+from rewind_node.core import retention
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
 from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
 from rewind_node.storage.layout import LEVEL_7_REACHED
@@ -90,6 +96,57 @@ def test_appends_take_the_steady_state(start, named, situation):
     assert leader.state.metrics.steady_events == leader.state.metrics.events_appended == 5 * count
     if situation == "a follower's reader":
         cluster.until(lambda: follower.state.replicas[1].index.position(1) == 5, turns=3)
+
+
+@pytest.mark.parametrize("place", ["leader", "follower"])
+def test_appends_stay_steady_while_a_subscription_gets_them_and_a_group_settles_them(start, named, place):
+    cluster = start()
+    client, leader = cluster.client(), cluster.leader(1)
+    host = next(host for host in cluster.hosts if (host is leader) == (place == "leader"))
+    client.session(1)
+    subscriber, member = Subscriber(cluster.client("reader")), Member(cluster.client("member"), 1)
+    subscriber.client.hello(host)
+    subscriber.subscribe(host, 1)
+    member.await_claim()
+    after_heartbeat(cluster)
+
+    for position in range(1, 6):
+        assert client.append(STREAM, named("event"))[0] == Code.OK
+        assert len(subscriber.follow(position, turns=5)) == position
+        assert isinstance(member.settle((position, position)), SettledIs)
+
+    assert leader.state.metrics.steady_events == 5
+
+
+def test_conditions_are_checked_in_the_steady_state(start):
+    cluster = start()
+    writer = Writer(cluster, "writer")
+    after_heartbeat(cluster)
+
+    codes = [
+        writer.append(writer.run(tag, condition=ConditionRow((MatchRow((), (tag,)),), None, "{k}"))) for tag in "abac"
+    ]
+
+    assert codes == [[Code.OK], [Code.OK], [Code.CONDITION_FAILED], [Code.OK]]
+    assert cluster.leader(1).state.metrics.steady_events == 3
+
+
+@pytest.mark.slow
+def test_appends_stay_steady_while_older_events_expire(start, named, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 500_000)
+    cluster = start()
+    client, leader = cluster.client(), cluster.leader(1)
+    client.hello(cluster.leader(0))
+    client.ask(cluster.leader(0), SetRetention, "default", 0, 1, client.deadline_us)
+    deletions = leader.state.replicas[1].index.deletions
+
+    for position in range(1, 4):
+        client.session(1)
+        after_heartbeat(cluster)
+        assert client.append(STREAM, named("event"))[0] == Code.OK
+        cluster.until(lambda position=position: deletions.watermark(1).position == position - 1)
+
+    assert leader.state.metrics.steady_events == 3
 
 
 def test_a_nodes_partitions_share_their_heartbeats_and_the_follower_that_gets_their_entries(start, named):

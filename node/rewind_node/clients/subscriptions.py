@@ -10,6 +10,7 @@ Invariants:
   `rewind_node.transport.send_queues`. Those of one connection resume in the order in which they were paused.
 * A turn does bounded work: first for caught-up subscriptions with new events, then for those that are catching up,
   round robin. Both queues keep their order into the next turn.
+* A subscription whose next events are not in the page cache leaves its queue until they have come.
 * A subscriber gets a heartbeat every second, or the end of its subscription with the reason.
 * A subscriber that has caught up returns credit only in large steps. So it gets a heartbeat at once when its credit
   does not cover a new event.
@@ -40,6 +41,7 @@ from rewind_node.partition.deletion.contexts import DELETED, missing_context_err
 from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import State
+from rewind_node.storage.page_cache import WAITING
 
 MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages
 
@@ -105,7 +107,7 @@ class Subscription:
         self.through = self.reported = message.after
         self.last_timestamp = 0  # the timestamp of the event at `through`, until that is reported
         self.deleted = 0  # the number of missing events between `reported` and `through`
-        self.queued = False  # whether it is in a queue to be served, or paused
+        self.queued = False  # whether it is in a queue to be served, paused, or waiting for the disk
         self.is_paused = False  # whether it has waited for a congested connection since it was last served
         self.ended = False
         self.is_behind = False  # whether the last message showed that this replica has newer events
@@ -162,6 +164,7 @@ class Subscriptions:
         self._live: deque[Subscription] = deque()  # these are caught up and have new events
         self._catching_up: deque[Subscription] = deque()
         self._paused: dict[bytes, dict[Subscription, None]] = {}  # by routing ID
+        self._reading: dict[Subscription, None] = {}  # these wait for the disk
         self._applied: dict[int, int] = {}  # the applied index of each partition at the last check
         self._leaderless_us: dict[int, int] = {}  # since when a partition has had no leader
         # The last read of this turn that has reached the newest event, and its parameters. The live subscribers of a
@@ -240,6 +243,12 @@ class Subscriptions:
         for route in sorted(routes):
             self._catching_up.extend(self._paused.pop(route, ()))
 
+    def resume_reading(self) -> None:
+        """Queue the subscriptions whose wait for the disk has ended."""
+        waits = self._state.store.engine.cache.waits
+        self._catching_up.extend(each for each in self._reading if each not in waits)
+        self._reading = {each: None for each in self._reading if each in waits}
+
     def client_gone(self, route: bytes) -> None:
         """End the subscriptions of a connection whose state has ended."""
         for subscription in list(self._by_client.get(route, {}).values()):
@@ -269,6 +278,7 @@ class Subscriptions:
         own = self._by_client[subscription.client.route]
         del own[subscription.number]
         self._paused.get(subscription.client.route, {}).pop(subscription, None)
+        self._reading.pop(subscription, None)
         if not own:
             del self._by_client[subscription.client.route]
         others = self._by_partition[subscription.partition]
@@ -310,6 +320,8 @@ class Subscriptions:
                 self._applied[partition] = replica.applied
                 positions: dict[int, int] = {}  # each context's newest position
                 for subscription in subscriptions:
+                    if subscription.queued:
+                        continue
                     if subscription.context not in positions:
                         positions[subscription.context] = self._position(subscription)
                     if subscription.through < positions[subscription.context]:
@@ -348,12 +360,16 @@ class Subscriptions:
         if credit <= 0 and not subscription.idle:
             self._ask_for_credit(subscription)
             return 0
+        attempt, is_scan = self._state.store.engine.cache.attempt, not subscription.selection.tag_query
         try:
-            position = replica.index.position(subscription.context)
-            found = self._read(subscription, replica, credit, position)
+            found = attempt(subscription, self._read, subscription, replica, credit, sequential=is_scan)
         except DamagedError as error:
             self._state.touch(replica).quarantine(str(error))
             return PUSH_COST_MAX
+        if found is WAITING:
+            subscription.queued, self._reading[subscription] = True, None
+            return PUSH_COST_MAX
+        position = replica.index.position(subscription.context)
         if found.is_blocked or found.after < found.expired:
             self._serve_missing(subscription, replica, found)
         else:
@@ -364,14 +380,15 @@ class Subscriptions:
             self._queue(self._catching_up, subscription)
         return max(found.cost, PUSH_COST_MIN)
 
-    def _read(self, subscription: Subscription, replica: DataPartition, credit: int, position: int) -> Range:
-        """Return a subscription's next range. `position` is the context's newest."""
-        skips_missing = subscription.client.knows_deletions
+    def _read(self, subscription: Subscription, replica: DataPartition, credit: int) -> Range:
+        """Return a subscription's next range."""
+        position, skips_missing = replica.index.position(subscription.context), subscription.client.knows_deletions
         wanted = replica, subscription.context, subscription.through, subscription.selection, skips_missing
         if self._last_read is not None and self._last_read[0] == wanted and self._last_read[1].size <= credit:
             return self._last_read[1]
         first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else credit
-        limits = Limits(APPEND_EVENTS_MAX, min(credit, PUSH_BYTES_MAX), PUSH_COST_MAX, first_bytes_max, skips_missing)
+        bytes_max = min(credit, PUSH_BYTES_MAX)
+        limits = Limits(APPEND_EVENTS_MAX, bytes_max, PUSH_COST_MAX, first_bytes_max, skips_missing, may_be_short=True)
         found = replica.read_range(subscription.context, subscription.through, subscription.selection, limits)
         if found.through == position:
             self._last_read = wanted, found
@@ -484,7 +501,9 @@ class Subscriptions:
 
     def _needs_heartbeat(self, subscription: Subscription) -> bool:
         if subscription.sent_us is None:
-            return False  # its first message is still queued
+            # Its first message is still queued. If that waits for the disk, a heartbeat keeps the client from leaving.
+            replica = self._replica(subscription) if subscription in self._reading else None
+            return replica is not None and subscription.context in replica.index.positions.known_heads
         silence_us = self._state.now_us - subscription.sent_us
         return subscription.reported < subscription.through or silence_us >= SIGN_OF_LIFE_INTERVAL_US
 

@@ -63,6 +63,7 @@ from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, R
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import Chunk, StreamReader
 from rewind_node.partition.replica import PendingRead, Replica
+from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.store import Store
 
@@ -81,6 +82,7 @@ PAGED_READS = (
     GetMarks,
 )  # Their replies are large, so they wait for a congested client.
 NAMES_MAX = 1000  # stream names per reply
+SHORT_PAGE_NAMES = 64  # A listing that misses the page cache tries so many, because its pages come one after another.
 # An older client stops listing at a reply without names, so up to this many pages are searched for an undeleted stream.
 EMPTY_PAGES_MAX = 16
 LISTEN_US = 10_000_000  # how long after a read a follower asks for immediate commit notifications
@@ -170,7 +172,7 @@ class DataPartition(Replica):
             return 0
         if handler is None or not handler.unproposed or self.raft.transferring or self._snapshot_requested:
             return FOREVER_US
-        return handler.due_us
+        return FOREVER_US if handler in self.store.engine.cache.waits else handler.due_us
 
     @property
     def group_handler(self) -> GroupRequestHandler | None:
@@ -188,18 +190,21 @@ class DataPartition(Replica):
         self._appender.open_session(client, message.request)
         return True
 
-    def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], leader: tuple[int, str]) -> None:
-        """Handle a batch of appends, or refuse it with `leader`: the newest known term, and its leader's node."""
+    def append(
+        self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], leader: tuple[int, str]
+    ) -> Sequence[AppendRun]:
+        """Handle a batch of appends, or refuse it with `leader`: the newest known term, and its leader's node.
+
+        Returns the appends that wait for the disk; see `rewind_node.clients.deferred_appends`.
+        """
         # After one refusal the rest of its send epoch is refused too, so that pipelined appends stay in order.
         if client.refused.get(self.partition, -1) >= batch.epoch:
             code, detail = Code.EPOCH, list[Any]([""])
         elif self._appender is not None and self.leading:
             try:
-                self._appender.append(client, batch, runs)
+                return self._appender.append(client, batch, runs)
             except DamagedError as error:
                 self.quarantine(str(error))
-            else:
-                return
             code, detail = Code.OPEN, [f"this replica is under repair: {self.damage}"]
         else:
             term, node = leader
@@ -207,6 +212,7 @@ class DataPartition(Replica):
         client.refuse_epoch(self.partition, batch.epoch)
         send_epoch = SendEpoch(client, self.partition, batch.session, batch.epoch)
         self._outbox.refuse(send_epoch, runs, (code, *detail), (code, *detail))
+        return ()
 
     # The `Replica` interface.
 
@@ -284,7 +290,10 @@ class DataPartition(Replica):
         if appender.has_proposals or appender.conflicts.new_in_turn:
             appender.close_turn(wall_us)
         if handler.unproposed and handler.due_us <= self._now() and not self.raft.transferring:
-            if not self.guard(handler.remove_erased_reasons, self._reasons):
+            cache = self.store.engine.cache
+            if not self.guard(cache.attempt, handler, handler.remove_erased_reasons, self._reasons):
+                return
+            if handler in cache.waits:
                 return
             handler.close_turn(partial(appender.log_records, wall_us=wall_us))
         if self._pruner is not None and appender.blocker(may_use_reserve=True) is None:
@@ -435,7 +444,7 @@ class DataPartition(Replica):
         if isinstance(message, ReadAll):
             at_least = max(at_least, message.after or 0)
         # A position that the leader lacks after a read-index round does not exist, so the read fails without waiting.
-        fresh = message.fresh or (self.leading and at_least > self.index.position(message.context))
+        fresh = message.fresh or (self.leading and at_least > 0 and at_least > self._head(message.context))
 
         def serve() -> None:
             if not self.is_complete:
@@ -455,9 +464,15 @@ class DataPartition(Replica):
         if not fresh:
             self.listen()
         read = PendingRead(0, message.deadline_us, ready, serve, fail)
+        read.is_sequential = type(message) is ListStreams or (type(message) is ReadAll and message.query is None)
         is_congested = client.route in self._outbox.congested
         if not self.add_read(read, fresh=fresh, is_congested=is_congested):
             self._outbox.fail(client, message.request, Code.OVERLOADED, "too many reads are waiting; retry later")
+
+    def _head(self, context: int) -> int:
+        """Return a context's newest position, or 0 if that has to be read from the disk."""
+        position = self.store.engine.cache.attempt((self, context), self.index.position, context)
+        return 0 if position is WAITING else position
 
     def _serve(self, client: Client, message: Read) -> None:
         if self.index.deletions.watermarks and self.index.deletions.watermark(message.context).deleted_at:
@@ -513,6 +528,7 @@ class DataPartition(Replica):
             max(1, min(message.count_max, CHUNK_EVENTS_MAX)),
             max(1, min(message.bytes_max, CHUNK_BYTES_MAX)),
             reverse=message.reverse,
+            may_be_short=True,
         )
         position = self.index.position(message.context)
         expired, truncated = 0, chunk.truncated
@@ -550,6 +566,7 @@ class DataPartition(Replica):
             RANGE_COST_MAX,
             first_bytes_max=message.row_bytes_max or MESSAGE_BYTES_MAX,
             skips_missing=client.knows_deletions,
+            may_be_short=True,
         )
         selection = Selection.check(message.types, message.prefix, message.query)
         found = self.read_range(message.context, start, selection, limits, reverse=message.reverse)
@@ -586,7 +603,13 @@ class DataPartition(Replica):
     def _serve_names(self, client: Client, message: ListStreams) -> None:
         count = max(1, min(message.count_max, NAMES_MAX))
         pages = 1 if client.knows_deletions else EMPTY_PAGES_MAX
-        names, last_examined = self.stream_names(message.context, message.prefix, message.after, count, pages)
+        list_names = partial(self.stream_names, message.context, message.prefix, message.after)
+        try:
+            names, last_examined = list_names(count, pages)
+        except NotCachedError:
+            if count <= SHORT_PAGE_NAMES or not client.knows_deletions:
+                raise
+            names, last_examined = list_names(SHORT_PAGE_NAMES, pages)
         if last_examined and not names and not client.knows_deletions:
             self._outbox.fail(client, message.request, Code.INVALID, upgrade_for_deletions("listing streams"))
             return

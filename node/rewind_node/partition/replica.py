@@ -44,12 +44,13 @@ SENDERS_MAX = MEMBERS_MAX  # senders that the local membership does not list yet
 P = ParamSpec("P")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class PendingRead:
     """A queued read.
 
     It waits for read-index round `round` (0 for none), then until that round's `index` is applied, and then until
-    `ready` returns True.
+    `ready` returns True. Unless it `writes`, `ready` and `serve` run within an attempt, so they must change nothing
+    before their last lookup; see `rewind_node.storage.page_cache`.
     """
 
     round: int
@@ -58,6 +59,14 @@ class PendingRead:
     serve: Callable[[], None]
     fail: Callable[[str], None]
     index: int | None = None
+    is_sequential: bool = False
+    writes: bool = False
+
+    def try_serve(self) -> bool:
+        """Serve it if it is ready, and return whether it was."""
+        if is_ready := self.ready():
+            self.serve()
+        return is_ready
 
 
 class Replica(ABC):
@@ -519,13 +528,14 @@ class Replica(ABC):
 
     def _serve_read(self, read: PendingRead, now_us: int) -> bool:
         """Serve a read or fail it, and return whether it is finished."""
-        if read.index is not None and read.index <= self.applied and read.ready():
-            read.serve()
-        elif now_us > read.deadline_us:
+        if read.index is not None and read.index <= self.applied:
+            attempt = self.store.engine.cache.attempt
+            outcome = read.try_serve() if read.writes else attempt(read, read.try_serve, sequential=read.is_sequential)
+            if outcome is True:
+                return True
+        if is_late := now_us > read.deadline_us:
             read.fail("the deadline passed before this replica could serve the read")
-        else:
-            return False
-        return True
+        return is_late
 
     def _fail_fresh_reads(self, reason: str) -> None:
         failed = [read for read in self._reads if read.round]

@@ -34,7 +34,7 @@ EXTENT_BYTES = 128 * 1024  # Sequential work fetches this much around a missing 
 # The requests in flight are limited, because syncs share the disk's queue. Each takes a slot for every `SLOT_BYTES`.
 SLOT_BYTES = 32 * 1024
 AHEAD_SLOTS = 64  # for pages that are needed later: 64 requests, or 2 MiB
-FIRST_SLOTS = 96  # for the page at which an attempt has stopped
+FIRST_SLOTS = 112  # for the page at which an attempt has stopped. Even urgent look-ahead leaves some of these.
 URGENT_SLOTS = 32  # Appends and catch-up have so many more of both kinds.
 AHEAD_ITEMS_MAX = 256  # This limits the processor time of a look-ahead whose items are mostly cached.
 
@@ -87,6 +87,7 @@ class _Wait:
     slots_max: int = 0  # Unless it is 0, the wait is for the number of used slots to fall below this.
     places: set[Hashable] = field(default_factory=set)  # the pages or keys at which attempts have stopped
     stalls: int = 0  # the attempts that have stopped at one of those again
+    items_left: float = math.inf  # the fewest at which `read_each` has stopped
 
 
 class PageCache:
@@ -200,6 +201,10 @@ class PageCache:
                 action(pending[0])
                 pending.popleft()
         except NotCachedError:
+            wait = self._wait
+            assert wait is not None
+            if len(pending) < wait.items_left:  # It makes progress, even if the upper pages of a tree were evicted.
+                wait.items_left, wait.places, wait.stalls = len(pending), set(), 0
             self.look_ahead(action, islice(pending, 1, None))
             raise
 

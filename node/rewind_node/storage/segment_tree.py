@@ -35,6 +35,7 @@ MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
 OWED_ROWS_MAX = 4096  # After a wait for the disk, a merge makes up for so many rows, which takes a few milliseconds.
+LOADED_ROWS_MAX = 16_384  # `load_last_row` keeps so many, which is four times the streams of the largest append.
 _LAST_VERSION = attrgetter("last_version")
 _FILTER = attrgetter("filter")
 
@@ -58,6 +59,7 @@ class StreamSegments:
         self._catalogue = Catalogue(partition, engine, applied)
         self._merging: tuple[int, Merge] | None = None  # The merge in progress, with its context.
         self._owed_rows = 0
+        self._last_rows: dict[tuple[int, str], StreamRow | None] = {}  # They hold until the set of segments changes.
         # The keys of segments to be deleted, as an ordered set.
         self._garbage = dict.fromkeys(self._catalogue.orphans())
         self._unchecked = set(self._catalogue.segments)  # The contexts that may have segments to merge.
@@ -71,12 +73,26 @@ class StreamSegments:
 
     def row_at(self, context: int, stream: str, version: int) -> StreamRow | None:
         """Return a stream's last row whose first version is at most `version`, or None."""
+        if self._last_rows and version == layout.U64_MAX and (context, stream) in self._last_rows:
+            return self._last_rows[context, stream]
         name = stream.encode()
         for segment in reversed(self._candidates(context, name)):
             row = self._row_in(segment, name, version)
             if row is not None:
                 return row
         return None
+
+    def load_last_row(self, context: int, stream: str) -> None:
+        """Keep a stream's last row for a while, so that a batch of appends need not have all its pages at once."""
+        if len(self._last_rows) >= LOADED_ROWS_MAX:
+            self._last_rows.clear()
+        self._last_rows[context, stream] = self.row_at(context, stream, layout.U64_MAX)
+
+    def may_contain(self, context: int, streams: Sequence[str]) -> list[str]:
+        """Return the streams that the filters do not rule out."""
+        filters = map(_FILTER, self._catalogue.segments.get(context, ()))
+        offsets = {offset for _, offset in suspects(filters, [crc32(stream.encode()) for stream in streams])}
+        return [streams[offset] for offset in sorted(offsets)]
 
     def _row_in(self, segment: Segment, name: bytes, version: int) -> StreamRow | None:
         _, block = self._blocks(segment).holding(row_key(name, version))
@@ -98,7 +114,10 @@ class StreamSegments:
         if not segments:
             return True
         for number, offset in suspects(map(_FILTER, segments), checksums):
-            if self._row_in(segments[number], streams[offset].encode(), layout.U64_MAX) is not None:
+            if (context, streams[offset]) in self._last_rows:
+                if self._last_rows[context, streams[offset]] is not None:
+                    return False
+            elif self._row_in(segments[number], streams[offset].encode(), layout.U64_MAX) is not None:
                 return False
         return True
 
@@ -171,6 +190,7 @@ class StreamSegments:
 
     def publish(self, writers: Sequence[tuple[int, SegmentWriter]], applied: int) -> None:
         """Make written segments live, each in its context. They cover the entries up to `applied`."""
+        self._last_rows.clear()
         self._catalogue.add([(context, writer.segment(applied)) for context, writer in writers], applied)
         self._unchecked.update(context for context, _ in writers)
 
@@ -232,6 +252,7 @@ class StreamSegments:
         self._merging = None
 
     def _replace(self, context: int, inputs: Sequence[Segment], merged: Segment | None) -> None:
+        self._last_rows.clear()
         self._catalogue.replace(context, inputs, merged)
         self._garbage.update(dict.fromkeys(segment.key for segment in inputs))
 

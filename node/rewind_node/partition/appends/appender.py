@@ -5,7 +5,7 @@ An append goes through three stages, which are the sections of `Appender`:
 1. *Accepting.* `append` gets a batch of *runs*: consecutive appends of one client session. It validates them against
    the end of the log, committed or not, so that every logged entry is valid. `_accept_run` is the fast path, which
    takes a whole run. Retries, refusals, marks, deletions and conditions go through `_append_single`, one by one.
-   Accepted runs collect in a `Draft` for each context.
+   Accepted runs collect in a `Draft` for each context. If a validation waits for the disk, the batch's rest is deferred.
 2. *Proposing.* At the end of the turn, `close_turn` makes one log entry of each draft.
 3. *Answering.* An accepted append is answered when its entry is committed. A refusal that depends on the state waits
    in `conflicts`, because it must be linearizable too.
@@ -63,6 +63,7 @@ from rewind_node.partition.applied.sessions import answer_of
 from rewind_node.partition.applied.snapshots import session_owner
 from rewind_node.partition.deletion.contexts import DELETED
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
+from rewind_node.storage.page_cache import WAITING
 
 # A draft of this size is closed, because replication and reads move whole entries.
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024
@@ -94,6 +95,8 @@ class Appender:
         self.conflicts = Conflicts()
         self._raft = raft
         self._index = index
+        self._cache = index.engine.cache  # A send epoch is the owner of its validations.
+        self._known_heads = index.positions.known_heads
         self._reader = reader
         self._map = cluster_map
         self._clock = clock
@@ -129,10 +132,11 @@ class Appender:
             self._sessions_to_open.append((client, request))
             self.has_proposals = True
 
-    def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
+    def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> Sequence[AppendRun]:
         """Validate a batch's appends in order: each is accepted, refused permanently, or refused with all after it.
 
         A run of new, valid appends is accepted as a whole. Any other run is split and handled one append at a time.
+        Returns the appends that wait for the disk. The caller must pass them again before any later ones of the client.
         """
         send_epoch = client.send_epoch(self._partition, batch.session, batch.epoch)
         blocker = self.blocker()
@@ -148,18 +152,34 @@ class Appender:
         elif session is None:
             text = f"partition {self._partition} does not know session {batch.session}"
             self.refuse(send_epoch, runs, Code.SESSION_UNKNOWN, text)
+        elif (session.owner is None or batch.context not in self._known_heads) and (
+            self._cache.attempt(send_epoch, self._load, batch, session, urgent=True) is WAITING
+        ):
+            return runs
         elif not client.may_use(self._owner(batch.session, session)):
             text = f"session {batch.session} of partition {self._partition} belongs to another client"
             self.refuse(send_epoch, runs, Code.SESSION_UNKNOWN, text)
         else:
             session.low = max(session.low, batch.low)
             for number, run in enumerate(runs, 1):
-                if self._accept_run(send_epoch, run, context, session):
-                    continue
-                if unhandled := self._append_singles(send_epoch, self._split(send_epoch, run), context, session):
-                    text = f"more than {SESSION_WINDOW} appends of the session, or too many tags, are unsettled"
-                    self.refuse(send_epoch, [*unhandled, *runs[number:]], Code.OVERLOADED, text)
-                    return
+                if not self._accept_run(send_epoch, run, context, session) and (
+                    unhandled := self._append_singles(send_epoch, run, context, session)
+                ):
+                    return self._stop(send_epoch, [*unhandled, *runs[number:]])
+        return ()
+
+    def _stop(self, send_epoch: SendEpoch, rest: Sequence[AppendRun]) -> Sequence[AppendRun]:
+        """Return the rest of a batch if it waits for the disk. Otherwise it has no room, and is refused."""
+        if send_epoch in self._cache.waits:
+            return rest
+        text = f"more than {SESSION_WINDOW} appends of the session, or too many tags, are unsettled"
+        self.refuse(send_epoch, rest, Code.OVERLOADED, text)
+        return ()
+
+    def _load(self, batch: AppendBatch, session: TailSession) -> None:
+        """Read what the first append of a session or to a context needs. Both then stay in memory."""
+        self._index.position(batch.context)
+        self._owner(batch.session, session)
 
     def _is_deleted(self, context: int) -> bool:
         """Return whether a context is deleted. An earlier leader may have logged that before this node's map has it."""
@@ -208,12 +228,12 @@ class Appender:
         if run.last_sequence >= session.low + SESSION_WINDOW or run.marks or run.deletion or run.condition:
             return False
         try:
-            validated = self._validator.validate(context, run)
+            validated = self._cache.attempt(send_epoch, self._validator.validate, context, run, urgent=True)
         except DamagedError:
             raise
         except ClusterError:
             return False
-        if validated.mismatch is not None or (validated.tag_count and self.tail_bytes > TAIL_BYTES_MAX):
+        if validated is WAITING or validated.mismatch or (validated.tag_count and self.tail_bytes > TAIL_BYTES_MAX):
             return False
         self._write(send_epoch, run, context.number, session, validated)
         return True
@@ -229,15 +249,23 @@ class Appender:
             return []
 
     def _append_singles(
-        self, send_epoch: SendEpoch, singles: Sequence[AppendRun], context: ContextInfo, session: TailSession
+        self, send_epoch: SendEpoch, run: AppendRun, context: ContextInfo, session: TailSession
     ) -> Sequence[AppendRun]:
-        """Handle appends one by one, while the session's window and the tail have room; return those left over."""
+        """Handle a run's appends one by one, and return those left over.
+
+        It stops when the session's window or the tail is full, or a validation waits for the disk.
+        """
+        if send_epoch in self._cache.waits:
+            return [run]  # It stays whole, and may then be accepted at once.
+        singles = self._split(send_epoch, run)
         for offset, single in enumerate(singles):
             if self._deduplicate(send_epoch, single, session):
                 continue
             if single.first_sequence >= session.low + SESSION_WINDOW or self.tail_bytes > TAIL_BYTES_MAX:
                 return singles[offset:]
             self._append_single(send_epoch, single, context, session)
+            if send_epoch in self._cache.waits:
+                return singles[offset:]
         return ()
 
     def _deduplicate(self, send_epoch: SendEpoch, single: AppendRun, session: TailSession) -> bool:
@@ -264,22 +292,31 @@ class Appender:
     def _append_single(
         self, send_epoch: SendEpoch, single: AppendRun, context: ContextInfo, session: TailSession
     ) -> None:
-        """Accept or refuse one new append."""
-        sequence, client = single.first_sequence, send_epoch.client
+        """Accept or refuse one new append, or do nothing if it waits for the disk."""
+        sequence = single.first_sequence
         try:
-            validated = self._validator.validate_single(client, context, single)
-            obstacle = validated.mismatch or self._check_condition(client, context.number, single)
+            verdict = self._cache.attempt(send_epoch, self._judge, send_epoch.client, context, single, urgent=True)
         except DamagedError:
             raise  # the replica is corrupt; the append is not at fault
         except ClusterError as error:
             self._outbox.answer(send_epoch, [sequence, ERROR_CODES.get(type(error), Code.INVALID), str(error)])
             return
+        if verdict is WAITING:
+            return
+        validated, obstacle = verdict
         if obstacle is None:
             self._write(send_epoch, single, context.number, session, validated)
         elif isinstance(obstacle, Repetition):
             self._outbox.answer(send_epoch, [sequence, *obstacle.answer])
         else:
             self.conflicts.add(Conflict.of(send_epoch, single, context.number, session.low, obstacle))
+
+    def _judge(
+        self, client: Client, context: ContextInfo, single: AppendRun
+    ) -> tuple[ValidatedRun, Mismatch | Repetition | None]:
+        """Validate one append, and return the result with what keeps it from being written."""
+        validated = self._validator.validate_single(client, context, single)
+        return validated, validated.mismatch or self._check_condition(client, context.number, single)
 
     def _check_condition(self, client: Client, context: int, single: AppendRun) -> Mismatch | Repetition | None:
         if single.condition is None:
@@ -467,7 +504,9 @@ class Appender:
         """Answer, or log, the refusals whose read-index round has succeeded and whose entries are applied."""
         runs = StoredRuns()  # a repeated import reads the same records in sequence
         for conflict in self.conflicts.ready(applied):
-            answer = conflict.answer(self._reader, runs, self._index)
+            answer = self._cache.attempt(conflict, conflict.answer, self._reader, runs, self._index, urgent=True)
+            if answer is WAITING:
+                continue
             # Ended only now, so that `resign` answers it if the read above finds corruption.
             self.conflicts.end(conflict)
             session = self._uncommitted.session(conflict.session)

@@ -53,7 +53,7 @@ def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch 
     return None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Conflict:
     """A pending refusal. It waits until read-index round `round` has succeeded and log index `after` is applied."""
 

@@ -36,10 +36,12 @@ class ParkedReasons:
 
     def without_erased(self, settle: Settle) -> Settle:
         """Return a settlement without the reasons of events whose content is gone."""
-        parks = [
-            replace(park, reason=ERASED_REASON) if self._is_gone(settle.context, park.position) else park
-            for park in settle.parks
-        ]
+        parks: list[Park] = []
+
+        def add(park: Park) -> None:
+            parks.append(replace(park, reason=ERASED_REASON) if self._is_gone(settle.context, park.position) else park)
+
+        self._index.engine.cache.read_each(add, deque(settle.parks))
         return settle._replace(parks=parks)
 
     def prepare(self) -> None:

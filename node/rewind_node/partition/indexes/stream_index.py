@@ -16,7 +16,7 @@ the segments. Rows of truncated events stay until the log is compacted, because 
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat, takewhile
@@ -24,6 +24,7 @@ from typing import Any, cast
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
+from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.storage.page_cache import WAITING
@@ -284,6 +285,12 @@ class StreamIndex:
             if not tables.get(context, _EMPTY).keys().isdisjoint(streams):
                 return False
         return self.segments.contains_none_of(context, streams, checksums)
+
+    def only_stored(self, context: int, streams: Iterable[str]) -> list[str]:
+        """Return those of some streams whose versions must be looked up in the store. The names may be invalid."""
+        fresh, frozen = self._fresh.get(context, _EMPTY), self._frozen.get(context, _EMPTY)
+        others = [each for each in dict.fromkeys(streams) if each not in fresh and each not in frozen]
+        return self.segments.may_contain(context, [each for each in others if len(each.encode()) <= STREAM_BYTES_MAX])
 
     def rows(self, context: int, stream: str, after: int, *, reverse: bool, since: int = 0) -> Iterator[StreamRow]:
         """Yield a stream's rows, except those that have expired.

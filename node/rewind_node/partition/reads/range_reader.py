@@ -20,8 +20,9 @@ A *run* is a record batch, the consecutive appends of one session. A *gap* is an
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from itertools import groupby
+from dataclasses import dataclass, field, replace
+from itertools import compress, groupby, islice
+from itertools import count as counter
 from operator import attrgetter
 
 from rewind_cluster.columns import size_of
@@ -35,6 +36,7 @@ from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.hiding import hide_in_run
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
+from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.layout import U64, log_table
 from rewind_node.storage.log_pieces import PIECE_BYTES
 from rewind_node.storage.store import PositionRow, Store, StreamRow
@@ -54,6 +56,7 @@ class Limits:
     A *row* here is an item of `Range.rows`, the matching events of one run, and not an index row. `bytes_max` bounds
     the rows' total size, but the first row may have up to `first_bytes_max`. `cost_max` bounds the work, in bytes,
     including data that is filtered out. Without `skips_missing`, the read ends before a deleted or expired event.
+    If it `may_be_short`, it ends before a miss of the page cache, which might never hold all of a long range.
     """
 
     count_max: int
@@ -61,6 +64,7 @@ class Limits:
     cost_max: int
     first_bytes_max: int = MESSAGE_BYTES_MAX
     skips_missing: bool = True
+    may_be_short: bool = False
 
 
 Runs = list[LoggedRun | RemovedRun]
@@ -187,13 +191,34 @@ class RangeReader:
         if after > 0 if reverse else after < head:
             read = RangeRead(found, self._store, index, context, selection, limits, reverse, self._visible_runs)
             if selection.query is not None and (end := _indexed_end(read, selection.query)) is not None:
-                self._read_by_index(read, selection.query, end)
+                try:
+                    self._read_by_index(read, selection.query, end)
+                except NotCachedError:
+                    if not limits.may_be_short or not found.events:
+                        raise
+                    shorter = replace(limits, count_max=found.events, may_be_short=False)
+                    return self.read(index, context, after, selection, shorter, reverse=reverse)
             else:
-                rows = index.positions.rows(context, min(after, head), reverse=reverse)
-                if add_entries(read, rows) and read.next_position != (0 if reverse else head + 1):
-                    raise _hole(index, context, read.next_position)
+                found = self._scan(read, head)
             found.cost = max(found.cost, ENTRY_COST_BYTES)  # the least that a read and its message cost
         return found
+
+    def _scan(self, read: RangeRead, head: int) -> Range:
+        """Read consecutive entries, and return the range."""
+        index, context, reverse, after = read.index, read.context, read.reverse, read.found.after
+        taken = counter(1)
+        rows = compress(index.positions.rows(context, min(after, head), reverse=reverse), taken)  # It counts them.
+        try:
+            if add_entries(read, rows) and read.next_position != (0 if reverse else head + 1):
+                raise _hole(index, context, read.next_position)
+        except NotCachedError:
+            read_count = next(taken) - 2  # The last row that was taken may be the one that has missed.
+            self._store.fetch_entries(index.partition, (row.index for row in islice(rows, read.limits.count_max - 1)))
+            if not read.limits.may_be_short or read_count < 1:
+                raise
+            read.found = Range(after, after, expired=read.found.expired)  # The native reader has left it half done.
+            add_entries(read, islice(index.positions.rows(context, min(after, head), reverse=reverse), read_count))
+        return read.found
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context
@@ -201,7 +226,13 @@ class RangeReader:
         since = _row_of(index, context, found.after + 1).index if found.after and not read.reverse else 0
         while True:
             step = index.tags.plan(context, query, after=found.through, end=end, since=since, growth=growth)
-            is_complete = self._add_proposed(read, step.rows)
+            try:
+                is_complete = self._add_proposed(read, step.rows)
+            except NotCachedError:
+                self._store.fetch_entries(
+                    index.partition, (row.entry_index for row in step.rows[: read.limits.count_max])
+                )
+                raise
             found.cost += step.cost  # It is added only now, so that a costly plan does not end the range at once.
             if is_complete:
                 read.skip_to(step.reach)
@@ -267,7 +298,9 @@ class RangeReader:
         head = high
         while low < high:
             # The newest entry is tried first, because each ordered read asks for the present.
-            middle = head if high == head else (low + high + 1) // 2
+            # After it comes the roundest position, so that a repeated search reads the same pages while the log grows.
+            shift = (low ^ high).bit_length() - 1
+            middle = head if high == head else high >> shift << shift
             row = _row_of(index, context, middle)
             position, stamped = self._store.entry_position_and_timestamp(index.partition, row.index)
             if not position:  # The row leads to a gap, whose timestamp stands for those of all its events.

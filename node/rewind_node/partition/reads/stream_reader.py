@@ -9,7 +9,8 @@ A *split* entry comes from a restore that has divided a partition, and has holes
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, islice, pairwise, takewhile
+from itertools import count as counter
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -32,6 +33,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
 from rewind_node.partition.reads.hiding import hide_in_part
+from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.layout import U64, log_table
 from rewind_node.storage.log_pieces import PIECE_BYTES
 from rewind_node.storage.store import Store, StreamRow
@@ -227,12 +229,21 @@ class StreamReader:
         self._partition = index.partition
 
     def chunk(
-        self, context: int, stream: str, after: int | None, count_max: int, bytes_max: int, *, reverse: bool
+        self,
+        context: int,
+        stream: str,
+        after: int | None,
+        count_max: int,
+        bytes_max: int,
+        *,
+        reverse: bool,
+        may_be_short: bool = False,
     ) -> Chunk:
         """Return appends that hold the events asked for, at least one, at most what the limits allow.
 
         A forward read begins above version `after`, and a reverse read at it. None means the whole stream.
         Missing events are skipped. In reverse they count as `more`, so that the reader asks for them and finds out.
+        If it `may_be_short`, it ends before a miss of the page cache, which might never hold all of a long chunk.
         """
         head = self._index.head(context, stream)
         start = after if after is not None else (head if reverse else 0)
@@ -250,8 +261,21 @@ class StreamReader:
             cached, start, bytes_max = found.rows_after(start), found.last_version, bytes_max - len(found.rows)
         runs = StoredRuns()
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
-        rows = self._rows(context, stream, start, first, head, reverse=reverse)
-        appends, beyond = read_parts(runs, self._store, self._partition, stream, rows, remaining - count_max, bytes_max)
+        enough, taken = remaining - count_max, counter(1)
+        rows = compress(self._rows(context, stream, start, first, head, reverse=reverse), taken)  # It counts them.
+        try:
+            appends, beyond = read_parts(runs, self._store, self._partition, stream, rows, enough, bytes_max)
+        except NotCachedError:
+            read_count = next(taken) - 2  # The last row that was taken may be the one that has missed.
+            wanted = takewhile(lambda each: each[1] >= enough, rows)
+            self._store.fetch_entries(self._partition, (row.entry_index for row, _ in wanted))
+            if not may_be_short or read_count < 1:
+                raise
+            runs, again = (
+                StoredRuns(),
+                islice(self._rows(context, stream, start, first, head, reverse=reverse), read_count),
+            )
+            appends, beyond = read_parts(runs, self._store, self._partition, stream, again, enough, bytes_max)
         remaining = remaining if beyond is None else beyond
         if cached and (start > head or (appends and appends[0].first_version <= start)):
             raise _hole(stream, start)

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
 from rewind_node.storage.errors import NotCachedError
 
@@ -30,6 +30,7 @@ BUDGET_S = 0.02  # An append needs three turns, and an election timeout has room
 STALLS_MAX = 2  # After so many attempts without progress an owner may block, each further one twice as long.
 HISTORY_S = 2.0  # An owner that has not come back so long after its wait is forgotten.
 REQUEST_TIMEOUT_S = 1.0
+SUSPENSION_GROWTH = 4  # While requests have no effect, the time without predictions grows by this factor.
 EXTENT_BYTES = 128 * 1024  # Sequential work fetches this much around a missing page. No request is larger.
 # The requests in flight are limited, because syncs share the disk's queue. Each takes a slot for every `SLOT_BYTES`.
 SLOT_BYTES = 32 * 1024
@@ -77,6 +78,14 @@ class Pages:
         """Start to read pages into memory, and return at once."""
 
 
+class _Request(NamedTuple):
+    """A read in flight: the page that is wanted of it, and the time and the number of major faults at its start."""
+
+    page: int
+    began_at: float
+    faults: int
+
+
 @dataclass(slots=True)
 class _Wait:
     """An owner's latest wait, and what its attempts have met since one last succeeded."""
@@ -107,12 +116,13 @@ class PageCache:
         self.blocked_s = 0.0  # the time that attempts have spent in page faults
         self._is_enabled = False
         self._ended: dict[Hashable, _Wait] = {}  # in the order of their ends, which `until` has
-        self._in_flight: dict[range, tuple[int, float]] = {}  # with each request's wanted page and its time
+        self._in_flight: dict[range, _Request] = {}
         self._slots = 0
         self._faults = pages.major_faults()
         self._is_open = False  # the gate, as of the last sample
         self._open_until = self._sampled_at = self._arrived_at = self._suspended_until = 0.0
         self._suspension_s = REQUEST_TIMEOUT_S
+        self._requests_work = False  # whether a page has ever come that no fault of this thread can have read
         self._polled_blocked_s = 0.0  # `blocked_s` at the last poll
         # The current attempt:
         self._wait: _Wait | None = None  # It is set by the first lookup that raises.
@@ -274,7 +284,7 @@ class PageCache:
             if extent not in self._in_flight:
                 if self._slots >= slots_max:
                     break
-                self._in_flight[extent] = page, now
+                self._in_flight[extent] = _Request(page, now, self._faults)
                 self._slots += self._slots_of(extent)
                 self.pages.request(extent)
                 if page != extent.start:  # The kernel cuts a request to the size of the disk's read-ahead.
@@ -297,21 +307,28 @@ class PageCache:
         return max(1, len(extent) * self.pages.page_bytes // SLOT_BYTES)
 
     def _collect_arrivals(self, now: float) -> None:
-        """Drop the requests that have been served or have timed out."""
-        for extent, (page, requested_at) in list(self._in_flight.items()):
+        """Drop the requests that have been served or have timed out.
+
+        If no page comes at all, predictions are suspended. Then either the file system ignores requests, or the disk
+        hangs, and a leader should block on it so that it is replaced.
+        """
+        for extent, (page, began_at, faults) in list(self._in_flight.items()):
             if self.pages.is_cached(page):
-                self._arrived_at, self._suspension_s = now, REQUEST_TIMEOUT_S
-            elif now - requested_at < REQUEST_TIMEOUT_S:
+                self._requests_work = self._requests_work or faults == self.pages.major_faults()
+                if self._requests_work:
+                    self._arrived_at, self._suspension_s = now, REQUEST_TIMEOUT_S
+            elif now - began_at < REQUEST_TIMEOUT_S:
                 continue
-            elif self.waits and self._arrived_at <= requested_at and self._suspended_until <= now:
-                # No page at all has come. Some file systems ignore the requests, so each further try comes later.
-                self._suspension_s *= 2
+            elif self.waits and self._arrived_at <= began_at:
+                self._suspension_s *= SUSPENSION_GROWTH
                 self._suspended_until = now + self._suspension_s
+                self.forget_pages()
+                return
             del self._in_flight[extent]
             self._slots -= self._slots_of(extent)
 
     def forget_pages(self) -> None:
-        """Drop all requests, because the file was replaced. The next `poll` ends the waits for them."""
+        """Drop all requests, as when the file was replaced. The next `poll` ends the waits for them."""
         self._in_flight.clear()
         self._slots = 0
 

@@ -5,7 +5,7 @@ An append goes through three stages, which are the sections of `Appender`:
 1. *Accepting.* `append` gets a batch of *runs*: consecutive appends of one client session. It validates them against
    the end of the log, committed or not, so that every logged entry is valid. `_accept_run` is the fast path, which
    takes a whole run. Retries, refusals, marks, deletions and conditions go through `_append_single`, one by one.
-   Accepted runs collect in a `Draft` for each context. If a validation waits for the disk, the batch's rest is deferred.
+   Accepted runs collect in a `Draft` for each context. If one has to wait for the disk, the batch's rest is deferred.
 2. *Proposing.* At the end of the turn, `close_turn` makes one log entry of each draft.
 3. *Answering.* An accepted append is answered when its entry is committed. A refusal that depends on the state waits
    in `conflicts`, because it must be linearizable too.

@@ -1,0 +1,235 @@
+"""Attempts, their waits and their limits, on a disk whose time the test advances."""
+
+from collections import deque
+
+import pytest
+
+from rewind_node.storage import page_cache
+from rewind_node.storage.page_cache import WAITING, PageCache, Pages
+
+READ_S, TURN_S = 0.01, 0.001
+SPACING = 1000  # between the pages of two rows, so that no request brings both
+
+
+class Disk(Pages):
+    """A page for each row, none of them cached at first. The gate of `cache` is open."""
+
+    def __init__(self):
+        self.time, self.faults = 1.0, 0
+        self.arrivals, self.requested = {}, []
+        self.cache = PageCache(self)
+        self.cache.enable()
+        self.faults = 1
+
+    def now(self):
+        return self.time
+
+    def major_faults(self):
+        return self.faults
+
+    def missing(self, _table, key, *_):
+        return key, [] if self.is_cached(int(key) * SPACING) else [int(key) * SPACING]
+
+    def is_cached(self, page):
+        return self.arrivals.get(page, float("inf")) <= self.time
+
+    def request(self, pages):
+        self.requested.append(pages)
+        self.arrivals.setdefault(pages.start, self.time + READ_S)
+
+    def get(self, row):
+        """Read a row as an engine does."""
+        if self.time >= self.cache.check_at:
+            self.cache.check("t", b"%d" % row)
+        if not Disk.is_cached(self, row * SPACING):
+            self.time, self.faults, self.arrivals[row * SPACING] = self.time + READ_S, self.faults + 1, 0
+        return row
+
+    def get_all(self, rows):
+        return [self.get(row) for row in rows]
+
+    def turn(self):
+        self.time += TURN_S
+        return self.cache.poll()
+
+    def finish(self, action, *arguments, between=lambda: None):
+        """Repeat an attempt until it succeeds. Return its result and the duration of the longest attempt."""
+        longest = 0
+        for _ in range(20_000):
+            began, result = self.time, self.cache.attempt("owner", action, *arguments)
+            longest = max(longest, self.time - began)
+            if result is not WAITING:
+                return result, longest
+            self.turn()
+            between()
+        raise AssertionError("it never ends")
+
+
+@pytest.fixture
+def disk():
+    return Disk()
+
+
+def test_an_attempt_waits_for_its_page_without_a_fault(disk):
+    assert disk.cache.attempt("owner", disk.get, 7) is WAITING
+    assert disk.cache.attempt("owner", pytest.fail) is WAITING
+    assert not disk.turn()
+
+    disk.time += READ_S
+
+    assert disk.turn()
+    assert (disk.cache.attempt("owner", disk.get, 7), disk.faults, disk.cache.waits) == (7, 1, {})
+
+
+def test_attempts_block_in_a_blocking_section_even_if_their_owner_waits(disk):
+    disk.cache.attempt("owner", disk.get, 7)
+
+    with disk.cache.blocking():
+        assert disk.cache.attempt("owner", disk.get, 7) == 7
+
+    assert disk.cache.attempt("other", disk.get, 8) is WAITING
+
+
+def test_nothing_is_predicted_long_after_the_last_miss_until_a_lookup_has_blocked(disk):
+    disk.finish(disk.get, 1)
+    disk.time += page_cache.GATE_S
+
+    assert disk.cache.attempt("owner", disk.get_all, [2, 3]) is WAITING
+    assert (disk.faults, disk.requested[1:]) == (2, [range(3 * SPACING, 3 * SPACING + 1)])
+
+
+def test_look_ahead_overlaps_reads(disk):
+    began = disk.time
+
+    disk.finish(disk.cache.read_each, disk.get, deque(range(128)))
+
+    assert disk.time - began < 3 * READ_S
+
+
+def test_requests_in_flight_are_limited_and_appends_find_room(disk):
+    for row in range(1000):
+        disk.cache.attempt(row, disk.get, row)
+    assert len(disk.requested) == page_cache.FIRST_SLOTS
+
+    disk.cache.attempt("append", disk.get, 1000, urgent=True)
+
+    assert len(disk.requested) == page_cache.FIRST_SLOTS + 1
+
+
+def test_urgent_look_ahead_leaves_room_for_a_read(disk):
+    disk.cache.attempt("append", disk.cache.read_each, disk.get, deque(range(1000)), urgent=True)
+
+    disk.cache.attempt("read", disk.get, 5000)
+
+    assert disk.requested[-1].start == 5000 * SPACING
+
+
+def test_owners_that_wait_for_a_slot_are_served_in_order(disk):
+    waiting, served = list(range(300)), []
+    for _ in range(100):
+        served += [row for row in waiting if disk.cache.attempt(row, disk.get, row) is not WAITING]
+        waiting = [row for row in waiting if row not in served]
+        disk.turn()
+
+    assert (served, disk.faults) == (list(range(300)), 1)
+
+
+def test_work_ends_although_each_page_is_evicted_as_soon_as_it_has_come(disk):
+    def evict():
+        if not disk.cache.waits:
+            disk.arrivals.clear()
+
+    assert disk.finish(disk.get_all, range(20), between=evict)[0] == list(range(20))
+
+
+def test_work_that_keeps_its_progress_never_blocks_although_its_root_page_is_evicted_again_and_again(disk):
+    def evict():
+        if not disk.cache.waits and len(disk.requested) % 3 == 0:
+            disk.arrivals.pop(0, None)
+
+    _, longest = disk.finish(
+        disk.cache.read_each, lambda row: disk.get_all([0, row]), deque(range(1, 2000)), between=evict
+    )
+
+    assert (longest, disk.requested.count(range(1)) > page_cache.STALLS_MAX) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("method", "fault"),
+    [
+        ("missing", lambda _table, key, *_: (key, [])),
+        ("request", lambda _: None),
+        ("is_cached", lambda _: False),
+    ],
+    ids=["all pages seem cached", "requests are ignored", "no page seems cached"],
+)
+def test_the_time_budget_keeps_attempts_short_where_predictions_fail(disk, method, fault):
+    setattr(disk, method, fault)
+    began = disk.time
+
+    result, longest = disk.finish(disk.get_all, range(50))
+
+    assert result == list(range(50))
+    assert longest <= page_cache.BUDGET_S + 2 * READ_S
+    assert disk.time - began < page_cache.REQUEST_TIMEOUT_S + 2 * 50 * READ_S
+
+
+def test_pages_that_faults_have_read_do_not_hide_that_requests_are_ignored(disk):
+    disk.request = lambda _: None
+    disk.cache.attempt("owner", disk.get, 1)
+    disk.cache.attempt("other", disk.get, 2)
+    disk.get(2)  # as a write does, outside any attempt
+    disk.turn()
+
+    disk.time += page_cache.REQUEST_TIMEOUT_S
+    disk.turn()
+
+    assert (disk.cache.predicts, disk.cache.attempt("owner", disk.get, 1)) == (False, 1)
+
+
+def test_a_slow_disk_whose_pages_keep_coming_is_not_taken_for_one_that_ignores_requests(disk):
+    disk.arrivals[SPACING] = disk.time + 10
+    disk.cache.attempt("owner", disk.get, 1)
+    disk.cache.attempt("other", disk.get, 2)
+
+    for _ in range(2):
+        disk.time += page_cache.REQUEST_TIMEOUT_S / 2
+        disk.turn()
+
+    assert (disk.cache.predicts, disk.cache.waits) == (True, {})
+
+
+def test_a_disk_that_begins_to_hang_blocks_its_node_so_that_its_leaders_are_replaced(disk):
+    disk.finish(disk.get, 1)
+    disk.request = lambda _: None
+
+    assert disk.finish(disk.get, 2) == (2, pytest.approx(READ_S))
+
+
+def test_an_owner_that_does_not_come_back_is_forgotten(disk):
+    disk.cache.attempt("owner", disk.get, 1)
+    for _ in range(2):
+        disk.time += page_cache.HISTORY_S
+        disk.turn()
+
+    assert (disk.cache.waits, disk.cache._ended, disk.cache._slots) == ({}, {}, 0)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda engine: engine.put("t", [(b"k", b"v")]),
+        lambda engine: engine.append("t", [(b"k", b"v")]),
+        lambda engine: engine.delete("t", [b"k"]),
+        lambda engine: engine.delete_range("t", b"a", b"z"),
+        lambda engine: engine.create_table("u"),
+        lambda engine: engine.commit(),
+    ],
+    ids=["put", "append", "delete", "delete_range", "create_table", "commit"],
+)
+def test_an_engine_refuses_a_write_within_an_attempt(engine, write):
+    engine.put("t", [(b"a", b"v")])
+    engine.cache.enable()
+
+    with pytest.raises(AssertionError, match="an attempt only reads"):
+        engine.cache.attempt("owner", write, engine)

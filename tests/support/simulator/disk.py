@@ -76,6 +76,7 @@ class FaultyEngine(RememberingEngine):
 
     def commit(self) -> None:
         """Make the writes durable, which takes simulated time. A commit that fails can still be durable."""
+        assert not self.cache.is_attempt, "an attempt only reads"
         if not self.dirty:
             return
         watch = self._watch

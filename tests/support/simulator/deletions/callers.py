@@ -41,7 +41,7 @@ from simulator.deletions.call_checks import CallHistory, Observation, Write
 from simulator.deletions.commits import Commits
 from simulator.deletions.plans import TYPES
 from simulator.host import Host
-from simulator.plan import Operation
+from simulator.plan import Operation, Shape
 from simulator.randomness import source
 
 CONTEXT = "forgetful"
@@ -315,7 +315,7 @@ class Caller:
                 observe(*(_of_range if what == "range" else _of_names)(result))
                 return
             writes = self.shared.histories[calls.origin.context, partition].writes
-            observe(*_of_stream(result, stream, after, writes, may_be_piece=self.world.shape.large))
+            observe(*_of_stream(result, stream, after, writes, self.world.shape))
             if result.more and result.events:
                 self.read(calls, partition, what, stream, host, fresh=fresh, after=result.events[-1].version)
 
@@ -353,9 +353,10 @@ def _is_behind(group: GroupState, stream: str, request: DeletionRequest, view: V
 Expectation = tuple[str, Callable[[View], bool]]  # A description of an answer, and whether a view explains it.
 
 
-def _of_stream(chunk: Any, stream: str, after: int, writes: Sequence[Write], *, may_be_piece: bool) -> Expectation:
+def _of_stream(chunk: Any, stream: str, after: int, writes: Sequence[Write], shape: Shape) -> Expectation:
     """Expect all events after a version. A piece has one at least, and lacks only some of the last append.
 
+    In a run with cache misses, a chunk may also end before any later append.
     If the version is within an append, the chunk may begin at that append's start. Readers skip those events.
     """
     events = visible(chunk.events)
@@ -369,7 +370,7 @@ def _of_stream(chunk: Any, stream: str, after: int, writes: Sequence[Write], *, 
         wanted = [each for each in left if each.version > start]
         sent, rest = wanted[: len(events)], wanted[len(events) :]
         is_one_append = all(second.position == first.position + 1 for first, second in pairwise(rest))
-        if rest and not (may_be_piece and events and is_one_append):
+        if rest and not (events and (shape.cold or (shape.large and is_one_append))):
             return False
         expected = sent, bool(rest), left[0].version if left else 1, view.version(stream)
         return (events, chunk.more, chunk.first_version, chunk.version) == expected

@@ -78,7 +78,8 @@ def test_a_restarted_replica_applies_uncached_entries(lab):
 
 
 @pytest.mark.slow
-def test_a_backup_reads_uncached_entries(lab):
+def test_a_backup_reads_uncached_entries_many_at_a_time(lab, monkeypatch):
+    monkeypatch.setattr("rewind_node.storage.store.SAMPLE_BYTES", 1)  # Here a request brings no neighbours.
     last, indexes = lab.replica(lab.follower).applied, [0]
     lab.client.hello(lab.follower)
     eviction = Eviction(lab.follower)
@@ -88,6 +89,7 @@ def test_a_backup_reads_uncached_entries(lab):
         indexes += [entry.index for entry in split_entries(frames[0])]
 
     assert indexes == list(range(last + 1))
+    assert lab.follower.engine.cache.wait_count < len(STREAMS) // 4
     assert_fetched(eviction)
 
 

@@ -21,7 +21,7 @@ from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.page_cache import WAITING
 
 DEFERRED_BYTES_MAX = 64 * 1024 * 1024  # per node; beyond that, the largest queue is refused as `OVERLOADED`
-RUN_BYTES, PART_BYTES = 2048, 256  # the memory of a decoded run and of each of its parts, besides their text
+RUN_BYTES, PART_BYTES = 2048, 512  # the memory of a decoded run and of each of its parts, besides their text
 
 # It handles a batch, and returns the runs that have to wait.
 Submit = Callable[[Client, AppendBatch, Sequence[AppendRun]], Sequence[AppendRun]]
@@ -29,12 +29,13 @@ Submit = Callable[[Client, AppendBatch, Sequence[AppendRun]], Sequence[AppendRun
 
 @dataclass(slots=True)
 class _Batch:
-    """The rest of a batch. `unread` has the contexts and streams whose versions are still to be read from the disk."""
+    """The rest of a batch. `stored` has the contexts and streams whose versions are on disk."""
 
     header: AppendBatch
     runs: Sequence[AppendRun]
     size: int
-    unread: deque[tuple[int, str]]
+    stored: list[tuple[int, str]]
+    unread: deque[tuple[int, str]]  # those that are not loaded yet
 
 
 @dataclass(slots=True, eq=False)
@@ -56,13 +57,13 @@ class DeferredAppends:
 
     def add(self, client: Client, header: AppendBatch, runs: Sequence[AppendRun], message_bytes: int) -> None:
         """Queue the rest of a batch."""
-        unread: deque[tuple[int, str]] = deque()
+        stored = []
         if (leader := self._leader(header.partition)) is not None:
             streams = [stream for run in runs for stream in run.streams]
-            unread.extend((header.context, each) for each in leader.index.streams.only_stored(header.context, streams))
+            stored = [(header.context, each) for each in leader.index.streams.only_stored(header.context, streams)]
         size = message_bytes + RUN_BYTES + sum(RUN_BYTES + PART_BYTES * len(run.streams) for run in runs)
         queue = self.queues.setdefault((client, header.partition), _Queue())
-        queue.batches.append(_Batch(header, runs, size, unread))
+        queue.batches.append(_Batch(header, runs, size, stored, deque(stored)))
         queue.size += size
         self._size += size
         while self._size > DEFERRED_BYTES_MAX:
@@ -70,7 +71,8 @@ class DeferredAppends:
 
     def _refuse(self, client: Client, partition: int) -> None:
         refusal = Code.OVERLOADED, "too many appends wait for this node's disk; retry later"
-        for batch in self._remove(client, partition).batches:
+        while (client, partition) in self.queues:
+            batch = self._pop(client, partition)
             client.refuse_epoch(partition, batch.header.epoch)
             send_epoch = SendEpoch(client, partition, batch.header.session, batch.header.epoch)
             self._state.outbox.refuse(send_epoch, batch.runs, refusal, refusal)
@@ -78,12 +80,21 @@ class DeferredAppends:
     def client_gone(self, client: Client) -> None:
         """Drop the batches of a connection whose state has ended, perhaps because its user's access has."""
         for key in [key for key in self.queues if key[0] is client]:
-            self._remove(*key)
+            while key in self.queues:
+                self._pop(*key)
 
-    def _remove(self, client: Client, partition: int) -> _Queue:
-        queue = self.queues.pop((client, partition))
-        self._size -= queue.size
-        return queue
+    def _pop(self, client: Client, partition: int) -> _Batch:
+        """Remove a queue's first batch, and the queue with its last."""
+        queue = self.queues[client, partition]
+        batch = queue.batches.popleft()
+        queue.size -= batch.size
+        self._size -= batch.size
+        if not queue.batches:
+            del self.queues[client, partition]
+        if isinstance(replica := self._state.replicas.get(partition), DataPartition):
+            for key in batch.stored:
+                replica.index.streams.segments.unload_last_row(*key)
+        return batch
 
     def resume(self, client: Client, partition: int) -> None:
         """Submit the batches of a queue in order, until one has to wait again."""
@@ -92,11 +103,7 @@ class DeferredAppends:
             first.runs = self._submit(client, first.header, first.runs)
             if first.runs:
                 return
-            queue.batches.popleft()
-            queue.size -= first.size
-            self._size -= first.size
-            if not queue.batches:
-                self._remove(client, partition)
+            self._pop(client, partition)
 
     def _is_read(self, queue: _Queue) -> bool:
         """Read the versions that the first batch needs, many at once; return False while that waits for the disk."""

@@ -306,12 +306,12 @@ class Subscriptions:
             self._last_read = None
 
     def _start_new(self) -> None:
-        """Queue new subscriptions for catch-up, once their replicas know the commit index at their start."""
+        """Queue new subscriptions for catch-up, once their replicas know the commit index and can apply up to it."""
         new, self._new = self._new, []
         for subscription in new:
             replica = self._replica(subscription)
-            awaits_commit_index = replica is not None and replica.raft.awaits_commit_index
-            (self._new if awaits_commit_index else self._catching_up).append(subscription)
+            must_wait = replica is not None and (replica.raft.awaits_commit_index or replica.is_apply_blocked)
+            (self._new if must_wait else self._catching_up).append(subscription)
 
     def _queue_live(self) -> None:
         for partition, subscriptions in self._by_partition.items():

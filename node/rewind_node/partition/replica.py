@@ -286,6 +286,11 @@ class Replica(ABC):
             self._reads_left = self._serve_reads(now_us)
 
     @property
+    def is_apply_blocked(self) -> bool:
+        """Whether committed entries cannot be applied until the disk has delivered a page."""
+        return self._apply_blocked and self.applied < self.raft.commit
+
+    @property
     def has_batch_to_apply(self) -> bool:
         """Whether a follower has deferred so many entries that it should apply them now."""
         return (

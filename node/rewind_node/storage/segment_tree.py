@@ -35,7 +35,6 @@ MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
 OWED_ROWS_MAX = 4096  # After a wait for the disk, a merge makes up for so many rows, which takes a few milliseconds.
-LOADED_ROWS_MAX = 16_384  # `load_last_row` keeps so many, which is four times the streams of the largest append.
 _LAST_VERSION = attrgetter("last_version")
 _FILTER = attrgetter("filter")
 
@@ -83,10 +82,12 @@ class StreamSegments:
         return None
 
     def load_last_row(self, context: int, stream: str) -> None:
-        """Keep a stream's last row for a while, so that a batch of appends need not have all its pages at once."""
-        if len(self._last_rows) >= LOADED_ROWS_MAX:
-            self._last_rows.clear()
+        """Keep a stream's last row in memory, so that a batch of appends need not have all its pages at once."""
         self._last_rows[context, stream] = self.row_at(context, stream, layout.U64_MAX)
+
+    def unload_last_row(self, context: int, stream: str) -> None:
+        """Undo `load_last_row`."""
+        self._last_rows.pop((context, stream), None)
 
     def may_contain(self, context: int, streams: Sequence[str]) -> list[str]:
         """Return the streams that the filters do not rule out."""

@@ -146,7 +146,6 @@ def test_other_clients_append_while_one_waits_for_the_disk(cluster, writer, lead
     other = Writer(cluster, "other")
     waiting = writer.send(writer.run(stream=STREAMS[3], expected=[1]), writer.run(stream="{k}new", expected=[0]))
     cluster.turns(5)
-    leader.state.replicas[1]._appender._uncommitted.session(other.client.session(1)).owner = "other"
 
     assert other.append(other.run(stream="{k}new", expected=[0])) == [Code.OK]
     assert (answers(writer), leader.core.deadline_us > cluster.now_us) == ([], True)
@@ -225,23 +224,24 @@ def test_deferred_appends_end_with_their_connection(cluster, writer, leader, han
 
 
 @pytest.mark.slow
-def test_an_append_to_more_streams_than_the_cache_holds_hardly_blocks(writer, eviction, monkeypatch):
+def test_an_append_to_more_streams_than_the_cache_holds_hardly_blocks(writer, leader, eviction, monkeypatch):
     evict_constantly(eviction, monkeypatch, 5)
     monkeypatch.setattr("rewind_node.storage.page_cache.AHEAD_ITEMS_MAX", 3)
 
     assert writer.append(to_all(writer, 1)) == [Code.OK]
     assert_fetched(eviction)
+    assert not leader.state.replicas[1].index.streams.segments._last_rows
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("eviction")
-def test_versions_that_were_read_for_a_deferred_append_do_not_outlast_a_checkpoint(writer, leader):
-    assert writer.append(to_all(writer, 1)) == [Code.OK]
+def test_a_version_that_was_loaded_for_a_deferred_append_does_not_outlast_a_checkpoint(writer, leader):
+    leader.state.replicas[1].index.streams.segments.load_last_row(1, LONG)
+    assert writer.append(writer.run(stream=LONG, expected=[COUNT])) == [Code.OK]
     writer.cluster.turns(2)
 
     store_all(leader)
 
-    assert writer.append(to_all(writer, 2)) == [Code.OK]
+    assert writer.append(writer.run(stream=LONG, expected=[COUNT + 1])) == [Code.OK]
 
 
 @pytest.mark.slow
@@ -351,3 +351,28 @@ def test_a_subscription_gets_heartbeats_while_it_waits_for_the_disk_and_then_all
 
     assert positions == POSITIONS
     assert_fetched(eviction)
+
+
+@pytest.mark.slow
+def test_a_subscription_does_not_start_before_acknowledged_events_that_wait_to_be_applied(writer, leader, monkeypatch):
+    with monkeypatch.context() as waiting:
+        waiting.setattr(leader.state.replicas[1], "may_apply", lambda _: False)
+        assert writer.append(writer.run()) == [Code.OK]
+        writer.client.send(leader, Subscribe(1, 1, 1, 0, None, "", 1 << 20))
+        writer.cluster.turns(5)
+
+    first, _ = writer.client.await_message(lambda message: isinstance(message, EventsAre))
+
+    assert first.position == len(POSITIONS) + 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("eviction")
+def test_an_invalid_name_behind_a_deferred_append_is_refused_and_never_looked_up(writer, leader, monkeypatch):
+    segments, loaded = leader.state.replicas[1].index.streams.segments, []
+    monkeypatch.setattr(segments, "may_contain", lambda _, streams: streams)
+    monkeypatch.setattr(segments, "load_last_row", lambda _, stream: loaded.append(stream))
+
+    codes = writer.append(writer.run(stream=STREAMS[3]), writer.run(stream="x" * 600))  # too long for a key
+
+    assert (codes[0], codes[1] in (Code.INVALID, Code.TOO_LARGE), loaded) == (Code.OK, True, [STREAMS[3]])

@@ -108,6 +108,25 @@ def test_a_data_file_that_lacks_only_unused_pages_is_complete(tmp_path: Path) ->
         opened.close()
 
 
+@pytest.mark.parametrize("freed_bytes", [300_000, 3_000_000])  # The free list's row fits into its page, or does not.
+def test_a_data_file_that_lacks_only_unused_pages_is_not_read_whole(tmp_path, monkeypatch, freed_bytes) -> None:
+    engine = LmdbEngine.open(tmp_path)
+    engine.create_table("log")
+    engine.append("log", [(index.to_bytes(8), bytes(1000)) for index in range(1000)])
+    for index in range(1000, 1004):
+        engine.append("log", [(index.to_bytes(8), b"kept"), ((index + 1).to_bytes(8), bytes(freed_bytes))])
+        engine.delete_range("log", (index + 1).to_bytes(8), b"\xff")
+        engine.commit()
+    named_bytes = (engine._environment.info()["last_pgno"] + 1) * PAGE_BYTES
+    engine.close()
+    reads, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda *arguments: reads.append(arguments) or pread(*arguments))
+
+    assert (tmp_path / "data.mdb").stat().st_size < named_bytes
+    assert holds_all_pages(tmp_path / "data.mdb", PAGE_BYTES)
+    assert len(reads) < 10
+
+
 @pytest.mark.parametrize("flag_bytes", [b"\x00\x00", b"\xff\xff", b"\x04\x00"])
 def test_a_short_file_whose_tree_cannot_be_followed_is_incomplete(tmp_path: Path, flag_bytes: bytes) -> None:
     size = filled(tmp_path)

@@ -53,6 +53,7 @@ def mounted(image: Path, read_delay_s: float = 0, read_ahead_kib: int = READ_AHE
         stack.callback(_run, "losetup", "--detach", device)
         _run("blockdev", "--setra", 2 * read_ahead_kib, device)
         (folder / "disk").mkdir()
+        stack.callback((folder / "disk").rmdir)  # This also unmounts the copies in mount namespaces made meanwhile.
         _run("mount", "-o", "noatime", device, folder / "disk")
         stack.callback(_run, "umount", "--lazy", folder / "disk")
         yield folder / "disk"
@@ -72,6 +73,7 @@ def _delayed(image: Path, file: Path, delay_s: float) -> Iterator[Path]:
         yield file
     finally:
         _run("umount", "--lazy", file)
+        file.unlink()
         server.wait()
 
 

@@ -16,7 +16,7 @@ ENTRIES_MAX = 30  # files and folders in a folder: more are not taken in at a gl
 LAYERS = {
     "rewind_node": (
         "__main__",
-        "cli",
+        "cli kubernetes",
         "server testing local",
         "loop",
         "core admin",

@@ -2,6 +2,7 @@
 # which docs/operate/s3.md lists, into ~/s3.env, and set `image:` and the repository below, twice each. Then, in this
 # folder:
 #
+#     umask 077
 #     rewind-node key ~/backup.key
 #     kubectl exec rewind-0 -- rewind user add backup --backup
 #     kubectl exec rewind-0 -- cat backup.rewind > ~/backup.rewind
@@ -14,13 +15,17 @@
 #
 # With that setting, the status and an alert say if no backup ever succeeds. Keep copies of backup.key, backup.rewind,
 # s3.env and cluster.key outside Kubernetes: docs/operate/restore.md needs them.
+#
+# The rest of this file is rendered from the Helm chart, by deploy/helm/render.py.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: rewind-backup
-  labels: {app.kubernetes.io/name: rewind-backup}
+  labels:
+    app.kubernetes.io/name: rewind-backup
 spec:
   schedule: "*/5 * * * *"
+  suspend: false
   # The runs that fall due during a full backup are skipped.
   concurrencyPolicy: Forbid
   startingDeadlineSeconds: 300
@@ -35,30 +40,39 @@ spec:
       template:
         metadata:
           # Not the nodes' label, which their service and their disruption budget select.
-          labels: {app.kubernetes.io/name: rewind-backup}
+          labels:
+            app.kubernetes.io/name: rewind-backup
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext:
-            runAsNonRoot: true
             fsGroup: 10001
-            seccompProfile: {type: RuntimeDefault}
+            fsGroupChangePolicy: OnRootMismatch
+            runAsNonRoot: true
+            seccompProfile:
+              type: RuntimeDefault
           containers:
             - name: backup
               image: registry.example/rewind:0.5.0
-              command: [rewind, backup, run, "s3://BUCKET/PREFIX", --keep, 14d]
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              resources:
+                requests:
+                  cpu: 250m
+                  memory: 512Mi
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              command: ["rewind","backup","run","s3://BUCKET/PREFIX","--keep","14d"]
               env:
                 - {name: REWIND_CREDENTIALS, value: /etc/rewind-backup/user/backup.rewind}
                 - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
               envFrom:
                 - secretRef: {name: rewind-s3}
-              resources:
-                requests: {cpu: 250m, memory: 512Mi}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
                 - {name: backup-user, mountPath: /etc/rewind-backup/user, readOnly: true}
@@ -72,7 +86,8 @@ apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: rewind-backup-verify
-  labels: {app.kubernetes.io/name: rewind-backup}
+  labels:
+    app.kubernetes.io/name: rewind-backup
 spec:
   schedule: "17 3 * * 0"
   concurrencyPolicy: Forbid
@@ -84,29 +99,39 @@ spec:
       activeDeadlineSeconds: 518400
       template:
         metadata:
-          labels: {app.kubernetes.io/name: rewind-backup}
+          # Not the nodes' label, which their service and their disruption budget select.
+          labels:
+            app.kubernetes.io/name: rewind-backup
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext:
-            runAsNonRoot: true
             fsGroup: 10001
-            seccompProfile: {type: RuntimeDefault}
+            fsGroupChangePolicy: OnRootMismatch
+            runAsNonRoot: true
+            seccompProfile:
+              type: RuntimeDefault
           containers:
             - name: verify
               image: registry.example/rewind:0.5.0
-              command: [rewind, backup, verify, "s3://BUCKET/PREFIX"]
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              resources:
+                requests:
+                  cpu: 250m
+                  memory: 512Mi
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              command: ["rewind","backup","verify","s3://BUCKET/PREFIX"]
               env:
                 - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
               envFrom:
                 - secretRef: {name: rewind-s3}
-              resources:
-                requests: {cpu: 250m, memory: 512Mi}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
           volumes:

@@ -1,6 +1,7 @@
 # Two HTTP gateways for the cluster of rewind.yaml, at https://rewind-gateway:7073. Set `image:` below, and get a
 # certificate for the name that callers use. Then, in this folder:
 #
+#     umask 077
 #     kubectl exec rewind-0 -- rewind user add gateway
 #     kubectl exec rewind-0 -- cat gateway.rewind > ~/gateway.rewind
 #     kubectl create secret generic rewind-gateway-user --from-file ~/gateway.rewind
@@ -8,48 +9,71 @@
 #     kubectl apply --filename gateway.yaml
 #
 # Gateways keep no state, so scale and update them as any deployment. docs/develop/http.md describes the routes.
-apiVersion: v1
-kind: Service
-metadata:
-  name: rewind-gateway
-  labels: {app.kubernetes.io/name: rewind-gateway}
-spec:
-  selector: {app.kubernetes.io/name: rewind-gateway}
-  ports:
-    - {name: https, port: 7073}
----
+#
+# The rest of this file is rendered from the Helm chart, by deploy/helm/render.py.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: rewind-gateway
-  labels: {app.kubernetes.io/name: rewind-gateway}
+  labels:
+    app.kubernetes.io/name: rewind-gateway
 spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: rewind-gateway}
 ---
+apiVersion: v1
+kind: Service
+metadata:
+  name: rewind-gateway
+  labels:
+    app.kubernetes.io/name: rewind-gateway
+spec:
+  type: ClusterIP
+  selector: {app.kubernetes.io/name: rewind-gateway}
+  ports:
+    - {name: https, port: 7073}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: rewind-gateway
-  labels: {app.kubernetes.io/name: rewind-gateway}
+  labels:
+    app.kubernetes.io/name: rewind-gateway
 spec:
   replicas: 2
   selector:
     matchLabels: {app.kubernetes.io/name: rewind-gateway}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: rewind-gateway}
+      labels:
+        app.kubernetes.io/name: rewind-gateway
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
         fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+        fsGroupChangePolicy: OnRootMismatch
+        runAsNonRoot: true
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: gateway
           image: registry.example/rewind:0.5.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command:
             - rewind
             - --credentials=/etc/rewind-gateway/user/gateway.rewind
@@ -73,15 +97,6 @@ spec:
             # The service sends new connections to a pod for a moment after its deletion has begun.
             preStop:
               exec: {command: [sleep, "5"]}
-          resources:
-            requests: {cpu: 500m, memory: 1Gi}
-            # Subscribers take up to 512 MB (--subscriber-memory), and requests about 1 GiB: see
-            # docs/operate/gateway.md.
-            limits: {memory: 2Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: user, mountPath: /etc/rewind-gateway/user, readOnly: true}
             # The whole directory is mounted, so that the gateway sees a renewed certificate.

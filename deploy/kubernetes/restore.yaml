@@ -1,50 +1,55 @@
 # A patch for rewind.yaml: each pod restores a backup before its node starts. docs/operate/restore.md has the procedure,
 # and kustomization.yaml applies it. Set `image:` as in rewind.yaml. With more than three pods, list all in both
-# REWIND_SEEDS.
+# REWIND_SEEDS. URL, ID and TIME come from the ConfigMap rewind-restore.
 #
 # Once the new cluster runs, the init container does nothing and needs no bucket, so a pod may restart. But a pod with a
 # new volume would be restored again and not start, so remove the patch as soon as all is well.
+#
+# The rest of this file is rendered from the Helm chart, by deploy/helm/render.py.
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: rewind
+metadata: {name: rewind}
 spec:
   template:
     spec:
       initContainers:
-        - name: restore
-          image: registry.example/rewind:0.5.0
-          command: [rewind-node, restore, "s3://BUCKET/PREFIX", --cluster, "CLUSTER-ID", --until, "UNTIL-TIME"]
-          env:
-            - name: REWIND_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - {name: DOMAIN, value: "rewind.$(NAMESPACE).svc"}
-            # These two determine the pod's share of the partitions.
-            - {name: REWIND_PEER_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7071"}
-            - {name: REWIND_SEEDS, value: "rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071"}
-            - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
-          # Only this container gets the bucket's credentials and the backup key.
-          envFrom:
-            - secretRef: {name: rewind-s3}
-          resources:
-            requests: {cpu: "1", memory: 1Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/rewind}
-            - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
+      - name: restore
+        image: registry.example/rewind:0.5.0
+        imagePullPolicy: IfNotPresent
+        terminationMessagePolicy: FallbackToLogsOnError
+        resources:
+          requests: {cpu: '1', memory: 1Gi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop: [ALL]
+          readOnlyRootFilesystem: true
+        command: [rewind-node, restore, $(URL), --cluster, $(ID), --until, $(TIME)]
+        env:
+        - name: REWIND_NAME
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        - name: NAMESPACE
+          valueFrom:
+            fieldRef: {fieldPath: metadata.namespace}
+        - {name: DOMAIN, value: rewind.$(NAMESPACE).svc}
+        - {name: REWIND_PEER_ADVERTISE, value: '$(REWIND_NAME).$(DOMAIN):7071'}
+        - {name: REWIND_SEEDS, value: 'rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071'}
+        - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
+        envFrom:
+        - secretRef: {name: rewind-s3}
+        - configMapRef: {name: rewind-restore}
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/rewind}
+        - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
       containers:
-        - name: node
-          # The seeds must be all pods. A merge can move these entries to the front, so they define what they use.
-          env:
-            - name: NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - {name: DOMAIN, value: "rewind.$(NAMESPACE).svc"}
-            - {name: REWIND_SEEDS, value: "rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071"}
+      - name: node
+        env:
+        - name: NAMESPACE
+          valueFrom:
+            fieldRef: {fieldPath: metadata.namespace}
+        - {name: DOMAIN, value: rewind.$(NAMESPACE).svc}
+        - {name: REWIND_SEEDS, value: 'rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071'}
       volumes:
-        - name: backup-key
-          secret: {secretName: rewind-backup-key, defaultMode: 0440}
+      - name: backup-key
+        secret: {secretName: rewind-backup-key, defaultMode: 288}

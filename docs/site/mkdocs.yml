@@ -74,6 +74,7 @@ nav:
       - develop/guarantees.md
   - Operate:
       - operate/install.md
+      - operate/kubernetes.md
       - operate/sizing.md
       - operate/security.md
       - operate/key-rotation.md

@@ -1,3 +1,3 @@
 """Leaves out the tests that need further programs."""
 
-collect_ignore = ["installed"]  # `tox -e deploy,container` names its files
+collect_ignore = ["installed", "kubernetes"]  # `tox -e deploy,container,kubernetes` names their files

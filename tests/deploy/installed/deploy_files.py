@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from fakes.kubernetes import container_variables
 
 ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy"
@@ -79,13 +80,8 @@ def resource(kind: str) -> Any:
 
 
 def pod_variables(pod: str, namespace: str) -> dict[str, str]:
-    """Return the variables that Kubernetes gives a pod: each may use those before it."""
-    fields = {"metadata.name": pod, "metadata.namespace": namespace}
-    variables: dict[str, str] = {}
-    for each in resource("StatefulSet")["spec"]["template"]["spec"]["containers"][0]["env"]:
-        value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-        variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
-    return variables
+    """Return the variables that Kubernetes gives a node's pod."""
+    return container_variables(resource("StatefulSet")["spec"]["template"]["spec"]["containers"][0], pod, namespace)
 
 
 def alert_rules() -> dict[str, str]:

@@ -98,7 +98,7 @@ def test_kubernetes_knows_every_field_of_the_backup_and_of_the_patched_manifests
 def test_kubernetes_knows_every_field_of_the_gateway_whose_pods_are_not_taken_for_nodes() -> None:
     output = run(PROGRAMS / "kubernetes-validate", "--strict", GATEWAY_MANIFEST)
 
-    service, budget, deployment = (each["spec"] for each in documents(GATEWAY_MANIFEST))
+    budget, service, deployment = (each["spec"] for each in documents(GATEWAY_MANIFEST))
     labels, (gateway,) = deployment["template"]["metadata"]["labels"], deployment["template"]["spec"]["containers"]
     (node,) = resource("StatefulSet")["spec"]["template"]["spec"]["containers"]
     assert output.count("passed for resource") == 3

@@ -239,7 +239,7 @@ def test_pods_back_up_to_s3_verify_and_restore_a_lost_volume(
             run_pod(verify["containers"][0])
             node.kill()
             node.shell('rm -r "$REWIND_DATA_DIR"')
-            filled_in |= {"CLUSTER-ID": point["cluster_id"], "UNTIL-TIME": point["until"]}
+            filled_in |= {"$(URL)": url, "$(ID)": point["cluster_id"], "$(TIME)": point["until"]}
             run_pod(restore)
         node.start(*default_command)
 

@@ -3,15 +3,14 @@
 import json
 import os
 import re
-import shutil
 import socket
-import textwrap
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from fakes.kubernetes import DEPLOY, FakeKubernetes
+from real_kubernetes import commands
 
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.prepared import read_prepared
@@ -19,21 +18,13 @@ from rewind_node.storage.prepared import read_prepared
 pytestmark = pytest.mark.processes
 
 
-def joined(text: str) -> list[str]:
-    return re.sub(r"\\\n *", "", textwrap.dedent(text)).splitlines()
-
-
 def block(name: str) -> list[str]:
     """Return the commands of a block of the page, without those that only set a variable to an example."""
-    page = (DEPLOY.parent / "docs/operate/restore.md").read_text("utf-8")
-    (text,) = re.findall(rf'^ *```bash title="{name}"\n(.*?)^ *```', page, re.MULTILINE | re.DOTALL)
-    return [line for line in joined(text) if not re.fullmatch(r"[A-Z]+=\S+", line)]
+    return [line for line in commands.block("restore.md", name) if not re.fullmatch(r"[A-Z]+=\S+", line)]
 
 
 def header(file: str) -> list[list[str]]:
-    """Return the commands at the top of a manifest, paragraph by paragraph."""
-    paragraphs = re.findall(r"(?:^# {5}.*\n)+", (DEPLOY / "kubernetes" / file).read_text("utf-8"), re.MULTILINE)
-    return [joined(re.sub("^#", "", text, flags=re.MULTILINE)) for text in paragraphs]
+    return commands.header(DEPLOY / "kubernetes" / file)
 
 
 @pytest.fixture
@@ -83,14 +74,14 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
     kubernetes.shell([*header("backup.yaml")[0], "kubectl create job verify --from cronjob/rewind-backup-verify"])
     events = rewind(kubernetes, "read greetings")
     kubernetes.lose_everything()
-    shutil.copy(DEPLOY / "kubernetes/backup.yaml", kubernetes.folder)
 
     kubernetes.variables["URL"] = s3
     listed = kubernetes.shell(["; ".join(block("list"))])
     (choice,) = re.findall(r"--cluster (\w+) --until (\S+)", listed)
     kubernetes.variables |= dict(zip(("ID", "TIME"), choice, strict=True))
     assert "ok, restorable" in kubernetes.shell(["; ".join(["set -a; . ~/s3.env", *block("verify")])])
-    kubernetes.shell([*block("secrets"), *header("rewind.yaml")[0][2:4]])  # the pods start on empty volumes
+    *secrets, state = block("secrets")
+    kubernetes.shell([*secrets, *header("rewind.yaml")[0][2:4], state])  # the pods start on empty volumes
     rewind(kubernetes, "append too-early --type Said --data 2")
     progress = kubernetes.shell([*block("export"), *block("clear"), *block("restore")])
     kubernetes.shell(block("finish")[:1])
@@ -115,13 +106,13 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
 
 
 def test_two_volumes_are_lost_and_the_cluster_is_recovered(kubernetes: FakeKubernetes):
-    stop, start, remove = header("recover.yaml")
+    stop, start, wait, remove = header("recover.yaml")
     (status,) = rewind(kubernetes, "status")
     events = rewind(kubernetes, "read greetings")
     kubernetes.kubectl("exec", "rewind-0", "--", "rewind", "status", "--wait")
     edit(kubernetes.folder / "recover.yaml", "CLUSTER-ID", status["cluster_id"])
 
-    assert "all is well" in kubernetes.shell([*stop, *start])
+    assert "all is well" in kubernetes.shell([*stop, *start, *wait])
     restart_changes_nothing(kubernetes, "recover")
     kubernetes.shell(remove)
 

@@ -24,6 +24,7 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PODS = 3
+ZONE_FIELD = "metadata.labels['topology.kubernetes.io/zone']"
 PROGRAMS = {"rewind-node": PROGRAM, "rewind": (sys.executable, "-P", "-m", "rewind")}
 DOCKERFILE = (DEPLOY / "container/Dockerfile").read_text("utf-8")
 IMAGE_VARIABLES = dict(re.findall(r"^ +(REWIND_\w+)=(\S+)", DOCKERFILE, re.MULTILINE))
@@ -51,6 +52,30 @@ def kustomized(folder: Path) -> list[Any]:
     for patch in (each for row in kustomization["patches"] for each in documents(folder / row["path"])):
         resources = [merged(each, patch) if _key(each) == _key(patch) else each for each in resources]
     return resources
+
+
+def expanded(text: str, variables: Mapping[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], text)
+
+
+def container_variables(container: Any, pod: str, namespace: str, objects: Path | None = None) -> dict[str, str]:
+    """Return a container's variables, on a machine without a zone. `objects` has the secrets and the ConfigMaps."""
+    variables = {}
+    for source in container.get("envFrom", ()):
+        ((kind, reference),) = source.items()
+        files = (objects / {"secretRef": "secrets", "configMapRef": "configmaps"}[kind] / reference["name"]).iterdir()
+        variables |= {file.name: file.read_text("utf-8") for file in files}
+    fields = {"metadata.name": pod, "metadata.namespace": namespace, ZONE_FIELD: ""}
+    for each in container.get("env", ()):
+        match each:
+            case {"value": value}:
+                variables[each["name"]] = expanded(value, variables)
+            case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key, "optional": True}}}:
+                if objects and (file := objects / "configmaps" / name / key).exists():
+                    variables[each["name"]] = file.read_text("utf-8")
+            case _:
+                variables[each["name"]] = fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+    return variables
 
 
 def _key(resource: Any) -> str:
@@ -96,7 +121,7 @@ class FakeKubernetes:
     def lose_everything(self) -> None:
         self.__exit__()
         self.resources.clear()
-        for name in ("secrets", "claims"):
+        for name in ("secrets", "configmaps", "claims"):
             shutil.rmtree(self.directory / name)
 
     def _bash(self, line: str, given: str = "") -> str:
@@ -119,6 +144,10 @@ class FakeKubernetes:
                 )
                 for key, value in rows:
                     (secret / key).write_text(value, encoding="utf-8")
+            case ("configmap", name, *options):
+                (config_map := self.directory / "configmaps" / name).mkdir(parents=True)
+                for key, value in (literal.split("=", 1) for literal in options[1::2]):
+                    (config_map / key).write_text(value, encoding="utf-8")
             case ("job", name, "--from", source):
                 spec = self.resources[source]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
                 (container,) = spec["containers"]
@@ -155,6 +184,8 @@ class FakeKubernetes:
         for name in names:
             if kind == "pod":
                 self._stop(name)
+            elif kind == "configmap":
+                shutil.rmtree(self.directory / "configmaps" / name, ignore_errors=True)
             else:
                 assert (kind, name.removeprefix("data-") in self.pods) == ("pvc", False), (
                     "a claim in use is not deleted"
@@ -228,8 +259,9 @@ class FakeKubernetes:
             if not link.exists():
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.symlink_to(source.resolve(strict=True))
-        variables = {name: self._local(value, pod, root) for name, value in self._variables(pod, container).items()}
-        program, *words = command
+        given = IMAGE_VARIABLES | container_variables(container, pod, "shop", self.directory)
+        variables = {name: self._local(value, pod, root) for name, value in given.items()}
+        program, *words = (expanded(word, given) for word in command)
         if any(word.startswith("s3://") for word in words):  # without these, the client would look for Amazon's servers
             assert variables["AWS_ENDPOINT_URL"].startswith(f"http://{HOST}:")
             assert variables.keys() >= {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
@@ -238,17 +270,6 @@ class FakeKubernetes:
             name: value for name, value in os.environ.items() if name.startswith(("PYTHON", "LC_", "LANG", "LD_", "TZ"))
         }
         return {"args": arguments, "env": inherited | variables, "cwd": root / "tmp", "stdin": subprocess.DEVNULL}
-
-    def _variables(self, pod: str, container: Any) -> Mapping[str, str]:
-        variables = {}
-        for source in container.get("envFrom", ()):
-            files = (self.directory / "secrets" / source["secretRef"]["name"]).iterdir()
-            variables |= {file.name: file.read_text("utf-8") for file in files}
-        fields = {"metadata.name": pod, "metadata.namespace": "shop"}
-        for each in container.get("env", ()):
-            value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
-        return IMAGE_VARIABLES | variables
 
     def _local(self, value: str, pod: str, root: Path) -> str:
         """Return a variable's value with this machine's paths and addresses."""

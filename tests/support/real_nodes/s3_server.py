@@ -56,15 +56,16 @@ class S3Server(NamedTuple):
 
     pid: int
     port: int
+    host: str = HOST
 
     def use(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Point this process and its children at the server, and at no other, whatever the machine's settings."""
-        use_only(monkeypatch, s3_variables(f"http://{HOST}:{self.port}"))
+        use_only(monkeypatch, s3_variables(f"http://{self.host}:{self.port}"))
 
 
 @contextmanager
-def running_s3_server(directory: Path, on_network: Sequence[str] = ()) -> Iterator[S3Server]:
-    """Start a server, and wait until it stores files. `on_network` is a command that enters a network namespace."""
+def running_s3_server(directory: Path, on_network: Sequence[str] = (), host: str = HOST) -> Iterator[S3Server]:
+    """Start a server, and wait until it stores files. `on_network` enters a network namespace that has `host`."""
     program = shutil.which("weed")
     assert program, "these tests need SeaweedFS's `weed` on the PATH: see tests/README.md"
     credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
@@ -73,7 +74,7 @@ def running_s3_server(directory: Path, on_network: Sequence[str] = ()) -> Iterat
     ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
     command = [
         *on_network,
-        *(program, "server", "-dir=.", f"-ip={HOST}", f"-ip.bind={HOST}", "-master.telemetry=false"),
+        *(program, "server", "-dir=.", f"-ip={host}", f"-ip.bind={host}", "-master.telemetry=false"),
         *(
             "-master.volumeSizeLimitMB=1024",
             "-volume.max=16",
@@ -98,7 +99,7 @@ def running_s3_server(directory: Path, on_network: Sequence[str] = ()) -> Iterat
         ) as process,
     ):
         try:
-            server = S3Server(process.pid, ports["-s3.port"])
+            server = S3Server(process.pid, ports["-s3.port"], host)
             with pytest.MonkeyPatch.context() as monkeypatch:
                 server.use(monkeypatch)
                 write = [*on_network, sys.executable, "-c", FIRST_WRITE]

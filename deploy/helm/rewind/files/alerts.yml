@@ -1,0 +1,146 @@
+# Prometheus alerting rules for Rewind. None fires on a healthy cluster, whatever its size.
+# Each job whose name begins with "rewind" is treated as one cluster. prometheus.yml says how to install the rules, and
+# docs/operate/runbook.md how to respond. After a change, in this folder:
+#
+#     promtool check rules alerts.yml
+groups:
+  - name: rewind
+    interval: 10s
+    rules:
+      - alert: RewindNotWatched
+        expr: absent(up{job=~"rewind.*"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus scrapes no Rewind node: the job name must begin with `rewind`"
+
+      - alert: RewindNodeDown
+        expr: up{job=~"rewind.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped: it is down, unreachable, or rejects Prometheus' token"
+
+      - alert: RewindNodeHangs
+        # The HTTP process of a hung node keeps serving the last metrics that it received.
+        expr: rewind_snapshot_age_seconds > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} hangs: check its disk, and restart it"
+
+      - alert: RewindNodeNotReady
+        expr: rewind_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is not ready: `rewind status` says why"
+
+      - alert: RewindNeedsAttention
+        # Catches problems that leave every node up and ready: too few replicas, a lagging replica, a wrong clock.
+        expr: max by (job) (rewind_attention_lines) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "stop no node of {{ $labels.job }}: `rewind status` says what needs attention"
+
+      - alert: RewindCannotRestart
+        expr: rewind_warnings{topic="restart"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} would not come back after a restart: `rewind status` names the file"
+
+      - alert: RewindCertificateExpires
+        # The node decides this, because the warning period depends on the certificate's lifetime.
+        expr: rewind_warnings{topic="certificate"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} expires soon, or is not valid: replace it"
+
+      - alert: RewindTimestampsAhead
+        expr: rewind_timestamps_ahead_seconds > 65
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "event timestamps are far ahead of the clock of {{ $labels.instance }}: check the time source"
+
+      - alert: RewindBackupOld
+        expr: min by (job) (rewind_backup_age_seconds) > 3600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last backup of {{ $labels.job }} is over an hour old: check the log of `rewind backup run`"
+
+      - alert: RewindBackupMissing
+        # The age is absent before the first backup. The setting `backup-max-age` says that one is wanted.
+        expr: max by (job) (rewind_backup_max_age_seconds) unless on(job) rewind_backup_age_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "no backup of {{ $labels.job }} has ever succeeded: check the log of `rewind backup run`"
+
+      - alert: RewindDeletionOverdue
+        # This is a day more than the default of `defrag-every`. Change it with that setting.
+        expr: max by (job) (rewind_deletion_waiting_seconds) > 8 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "data deleted over eight days ago is still in files of {{ $labels.job }}: `rewind deletions` says why"
+
+      - alert: RewindOverloaded
+        expr: rate(rewind_refusals_total{reason="overloaded"}[2m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded: add nodes, or reduce the load"
+
+      - alert: RewindDescriptorsRunOut
+        expr: rewind_process_open_fds / rewind_process_max_fds > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is low on file descriptors: close idle clients, or raise LimitNOFILE"
+
+      - alert: RewindDiskSlow
+        expr: rate(rewind_store_commit_seconds_sum[5m]) / rate(rewind_store_commit_seconds_count[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} takes over 0.1 s for a commit, and appends wait for it"
+
+      - alert: RewindDiskFillsUp
+        # The forecast needs five hours of history, because a new cluster's first minutes always trend downwards.
+        expr: >
+          rewind_storage_free_bytes < 1e9
+          or (
+            predict_linear(rewind_storage_free_bytes[6h], 86400) < 0
+            and max_over_time(rewind_storage_free_bytes[1h] offset 5h) > 0
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is nearly full, or will be full within a day: appends will be refused"
+
+      - alert: RewindLeadersUnsteady
+        # Every restart moves leaderships, but three changes per partition are more than a rolling upgrade causes.
+        expr: >
+          increase(rewind_leader_changes_total[10m])
+          > on(job) group_left() 3 * sum by (job) (rewind_partitions_led)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} sees frequent leader changes: check the network and the disks"
+
+      - alert: RewindEventsParked
+        expr: sum by (job, group) (rewind_group_parked_events) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the consumer group {{ $labels.group }} has parked (dead-lettered) events: `rewind group parked`"
+
+      - alert: RewindGroupIdle
+        expr: sum by (job, group) (rewind_group_partitions_idle) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "partitions are unassigned in the consumer group {{ $labels.group }}: are its members running?"

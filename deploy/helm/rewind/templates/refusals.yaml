@@ -1,0 +1,49 @@
+{{- /* Values that are wrong together, or whose refusal needs a reason. The job `before` checks them against the cluster. */}}
+{{- $name := include "rewind.fullname" . }}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,36}[a-z0-9])?$" $name) }}
+{{- fail (printf "the full name %s must begin with a letter, and have no dot and at most 38 characters, because Kubernetes limits the names made of it: set fullnameOverride" $name) }}
+{{- end }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- $isOurs := and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch (printf "^%s-[0-9]" $.Chart.Name) (get $labels "helm.sh/chart")) }}
+{{- if and $isOurs (ne .metadata.name $name) }}
+{{- fail (printf "under the new name %s, an empty cluster would replace %s: set fullnameOverride=%s" $name .metadata.name .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- with .Values }}
+{{- if eq (int .replicas) 2 }}
+{{- fail "replicas: two nodes keep one replica of each partition, so the loss of either volume loses events: use 3 or more" }}
+{{- end }}
+{{- range .extraEnv }}
+{{- if eq .name "REWIND_DATA_DIR" }}
+{{- fail "extraEnv: with another REWIND_DATA_DIR the nodes would start without their data" }}
+{{- else if has .name (list "REWIND_NAME" "REWIND_SEEDS" "REWIND_BOOTSTRAP" "REWIND_PARTITIONS") }}
+{{- fail (printf "extraEnv: the chart sets %s, and with another value the pods could create a second, empty cluster" .name) }}
+{{- end }}
+{{- end }}
+{{- range .extraVolumeMounts }}
+{{- if regexMatch "^/var/lib/rewind(/data(/.*)?|/)?$" .mountPath }}
+{{- fail (printf "extraVolumeMounts: a volume at %s would hide the nodes' data" .mountPath) }}
+{{- end }}
+{{- end }}
+{{- if and .restore.cluster .recover.cluster }}
+{{- fail "restore.cluster and recover.cluster exclude each other: recover if a volume has survived, because that loses less" }}
+{{- end }}
+{{- if ne (empty .restore.cluster) (empty .restore.until) }}
+{{- fail "restore.cluster and restore.until go together, so that all pods restore the same state: see `rewind backup list`" }}
+{{- end }}
+{{- if ne (empty .recover.cluster) (empty (or .recover.lost .recover.snapshotTime)) }}
+{{- fail "recover.cluster goes together with recover.lost or recover.snapshotTime" }}
+{{- end }}
+{{- if or .backup.enabled .restore.cluster }}
+{{- $_ := required "backup.url is required, as in s3://BUCKET/PREFIX" .backup.url }}
+{{- $_ := required "backup.keySecret is required: make backup.key yourself and keep a copy, because no backup can be restored without it" .backup.keySecret }}
+{{- $_ := required "backup.envSecret or backup.serviceAccountName is required, for the access to the bucket" (or .backup.envSecret .backup.serviceAccountName) }}
+{{- end }}
+{{- if .gateway.enabled }}
+{{- $_ := required "gateway.tlsSecret is required, because callers send their keys to the gateway" .gateway.tlsSecret }}
+{{- end }}
+{{- if and .monitoring.serviceMonitor.enabled (not .http.metricsOpen) (not (and .http.tlsSecret .monitoring.serviceMonitor.tokenSecret)) }}
+{{- fail "monitoring.serviceMonitor needs http.metricsOpen, or http.tlsSecret and monitoring.serviceMonitor.tokenSecret: otherwise the nodes refuse Prometheus" }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,188 @@
+# docs/operate/kubernetes.md leads through the installation and all later operations.
+
+image:
+  # Build deploy/container/Dockerfile, and push the image to your registry.
+  repository: registry.example/rewind
+  # The default is the chart's appVersion.
+  tag: ""
+  # Takes precedence over the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+
+# The number of nodes: 3 or more, or 1 for a trial that survives no failure. 0 stops all nodes and keeps their data.
+replicas: 3
+# Fixed when the cluster is created: see docs/operate/sizing.md.
+partitions: 16
+
+# A secret with the entry cluster.key. Without it, the installation makes a key, in a secret with the release's full
+# name. That secret is not part of the release, so it outlives rollbacks and `helm uninstall`.
+existingSecret: ""
+
+persistence:
+  # Can be raised later if the storage class allows it, but never lowered.
+  size: 100Gi
+  # Must provide block devices or local disks. LMDB does not support NFS and the like. Empty means the default class.
+  storageClass: ""
+
+# Where a node learns its zone, over which the replicas of a partition are spread:
+#   pod      the pod's label topology.kubernetes.io/zone, which Kubernetes sets since 1.35
+#   machine  the machine's label, for older versions; adds an init container, and a cluster role that may read nodes
+#   none     nowhere
+zoneFrom: pod
+# Listen on IPv6 and IPv4, in place of IPv4 alone.
+ipv6: false
+
+# The nodes' HTTP port serves only the probes, unless one of these is set.
+http:
+  # Serve /metrics without TLS or a token.
+  metricsOpen: false
+  # A TLS secret for the names POD.FULLNAME.NAMESPACE.svc. The dashboard and the metrics then need a token.
+  tlsSecret: ""
+
+# The nodes' pods.
+
+# No limits: a CPU-throttled leader misses heartbeats, and spare memory serves as page cache.
+resources:
+  requests: {cpu: "1", memory: 1Gi}
+# `required` gives each node a machine of its own. `preferred` lets you try the chart on one machine.
+podAntiAffinity: required
+# Merged with podAntiAffinity.
+affinity: {}
+# Replaces the default, which spreads the pods over zones where it can.
+topologySpreadConstraints: []
+podAnnotations: {}
+podLabels: {}
+# An existing account, for example one with which a restore may read the bucket.
+serviceAccountName: ""
+# Further options of the nodes, as in {name: REWIND_LOG_LEVEL, value: debug}.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# All pods. The gateway, the backup and the jobs may have their own nodeSelector and tolerations.
+
+imagePullSecrets: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+# Where the platform assigns users and groups, as OpenShift does, set fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# All objects.
+
+commonLabels: {}
+# Replace the chart's name, or all, in the full name RELEASE-rewind. A cluster cannot be renamed later.
+nameOverride: ""
+fullnameOverride: ""
+
+# The HTTP gateway, at https://FULLNAME-gateway:7073.
+gateway:
+  enabled: false
+  # Required: a TLS secret for the name that callers use.
+  tlsSecret: ""
+  replicas: 2
+  service:
+    type: ClusterIP
+    annotations: {}
+  extraArgs: []
+  # Subscribers take up to 512 MB, and requests about 1 GiB: see docs/operate/gateway.md.
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+    limits: {memory: 2Gi}
+  affinity: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  podLabels: {}
+
+backup:
+  enabled: false
+  # Required, also for a restore: s3://BUCKET/PREFIX.
+  url: ""
+  # Required, also for a restore: a secret with the entry backup.key. Keep a copy outside Kubernetes.
+  keySecret: ""
+  # A secret with the AWS_* variables of docs/operate/s3.md. Required unless serviceAccountName gives the access.
+  envSecret: ""
+  serviceAccountName: ""
+  schedule: "*/5 * * * *"
+  verifySchedule: "17 3 * * 0"
+  keep: 14d
+  # The limit of a run. Raise it if `rewind backup verify` takes over half of it.
+  activeDeadlineSeconds: 3600
+  extraArgs: []
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+  affinity: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  podLabels: {}
+
+# With a cluster's ID, each pod restores that cluster's backup before its node starts: see docs/operate/kubernetes.md.
+restore:
+  cluster: ""
+  # Required: a time from `rewind backup list`, or an earlier one.
+  until: ""
+  # Such as --no-retention or --force.
+  extraArgs: []
+
+# With a cluster's ID, each pod runs `rewind-node recover` before its node starts: see docs/operate/kubernetes.md.
+recover:
+  cluster: ""
+  # The pods whose volumes are gone.
+  lost: []
+  # After all volumes were rolled back: a time shortly before the oldest snapshot.
+  snapshotTime: ""
+  extraArgs: []
+
+# These need the Prometheus operator, and Grafana's sidecar for dashboards.
+monitoring:
+  serviceMonitor:
+    # Needs http.metricsOpen, or http.tlsSecret and tokenSecret.
+    enabled: false
+    # A secret with the entry `token`, from `rewind token add`.
+    tokenSecret: ""
+    # The entry of http.tlsSecret that Prometheus trusts: tls.crt for a self-signed certificate.
+    caEntry: ca.crt
+    interval: 10s
+    labels: {}
+  # The rules and the dashboard cover all clusters that a Prometheus scrapes, so enable them in one release.
+  rules:
+    enabled: false
+    labels: {}
+  dashboard:
+    enabled: false
+    labels: {grafana_dashboard: "1"}
+
+# Admits the chart's own pods, and those listed here as in a NetworkPolicy's `from`. An empty list admits nobody else.
+networkPolicy:
+  enabled: false
+  # To the nodes' port 7070.
+  clients: []
+  # To the nodes' port 7072: Prometheus, and users of the dashboard.
+  http: []
+  # To the gateway's port 7073.
+  callers: []
+
+# The jobs that run at each installation, upgrade and rollback.
+jobs:
+  # A whole reference. The default is the nodes' image, or that of the chart's version if theirs is older than 0.5.0.
+  image: ""
+  # A job may go on after Helm's --timeout, until this one.
+  timeoutSeconds: 86400
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  affinity: {}
+  nodeSelector: {}
+  tolerations: []
+  # For example to keep a service mesh from adding a container that never ends.
+  podAnnotations: {}
+  podLabels: {}

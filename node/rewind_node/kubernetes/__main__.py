@@ -1,0 +1,41 @@
+"""The program of the chart's jobs: `python -m rewind_node.kubernetes before|users|after RELEASE`.
+
+With `zone MACHINE FILE` it is an init container, which writes a machine's zone into a node's configuration file.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import msgspec
+
+from rewind_node.kubernetes import after, before, users
+from rewind_node.kubernetes.api import Api, JobError
+from rewind_node.kubernetes.job import Job, Release
+
+JOBS = {"before": before.run, "users": users.run, "after": after.run}
+
+
+def write_zone(api: Api, machine: str, file: Path) -> None:
+    """Write a configuration file with a machine's zone. An empty one means no label."""
+    zone = api.machine(machine)["metadata"].get("labels", {}).get("topology.kubernetes.io/zone", "")
+    file.write_text(f"label.zone = {json.dumps(zone)}\n", encoding="utf-8")
+
+
+def main(arguments: list[str]) -> None:
+    """Run a job. If it fails, exit with 1 and the reason."""
+    try:
+        match arguments:
+            case ["zone", machine, file]:
+                write_zone(Api.of_this_pod(""), machine, Path(file))
+            case [name, text] if name in JOBS:
+                release = msgspec.json.decode(text, type=Release)
+                JOBS[name](Job(release, Api.of_this_pod(release.namespace)))
+            case _:
+                sys.exit(__doc__)
+    except JobError as error:
+        sys.exit(f"rewind: {error}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,154 @@
+"""The job `after`, which replaces the outdated pods, and returns when the cluster runs as the release describes it.
+
+A pod whose node runs is only ever *evicted*, so the disruption budget makes this job and a drain take turns. A pod that
+is not ready need not be broken: for a minute after the loss of a machine, the survivors report that (`/readyz?peers`).
+"""
+
+from rewind_node.kubernetes.api import JobError, Object
+from rewind_node.kubernetes.job import Job, has_condition
+
+WELL_TIMEOUT_S = 20  # After this time the log shows why not all is well, and the wait begins again.
+RESTARTS_MAX = 2  # A container that has failed once more than this will hardly start without a change.
+
+
+def run(job: Job) -> None:
+    """Bring all pods up to date. Raises `JobError` if a new pod keeps failing."""
+    if not job.release.replicas:
+        job.wait(lambda: _stopping(job))
+        return
+    job.wait(lambda: _replace_next(job, restarts_ready=False))
+    _finish_scale_in(job)
+    if job.release.users:
+        job.wait(lambda: _outcome(job, f"{job.release.name}-users-{job.release.digest}"))
+    # With `backup-max-age`, a restored cluster is not well, and no pod could restart, until it has a backup.
+    if "backup" in job.release.users:
+        job.wait(lambda: _first_backup(job))
+    job.wait(lambda: _replace_next(job, restarts_ready=True))
+    job.log("all pods are up to date and ready")
+
+
+def _check_current(job: Job) -> None:
+    if job.is_superseded():
+        raise JobError("a later revision of the release has taken over")
+
+
+def _stopping(job: Job) -> str:
+    _check_current(job)
+    return "the pods are stopping" if job.pods() else ""
+
+
+def _replace_next(job: Job, *, restarts_ready: bool) -> str:
+    """Replace at most one outdated pod, and return the reason to go on waiting."""
+    _check_current(job)
+    stateful_set, pods = job.stateful_set(), job.pods()
+    if not stateful_set or stateful_set["status"].get("observedGeneration") != stateful_set["metadata"]["generation"]:
+        return "Kubernetes has not seen the new StatefulSet yet"
+    staying = [pod for _, pod in sorted(pods.items()) if "deletionTimestamp" not in pod["metadata"]]
+    revision = stateful_set["status"]["updateRevision"]
+    outdated = [pod for pod in staying if pod["metadata"]["labels"].get("controller-revision-hash") != revision]
+    unready = [pod for pod in staying if not has_condition(pod, "Ready")]
+    has_cluster = job.state().get("bootstrap") == "never"
+    if len(unready) < len(staying) and not has_cluster:
+        job.record(bootstrap="never")
+    nothing_serves = len(unready) == len(staying) and bool(job.release.preparation or not has_cluster)
+
+    # An exhausted budget also protects pods that serve nobody, so these are deleted.
+    if broken := [pod for pod in outdated if nothing_serves or not _is_running(pod)]:
+        for pod in broken:
+            job.api.delete("pods", pod)
+        return f"deleted {_names(broken)}, outdated and not serving"
+    for pod in unready:
+        _check_starts(pod)
+    if not len(staying) == len(pods) == job.release.replicas:
+        return "pods are being created or deleted"
+    if unready:
+        if len(unready) == 1 and unready[0] in outdated and _others_are_ready(job, unready[0]):
+            return _evict(job, unready[0])
+        return f"not ready: {', '.join(map(_described, unready))}"
+    if outdated and restarts_ready:
+        job.rewind("status", "--wait", "--timeout", str(WELL_TIMEOUT_S))
+        return _evict(job, outdated[-1])
+    return ""
+
+
+def _evict(job: Job, pod: Object) -> str:
+    _check_current(job)
+    if job.api.evict(pod):
+        return f"evicted {_names([pod])}, which is outdated"
+    return f"the disruption budget does not allow the eviction of {_names([pod])}"
+
+
+def _others_are_ready(job: Job, pod: Object) -> bool:
+    """Return whether the nodes themselves see all others ready. Kubernetes takes a minute to notice a lost machine."""
+    others = [node for node in job.status()["nodes"] if node["name"] != pod["metadata"]["name"] and not node["former"]]
+    return all(node["state"] == "up" and node["reasons"] == [] for node in others)
+
+
+def _is_running(pod: Object) -> bool:
+    containers = pod["status"].get("containerStatuses", ())
+    return any(each["name"] == "node" and "running" in each["state"] for each in containers)
+
+
+def _containers(pod: Object) -> list[Object]:
+    return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
+
+
+def _check_starts(pod: Object) -> None:
+    """Raise `JobError` with the last output of a container that keeps failing."""
+    for container in _containers(pod):
+        state = container["state"]
+        end = state.get("terminated") or container.get("lastState", {}).get("terminated", {})
+        if "running" not in state and end.get("exitCode") and container["restartCount"] >= RESTARTS_MAX:
+            raise JobError(
+                f"the container {container['name']} of {_names([pod])} keeps exiting with {end['exitCode']}, so no "
+                f"further pod is restarted. Upgrade with corrected values, or roll back.\n{end.get('message', '')}"
+            )
+
+
+def _described(pod: Object) -> str:
+    """Return a pod's name, and the reason if it cannot be scheduled or started."""
+    reasons = [each.get("message") for each in pod["status"].get("conditions", ()) if each["type"] == "PodScheduled"]
+    reasons += [each["state"].get("waiting", {}).get("message") for each in _containers(pod)]
+    return _names([pod]) + "".join(f" ({reason})" for reason in reasons if reason)
+
+
+def _names(pods: list[Object]) -> str:
+    return ", ".join(pod["metadata"]["name"] for pod in pods)
+
+
+def _finish_scale_in(job: Job) -> None:
+    """Delete the claims of removed nodes, with which a later scale-out would start nodes that cannot join."""
+    state, wanted = job.state(), job.release.replicas
+    if "shrinking_to" not in state:
+        return
+    # A pod that was still starting may have joined since. And no claim is deleted unless its node is out for certain.
+    job.remove_nodes(job.pod_names(wanted, int(state["size"])))
+    _check_current(job)
+    for number, claim in job.claims().items():
+        if wanted <= number < int(state["size"]):
+            job.api.delete("persistentvolumeclaims", claim)
+            job.log(f"deleted the claim {claim['metadata']['name']}")
+    job.record(size=str(wanted), shrinking_to=None)
+
+
+def _first_backup(job: Job) -> str:
+    """Start a backup if the cluster has none, and return the reason to go on waiting for it."""
+    if job.status()["backup"]:
+        return ""
+    cron_job = job.api.get("cronjobs", f"{job.release.name}-backup")
+    if not cron_job:
+        return f"there is no CronJob {job.release.name}-backup"
+    name = f"{job.release.name}-backup-{job.release.digest}"
+    owner = {"apiVersion": "batch/v1", "kind": "CronJob"} | {key: cron_job["metadata"][key] for key in ("name", "uid")}
+    body = {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": cron_job["spec"]["jobTemplate"]["spec"]}
+    job.api.create("jobs", body)
+    return _outcome(job, name)
+
+
+def _outcome(job: Job, name: str) -> str:
+    """Return the reason to go on waiting for another job, or raise `JobError` if it has failed."""
+    _check_current(job)
+    other = job.api.get("jobs", name)
+    if other and has_condition(other, "Failed"):
+        raise JobError(f"the job {name} has failed: see `kubectl logs job/{name}`")
+    return "" if other and has_condition(other, "Complete") else f"the job {name} has not finished"

@@ -1,0 +1,125 @@
+"""A client of the Kubernetes API, for the few calls of the jobs.
+
+The official client would not fit into the image's size limit.
+"""
+
+import json
+import os
+import ssl
+import time
+from collections.abc import Container
+from http import HTTPStatus
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any, Self
+
+from rewind_cluster.util.formatting import format_age
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+GROUPS = {"statefulsets": "apis/apps/v1", "jobs": "apis/batch/v1", "cronjobs": "apis/batch/v1"}
+REQUEST_TIMEOUT_S = 30
+OUTAGE_MAX_S = 300  # An upgrade of the control plane takes the API away for some minutes.
+RETRY_PAUSE_S = 2
+
+Object = dict[str, Any]
+
+
+class JobError(Exception):
+    """The reason why a job fails, and the way out."""
+
+
+class Api:
+    """The objects of one namespace. A `kind` is the plural that URLs use, such as `pods`."""
+
+    def __init__(self, host: str, port: int, account: Path, namespace: str) -> None:
+        self._host, self._port, self._account, self._namespace = host, port, account, namespace
+
+    @classmethod
+    def of_this_pod(cls, namespace: str) -> Self:
+        """Return a client with the address and the account that Kubernetes has given this pod."""
+        return cls(
+            os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"]), ACCOUNT, namespace
+        )
+
+    def get(self, kind: str, name: str) -> Object:
+        """Return an object, or an empty one if it does not exist."""
+        return self._call("GET", self._path(kind, name), None, [HTTPStatus.NOT_FOUND])
+
+    def labelled(self, kind: str, name: str) -> list[Object]:
+        """Return the objects whose label `app.kubernetes.io/name` is `name`."""
+        return list(self._call("GET", f"{self._path(kind)}?labelSelector=app.kubernetes.io/name%3D{name}")["items"])
+
+    def machine(self, name: str) -> Object:
+        """Return a machine, which Kubernetes calls a node."""
+        return self._call("GET", f"/api/v1/nodes/{name}")
+
+    def create(self, kind: str, body: Object) -> bool:
+        """Create an object, and return whether it is new."""
+        return bool(self._call("POST", self._path(kind), body, [HTTPStatus.CONFLICT]))
+
+    def patch(self, kind: str, name: str, changes: Object) -> None:
+        """Merge changes into an object. None deletes a field."""
+        self._call("PATCH", self._path(kind, name), changes)
+
+    def delete(self, kind: str, item: Object, **options: str) -> None:
+        """Delete an object, unless it is gone or another has taken its name."""
+        name, uid = item["metadata"]["name"], item["metadata"]["uid"]
+        body = {"preconditions": {"uid": uid}, **options}
+        self._call("DELETE", self._path(kind, name), body, [HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT])
+
+    def evict(self, pod: Object) -> bool:
+        """Delete a pod if its disruption budget allows it, and return whether it did."""
+        name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        body = {
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": {"name": name},
+            "deleteOptions": {"preconditions": {"uid": uid}},
+        }
+        refusals = [HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS]
+        return bool(self._call("POST", self._path("pods", name, "eviction"), body, refusals))
+
+    def _path(self, kind: str, *names: str) -> str:
+        return "/".join(("", GROUPS.get(kind, "api/v1"), "namespaces", self._namespace, kind, *names))
+
+    def _call(self, method: str, path: str, body: Object | None = None, expected: Container[int] = ()) -> Object:
+        """Return the answer, or an empty object for an `expected` error. Retry while the server is unavailable."""
+        deadline_s = time.monotonic() + OUTAGE_MAX_S
+        while True:
+            try:
+                status, text = self._send(method, path, body)
+            except (OSError, HTTPException) as error:
+                status, text = HTTPStatus.SERVICE_UNAVAILABLE, str(error)
+            if status < HTTPStatus.MULTIPLE_CHOICES:
+                return dict(json.loads(text))
+            if status in expected:
+                return {}
+            if status < HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.TOO_MANY_REQUESTS:
+                raise JobError(f"Kubernetes refuses {method} {path}: {_message(text)}")
+            if time.monotonic() > deadline_s:
+                raise JobError(
+                    f"Kubernetes has failed {method} {path} for {format_age(OUTAGE_MAX_S)}: {_message(text)}"
+                )
+            time.sleep(RETRY_PAUSE_S)
+
+    def _send(self, method: str, path: str, body: Object | None) -> tuple[int, str]:
+        headers = {
+            # Read each time, because the token expires and Kubernetes replaces it.
+            "Authorization": f"Bearer {(self._account / 'token').read_text('utf-8').strip()}",
+            "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json",
+        }
+        trust = ssl.create_default_context(cafile=self._account / "ca.crt")
+        connection = HTTPSConnection(self._host, self._port, timeout=REQUEST_TIMEOUT_S, context=trust)
+        try:
+            connection.request(method, path, None if body is None else json.dumps(body), headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode(errors="replace")
+        finally:
+            connection.close()
+
+
+def _message(text: str) -> str:
+    try:
+        return str(json.loads(text)["message"])
+    except (ValueError, KeyError, TypeError):
+        return text.strip()

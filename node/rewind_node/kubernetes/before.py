@@ -1,0 +1,226 @@
+"""The job `before`, which refuses values that would harm the cluster, and prepares what Helm cannot do.
+
+It makes the cluster key, enlarges the claims, and removes the nodes whose pods are about to go. All checks come first,
+so a refusal changes nothing. Only a removal needs a running cluster, so an upgrade can repair a broken one.
+"""
+
+import json
+import re
+from decimal import Decimal
+
+from rewind_node.config.options import DEFAULTS
+from rewind_node.keys import key_file
+from rewind_node.kubernetes.api import JobError, Object
+from rewind_node.kubernetes.job import CommandError, Job, has_condition
+
+UNITS = {"": 1, "m": Decimal("0.001")} | {
+    unit: base**power
+    for base, units in ((1000, "k M G T P E"), (1024, "Ki Mi Gi Ti Pi Ei"))
+    for power, unit in enumerate(units.split(), 1)
+}
+
+
+class Installed:
+    """The objects that earlier revisions, an uninstalled release or the plain manifests have left."""
+
+    def __init__(self, job: Job) -> None:
+        self.state = job.state()
+        self.stateful_set = job.stateful_set()
+        self.claims = job.claims()
+        spec = self.stateful_set.get("spec")
+        self.replicas: int = spec["replicas"] if spec else 0
+        self.pod: Object = spec["template"]["spec"] if spec else {}
+        self.claim_template: Object = spec["volumeClaimTemplates"][0] if spec else {}
+        self.has_data = bool(self.claims) and not self._is_being_applied()
+        known = int(self.state.get("size", self.replicas or max(self.claims, default=-1) + 1))
+        self.size = max(known, self.replicas) if self.has_data else 0
+
+    def _is_being_applied(self) -> bool:
+        """Return whether the claims were made together with this job, as by `helm template | kubectl apply`."""
+        metadata = self.stateful_set.get("metadata", {})
+        return (
+            not self.state
+            and "helm.sh/chart" in metadata.get("labels", {})
+            and all(
+                claim["metadata"]["creationTimestamp"] >= metadata["creationTimestamp"]
+                for claim in self.claims.values()
+            )
+        )
+
+    def preparation(self) -> list[str]:
+        """Return the command of the init container that restores or recovers, if there is one."""
+        containers = self.pod.get("initContainers", ())
+        return next((each["command"] for each in containers if each["name"] in ("restore", "recover")), [])
+
+    def partitions(self) -> str:
+        """Return the number of partitions that the nodes were given, or "" if that is not known."""
+        if "partitions" in self.state or not self.pod:
+            return self.state.get("partitions", "")
+        variables = {each["name"]: each.get("value", "") for each in self.pod["containers"][0].get("env", ())}
+        return str(variables.get("REWIND_PARTITIONS", DEFAULTS["partitions"]))
+
+
+def run(job: Job) -> None:
+    """Check the release against what is installed, and prepare for it. Raises `JobError` with a refusal."""
+    release, installed = job.release, Installed(job)
+    _check_key(job, installed)
+    _check_preparation(job, installed)
+    if installed.has_data:
+        _check_fixed_values(job, installed)
+    keeps_members = installed.has_data and not release.preparation
+    if keeps_members and release.replicas:
+        _check_size(job, installed)
+    leaving = job.pod_names(release.replicas, installed.size) if keeps_members and release.replicas else []
+    if leaving and installed.replicas:
+        _check_removal(job, leaving)
+
+    if not job.key_file.exists():
+        _make_key(job)
+    job.api.create("configmaps", {"metadata": {"name": f"{release.name}-state"}, "data": {"bootstrap": "auto"}})
+    _enlarge_claims(job, installed)
+    job.record(digest=release.digest, partitions=str(release.partitions))
+    if release.replicas:
+        size = max(installed.size, release.replicas) if keeps_members else release.replicas
+        job.record(size=str(size), shrinking_to=str(release.replicas) if leaving else None)
+    else:
+        job.record(size=str(installed.size))
+    if leaving and installed.replicas:
+        _remove(job, leaving)
+    _release_stateful_set(job, installed)
+
+
+def _check_key(job: Job, installed: Installed) -> None:
+    release = job.release
+    if job.key_file.exists():
+        return
+    secret = release.existing_secret or release.name
+    command = f"kubectl create secret generic {secret} --from-file cluster.key"
+    if release.existing_secret:
+        raise JobError(f"existingSecret: there is no secret {secret} with the entry cluster.key: {command}")
+    if installed.has_data or release.preparation:
+        raise JobError(
+            f"the secret {secret} with the key of the existing cluster is missing, and a new key would lock out all "
+            f"users. Put your copy back, or if that is lost one from `rewind-node key`: {command}"
+        )
+
+
+def _check_preparation(job: Job, installed: Installed) -> None:
+    """Refuse a start without volumes and without a restore, and a restore or recovery while the old nodes run."""
+    release = job.release
+    if not release.preparation:
+        if release.replicas and not installed.claims and installed.state.get("bootstrap") == "never":
+            raise JobError(
+                "all volumes of the cluster are gone. Set restore.cluster and restore.until, or to begin with an empty "
+                f"cluster: kubectl delete configmap {release.name}-state"
+            )
+        return
+    if not installed.replicas or release.preparation == installed.preparation():
+        return
+    # A mistake may be corrected as long as no cluster has come of it.
+    if not installed.preparation() or any(has_condition(pod, "Ready") for pod in job.pods().values()):
+        raise JobError(f"{release.preparation[1]}: all nodes must stop together first: upgrade with replicas=0")
+
+
+def _check_fixed_values(job: Job, installed: Installed) -> None:
+    release = job.release
+    if installed.partitions() not in ("", str(release.partitions)):
+        raise JobError(
+            f"partitions: the cluster was created with {installed.partitions()}, and keeps them: set that value. "
+            "Only a restore with --split makes more"
+        )
+    if not (template := installed.claim_template):
+        return
+    if (storage_class := template["spec"].get("storageClassName", "")) != release.storage_class:
+        raise JobError(f'persistence.storageClass: existing volumes cannot change their class: set "{storage_class}"')
+    if size_bytes(_requested(template)) > size_bytes(release.volume_size):
+        raise JobError(
+            f"persistence.size: volumes cannot shrink from {_requested(template)} to {release.volume_size}. To go back "
+            f"to a revision from before an enlargement, upgrade with its values and the size {_requested(template)}"
+        )
+
+
+def _check_size(job: Job, installed: Installed) -> None:
+    """Refuse a size that leaves members without pods, and cancel an unfinished scale-in if the size goes up again."""
+    wanted, least = job.release.replicas, int(installed.state.get("shrinking_to", installed.size))
+    if wanted == 1 < installed.size:
+        raise JobError("replicas: a single node keeps one copy of each event, so a cluster cannot shrink below 3")
+    if not installed.replicas and wanted < least:
+        raise JobError(
+            f"replicas: the stopped cluster has {least} nodes, and with {wanted} some partitions may lack their "
+            f"majority: start it with replicas={least}, and scale in afterwards"
+        )
+    is_reversed = installed.replicas and least < min(wanted, installed.size)
+    if is_reversed and (problem := _cancel_removal(job, job.pod_names(least, installed.size))):
+        raise JobError(
+            f"replicas: an earlier scale-in is not finished, and cannot be cancelled ({problem}): "
+            f"upgrade with replicas={least} first"
+        )
+
+
+def _cancel_removal(job: Job, names: list[str]) -> str:
+    """Keep as many of these nodes as possible, and return why one cannot be kept, or ""."""
+    problem = ""
+    for name in names:
+        try:
+            job.rewind("node", "undrain", name)
+        except CommandError as error:
+            problem = str(error)
+    return problem
+
+
+def _check_removal(job: Job, names: list[str]) -> None:
+    try:
+        plan = json.loads(job.rewind("node", "remove", ",".join(names), "--missing-ok", "--dry-run", "--json"))
+    except CommandError as error:
+        raise JobError(f"replicas: {', '.join(names)} cannot be removed: {error}") from None
+    if plan.get("waits"):
+        raise JobError(f"replicas: the removal of {', '.join(names)} is blocked: {'; '.join(plan['lines'])}")
+
+
+def _make_key(job: Job) -> None:
+    name = job.release.name
+    if not job.api.create("secrets", {"metadata": {"name": name}, "stringData": {"cluster.key": key_file.new_text()}}):
+        raise JobError(f"the secret {name} exists, but has no entry cluster.key: add it, or set existingSecret")
+    job.log(f"made a cluster key, in the secret {name}")
+
+
+def _enlarge_claims(job: Job, installed: Installed) -> None:
+    size = job.release.volume_size
+    for claim in installed.claims.values():
+        # Kubernetes refuses to change a claim that has no volume yet. The next upgrade enlarges it.
+        if claim["status"].get("phase") == "Bound" and size_bytes(_requested(claim)) < size_bytes(size):
+            name = claim["metadata"]["name"]
+            job.api.patch("persistentvolumeclaims", name, {"spec": {"resources": {"requests": {"storage": size}}}})
+            job.log(f"asked for {size} in the claim {name}")
+
+
+def _remove(job: Job, names: list[str]) -> None:
+    try:
+        job.remove_nodes(names)
+    except CommandError as error:
+        # The pods stay, and a node that finished its removal later would count against the disruption budget.
+        if not _cancel_removal(job, names):
+            job.record(shrinking_to=None)
+        raise JobError(f"replicas: {', '.join(names)} could not be removed, and all pods stay: {error}") from None
+
+
+def _release_stateful_set(job: Job, installed: Installed) -> None:
+    """Delete the StatefulSet, but not its pods, if its claim template must change. Helm then creates it again."""
+    release, template = job.release, installed.claim_template
+    if not template:
+        return
+    has = size_bytes(_requested(template)), template["spec"].get("storageClassName", "")
+    if has != (size_bytes(release.volume_size), release.storage_class):
+        job.api.delete("statefulsets", installed.stateful_set, propagationPolicy="Orphan")
+        job.wait(lambda: "the StatefulSet is being replaced; its pods go on" if job.stateful_set() else "")
+
+
+def _requested(claim: Object) -> str:
+    return str(claim["spec"]["resources"]["requests"]["storage"])
+
+
+def size_bytes(quantity: str) -> Decimal:
+    """Return the value of a quantity of Kubernetes, which may store `1.5Gi` as `1536Mi`."""
+    found = re.fullmatch(r"([\d.]+(?:[eE]\d+)?)([a-zA-Z]*)", quantity)
+    assert found, quantity
+    return Decimal(found[1]) * UNITS[found[2]]

@@ -1,0 +1,85 @@
+"""Fixtures for the scenarios on a real Kubernetes. `KUBE_KEEP=1` leaves the cluster up, and uses the last image."""
+
+import os
+import shlex
+import subprocess
+import time
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from real_kubernetes.commands import ROOT
+from real_kubernetes.namespace import HUB, SCRIPT, Namespace, cluster
+from real_kubernetes.writer import Writer
+from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
+
+import rewind
+
+OLD_RELEASE = "d81bf0da0202b201198245ac70af1acf5fa89d8b"  # 0.4.0
+KUBE_HOME = Path(os.environ.get("KUBE_HOME", "/var/tmp/rewind-kubernetes"))  # noqa: S108 - as in kubernetes.sh
+
+
+@pytest.fixture(scope="session")
+def old_release(tmp_path_factory):
+    """Return a folder with the source of 0.4.0, from the Git history here or in CHECKOUT."""
+    folder = tmp_path_factory.mktemp("release")
+    archive = subprocess.check_output(["git", "-C", os.environ.get("CHECKOUT", ROOT), "archive", OLD_RELEASE])  # noqa: S607
+    subprocess.run(["tar", "--extract"], cwd=folder, input=archive, check=True)  # noqa: S607
+    return folder
+
+
+@pytest.fixture(scope="session")
+def s3_endpoint(old_release, tmp_path_factory):
+    """Start Kubernetes with both images, and return the address of an S3 server in its network."""
+    keeps = os.environ.get("KUBE_KEEP")
+    for source, version, is_final in ((old_release, "0.4.0", True), (ROOT, rewind.__version__, keeps)):
+        if not (is_final and (KUBE_HOME / f"images/registry.example_rewind_{version}.tar").exists()):
+            cluster("image", source, f"registry.example/rewind:{version}")
+    try:
+        cluster("up")
+        with running_s3_server(tmp_path_factory.mktemp("s3"), [SCRIPT, "network"], HUB) as server:
+            yield f"http://{HUB}:{server.port}"
+    finally:
+        if not keeps:
+            cluster("down")
+
+
+@pytest.fixture
+def kube(s3_endpoint, tmp_path):
+    """Return a new namespace, which admits only pods of the Pod Security level `restricted`."""
+    name = f"shop-{uuid4().hex[:6]}"
+    kube = Namespace(name, tmp_path, f"s3://{BUCKET}/{name}")
+    variables = "".join(f"{key}={value}\n" for key, value in s3_variables(s3_endpoint).items())
+    (tmp_path / "s3.env").write_text(variables, encoding="utf-8")
+    kube.run(
+        f"cp {shlex.quote(str(KUBE_HOME))}/state/kubeconfig ~",
+        f"kubectl config set-context --current --namespace {name}",
+        f"kubectl create namespace {name}",
+        f"kubectl label namespace {name} pod-security.kubernetes.io/enforce=restricted",
+    )
+    yield kube
+    print(kube.description())  # noqa: T201 - pytest shows it after a failure
+    kube.run(f"kubectl delete namespace {name} --wait=false", "kubectl delete statefulsets,deployments,jobs --all")
+
+
+@pytest.fixture
+def machines(kube):
+    """For a test that drains a machine or cuts its power: afterwards, all machines run and accept pods."""
+    yield
+    cluster("up")
+    kube.run("kubectl uncordon --selector kubernetes.io/hostname")
+
+
+@pytest.fixture
+def writer(kube, request, capsys):
+    """Return a writer that the test starts. Afterwards, check its events, and print the scenario's figures."""
+    began_s, failures, writer = time.monotonic(), request.session.testsfailed, Writer(kube)
+    yield writer
+    try:
+        if request.session.testsfailed == failures:
+            events, wait_s = writer.check()
+            with capsys.disabled():
+                figures = f"{time.monotonic() - began_s:.0f} s, {events} events, longest wait {wait_s:.2f} s"
+                print(f"\n{request.node.name}: {figures}")  # noqa: T201
+    finally:
+        writer.stop()

@@ -1,0 +1,1 @@
+"""A real Kubernetes on this machine, and an operator who follows the manual on it."""

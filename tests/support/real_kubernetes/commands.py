@@ -1,0 +1,24 @@
+"""The commands that the manual and the manifests give an operator."""
+
+import re
+import textwrap
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+
+
+def _lines(text: str) -> list[str]:
+    return re.sub(r"\\\n *", "", textwrap.dedent(text)).splitlines()
+
+
+def block(page: str, title: str) -> list[str]:
+    """Return the lines of a block of a page in `docs/operate`."""
+    text = (ROOT / "docs/operate" / page).read_text("utf-8")
+    (found,) = re.findall(rf'^ *```bash title="{title}"\n(.*?)^ *```', text, re.MULTILINE | re.DOTALL)
+    return _lines(found)
+
+
+def header(manifest: Path) -> list[list[str]]:
+    """Return the commands at the top of a manifest, paragraph by paragraph."""
+    paragraphs = re.findall(r"(?:^# {5}.*\n)+", manifest.read_text("utf-8"), re.MULTILINE)
+    return [_lines(re.sub("^#", "", text, flags=re.MULTILINE)) for text in paragraphs]

@@ -176,6 +176,8 @@ networkPolicy:
 jobs:
   # A whole reference. The default is the nodes' image, or that of the chart's version if theirs is older than 0.5.0.
   image: ""
+  # The upgrade fails with DeadlineExceeded if the first job has not started by then, as with a wrong image.
+  startSeconds: 300
   # A job may go on after Helm's --timeout, until this one.
   timeoutSeconds: 86400
   resources:

@@ -47,13 +47,9 @@ def _replace_next(job: Job, *, restarts_ready: bool) -> str:
     revision = stateful_set["status"]["updateRevision"]
     outdated = [pod for pod in staying if pod["metadata"]["labels"].get("controller-revision-hash") != revision]
     unready = [pod for pod in staying if not has_condition(pod, "Ready")]
-    has_cluster = job.state().get("bootstrap") == "never"
-    if len(unready) < len(staying) and not has_cluster:
+    if len(unready) < len(staying) and not _has_cluster(job):
         job.record(bootstrap="never")
-    nothing_serves = len(unready) == len(staying) and bool(job.release.preparation or not has_cluster)
-
-    # An exhausted budget also protects pods that serve nobody, so these are deleted.
-    if broken := [pod for pod in outdated if nothing_serves or not _is_running(pod)]:
+    if broken := _useless(job, outdated, is_any_ready=len(unready) < len(staying)):
         for pod in broken:
             job.api.delete("pods", pod)
         return f"deleted {_names(broken)}, outdated and not serving"
@@ -62,13 +58,27 @@ def _replace_next(job: Job, *, restarts_ready: bool) -> str:
     if not len(staying) == len(pods) == job.release.replicas:
         return "pods are being created or deleted"
     if unready:
-        if len(unready) == 1 and unready[0] in outdated and _others_are_ready(job, unready[0]):
-            return _evict(job, unready[0])
-        return f"not ready: {', '.join(map(_described, unready))}"
+        is_next = len(unready) == 1 and unready[0] in outdated and _others_are_ready(job, unready[0])
+        return _evict(job, unready[0]) if is_next else f"not ready: {', '.join(map(_described, unready))}"
     if outdated and restarts_ready:
         job.rewind("status", "--wait", "--timeout", str(WELL_TIMEOUT_S))
         return _evict(job, outdated[-1])
     return ""
+
+
+def _has_cluster(job: Job) -> bool:
+    return job.state().get("bootstrap") == "never"
+
+
+def _useless(job: Job, outdated: list[Object], *, is_any_ready: bool) -> list[Object]:
+    """Return the outdated pods that serve nobody. They must be deleted, because an exhausted budget protects them too.
+
+    After an installation, a restore or a recovery with wrong values, they include those that wait for the others.
+    """
+    stopped = [pod for pod in outdated if not _is_running(pod)]
+    if not is_any_ready and ((stopped and job.release.preparation) or not _has_cluster(job)):
+        return outdated
+    return stopped
 
 
 def _evict(job: Job, pod: Object) -> str:
@@ -151,4 +161,6 @@ def _outcome(job: Job, name: str) -> str:
     other = job.api.get("jobs", name)
     if other and has_condition(other, "Failed"):
         raise JobError(f"the job {name} has failed: see `kubectl logs job/{name}`")
-    return "" if other and has_condition(other, "Complete") else f"the job {name} has not finished"
+    if other and has_condition(other, "Complete"):
+        return ""
+    return f"the job {name} has not finished: see `kubectl describe pods --selector job-name={name}`"

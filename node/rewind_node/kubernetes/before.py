@@ -63,6 +63,7 @@ class Installed:
 def run(job: Job) -> None:
     """Check the release against what is installed, and prepare for it. Raises `JobError` with a refusal."""
     release, installed = job.release, Installed(job)
+    job.api.patch("jobs", f"{release.name}-before", {"spec": {"activeDeadlineSeconds": None}})  # It limits the start.
     _check_key(job, installed)
     _check_preparation(job, installed)
     if installed.has_data:

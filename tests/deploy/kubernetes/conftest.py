@@ -8,12 +8,10 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from real_kubernetes.commands import ROOT
+from real_kubernetes.commands import ROOT, VERSION
 from real_kubernetes.namespace import HUB, SCRIPT, Namespace, cluster
 from real_kubernetes.writer import Writer
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
-
-import rewind
 
 OLD_RELEASE = "d81bf0da0202b201198245ac70af1acf5fa89d8b"  # 0.4.0
 KUBE_HOME = Path(os.environ.get("KUBE_HOME", "/var/tmp/rewind-kubernetes"))  # noqa: S108 - as in kubernetes.sh
@@ -32,7 +30,7 @@ def old_release(tmp_path_factory):
 def s3_endpoint(old_release, tmp_path_factory):
     """Start Kubernetes with both images, and return the address of an S3 server in its network."""
     keeps = os.environ.get("KUBE_KEEP")
-    for source, version, is_final in ((old_release, "0.4.0", True), (ROOT, rewind.__version__, keeps)):
+    for source, version, is_final in ((old_release, "0.4.0", True), (ROOT, VERSION, keeps)):
         if not (is_final and (KUBE_HOME / f"images/registry.example_rewind_{version}.tar").exists()):
             cluster("image", source, f"registry.example/rewind:{version}")
     try:

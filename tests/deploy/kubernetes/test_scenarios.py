@@ -6,22 +6,21 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trustme
-from real_kubernetes.commands import ROOT, block, header
+from real_kubernetes.commands import ROOT, VERSION, block, header
 from real_kubernetes.namespace import NODES, cluster, is_ready, manual, until
-
-import rewind
 
 ZONES = ["zone-a", "zone-b", "zone-c"]
 GATEWAY = "--set gateway.enabled=true,gateway.tlsSecret=rewind-gateway-tls"
 # A machine has the host's few cores, and must take the pods of two scenarios while one of them ends.
 SMALL = "--set resources.requests.cpu=100m,gateway.resources.requests.cpu=100m"
+FEW_PARTITIONS = "--set partitions=4"  # Idle partitions take much of those cores.
 WITHOUT_BACKUP = "--set backup.enabled=false"
 LOSE_ALL_VOLUMES = (f"kubectl delete pvc {NODES} --wait=false", f"kubectl delete pods {NODES}")
 
 
 def install(kube, writer, *options):
     *secrets, helm = manual("install")
-    kube.run(*secrets, " ".join((helm, SMALL, *options)))
+    kube.run(*secrets, " ".join((helm, SMALL, FEW_PARTITIONS, *options)))
     if "--set image.tag=0.4.0" in options:
         kube.run(*header(ROOT / "deploy/kubernetes/rewind.yaml")[1])  # It has no `--file -`.
     else:
@@ -88,7 +87,7 @@ def test_01_three_commands_install_a_secure_cluster_in_three_zones_with_gateway_
     store_certificate(kube)
     monitoring = "--set networkPolicy.enabled=true,monitoring.dashboard.enabled=true,http.metricsOpen=true"
 
-    install(kube, writer, "--wait", GATEWAY, monitoring)
+    install(kube, writer, "--wait", "--set partitions=16", GATEWAY, monitoring)
     kube.run(*manual("keys"))
 
     status = kube.well()
@@ -100,7 +99,7 @@ def test_01_three_commands_install_a_secure_cluster_in_three_zones_with_gateway_
 
 
 def test_01_the_output_of_helm_template_installs_a_cluster_whose_zones_come_from_the_machines(kube, writer):
-    template = f"helm template rewind deploy/helm/rewind --set zoneFrom=machine {SMALL}"
+    template = f"helm template rewind deploy/helm/rewind --set zoneFrom=machine {SMALL} {FEW_PARTITIONS}"
 
     kube.run(f"{template} | kubectl apply --filename -")
     kube.run("kubectl wait job/rewind-before job/rewind-after --for=condition=Complete --timeout=10m", *manual("user"))
@@ -118,7 +117,7 @@ def test_02_an_upgrade_from_the_last_release_and_its_rollback_keep_the_key(kube,
     assert kube.containers() == containers
     with kube.one_pod_away_at_most():
         kube.run(*manual("upgrade"))
-        assert versions(kube) == {rewind.__version__}
+        assert versions(kube) == {VERSION}
         kube.run(*manual("rollback"), REVISION=1)
         assert versions(kube) == {"0.4.0"}
 
@@ -131,7 +130,7 @@ def test_03_upgrades_with_a_wrong_image_a_wrong_option_a_pod_down_and_a_drain_st
     containers = kube.containers()
 
     assert "empty cluster would replace rewind" in kube.refusal("upgrade --set fullnameOverride=other")
-    kube.refusal("upgrade --set image.tag=missing --timeout 20s")
+    assert "rewind-before" in kube.refusal("upgrade --set image.tag=missing,jobs.startSeconds=10")
     assert kube.containers() == containers
 
     with kube.one_pod_away_at_most():
@@ -222,7 +221,7 @@ def test_06_volumes_are_enlarged_without_a_restart_and_a_new_one_has_the_new_siz
 
 def test_07_a_new_installation_continues_with_the_kept_claims_but_not_without_the_key(kube, writer):
     *_, helm = manual("install")
-    again = f"{helm} {SMALL} {WITHOUT_BACKUP}"
+    again = f"{helm} {SMALL} {FEW_PARTITIONS} {WITHOUT_BACKUP}"
     uninstall = ("helm uninstall rewind", f"kubectl wait pod {NODES} --for=delete --timeout=10m")
     install(kube, writer, WITHOUT_BACKUP)
     kube.run(*manual("keys")[:-1])
@@ -340,7 +339,7 @@ def adopt(kube, *options):
     kube.folder, key, cluster_id = ROOT, secret(kube, "rewind"), kube.well()["cluster_id"]
     with kube.one_pod_away_at_most():
         kube.run(" ".join((helm, SMALL, *options)))
-    assert versions(kube) == {rewind.__version__}
+    assert versions(kube) == {VERSION}
     assert (secret(kube, "rewind"), kube.well()["cluster_id"], zones(kube.well())) == (key, cluster_id, ZONES)
 
 
@@ -355,7 +354,7 @@ def test_10_the_manifests_upgrade_those_of_the_last_release_scale_in_and_enlarge
 
     use_manifests(kube, ROOT)
     kube.run("kubectl apply --filename rewind.yaml", "./restart.sh")
-    assert versions(kube) == {rewind.__version__}
+    assert versions(kube) == {VERSION}
 
     containers = kube.containers()
     spare = '[{"op": "remove", "path": "/spec/template/spec/affinity"}]'  # There are only three machines.

@@ -2,9 +2,11 @@
 
 import re
 import textwrap
+import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
+VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
 
 
 def _lines(text: str) -> list[str]:

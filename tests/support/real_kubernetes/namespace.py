@@ -13,7 +13,7 @@ from real_kubernetes.commands import ROOT, block
 
 SCRIPT = Path(__file__).with_name("kubernetes.sh")
 HUB = "10.77.0.1"  # the address at which pods reach the servers of the tests
-WAIT_MAX_S = 900
+WAIT_MAX_S = int(os.environ.get("KUBE_WAIT_S", "900"))
 NODES = "--selector app.kubernetes.io/name=rewind"
 
 
@@ -23,11 +23,11 @@ def cluster(*words):
 
 
 def until(condition, what):
-    """Return the first true result of a function, which is called once a second."""
+    """Return the first true result of a function, which is called every two seconds."""
     deadline_s = time.monotonic() + WAIT_MAX_S
     while not (result := condition()):
         assert time.monotonic() < deadline_s, f"not after {WAIT_MAX_S} s: {what}"
-        time.sleep(1)
+        time.sleep(2)
     return result
 
 
@@ -82,7 +82,7 @@ class Namespace:
 
     def _log(self, lines, variables):
         text = "; ".join((*(f"{name}={value}" for name, value in variables.items()), *lines))
-        os.write(sys.stderr.fileno(), f"{time.monotonic() - self._began_s:4.0f} s  {text[:150]}\n".encode())
+        print(f"{time.monotonic() - self._began_s:4.0f} s  {text[:150]}", file=sys.__stderr__)
 
     def items(self, what):
         """Return the objects that `kubectl get` lists, by name."""
@@ -138,6 +138,6 @@ class Namespace:
             "set +e",
             "kubectl get pods,pvc,jobs,pdb --output wide",
             "kubectl get events --field-selector type=Warning | grep -v 'probe failed' | tail -20",
-            "for pod in $(kubectl get pods --output name); do echo $pod; kubectl logs $pod --all-containers --tail 8; done",
+            "kubectl get pods --output name | xargs -n 1 kubectl logs --prefix --all-containers --tail 8",
             "kubectl exec rewind-0 -- rewind status",
         ).stdout

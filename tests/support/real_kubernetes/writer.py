@@ -42,8 +42,8 @@ class Writer:
 
     def fetch_credentials(self):
         """Copy the secret `shop`. The program connects again when the file has changed."""
-        secret = r"kubectl get secret shop --output 'jsonpath={.data.shop\.rewind}'"
-        self._namespace.run("umask 077", f"{secret} | base64 --decode > ~/new", "mv ~/new ~/shop.rewind")
+        fetch = r"kubectl get secret shop --output 'jsonpath={.data.shop\.rewind}'"
+        self._namespace.run("umask 077", f"{fetch} | base64 --decode > ~/new", "mv ~/new ~/shop.rewind")
 
     @contextmanager
     def outage(self, *, loses_events=False):
@@ -96,7 +96,7 @@ def append_until_stopped(credentials):
                 if store:
                     store.close()
                 store, used = rewind.connect(credentials=text), text
-            store.append(f"counter-{number % STREAMS}", rewind.NewEvent("Counted", number))
+            store.append(f"counter-{number % STREAMS}", rewind.NewEvent("Counted", str(number).encode()))
         except rewind.RewindError as failure:
             error, used = repr(failure), ""  # After a restore or a recovery, only a new connection works.
         report = {"number": number, "began_s": began_s, "ended_s": time.monotonic(), "error": error}

@@ -57,6 +57,7 @@ rules:
   - {apiGroups: [""], resources: [configmaps{{ if not $.Values.existingSecret }}, secrets{{ end }}], verbs: [create]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [patch]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get, delete]}
+  - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-before], verbs: [patch]}
   {{- else }}
   - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [delete]}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
@@ -88,6 +89,10 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
   {{- end }}
 spec:
+  {{- if eq $job "before" }}
+  # The job removes this limit once it runs. A job that could not start must not act hours later, when nobody watches.
+  activeDeadlineSeconds: {{ int $own.startSeconds }}
+  {{- end }}
   # A refusal is final, but a pod that a drain has evicted starts again.
   backoffLimit: 0
   podFailurePolicy:

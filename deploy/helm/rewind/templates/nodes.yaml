@@ -3,6 +3,8 @@
 {{- $preparation := include "rewind.preparation" . }}
 {{- $restores := and $preparation .Values.restore.cluster }}
 {{- $readsMachine := eq .Values.zoneFrom "machine" }}
+{{- /* Kubernetes refuses a variable that is given twice. */}}
+{{- $given := list }}{{ range .Values.extraEnv }}{{ $given = append $given .name }}{{ end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -136,9 +138,13 @@ spec:
             # Kubernetes copies this label from the machine since 1.35. Without it the node has no zone.
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- if not (has "REWIND_LABEL" $given) }}
             - {name: REWIND_LABEL, value: "zone=$(ZONE)"}
             {{- end }}
+            {{- end }}
+            {{- if not (has "REWIND_LOG_FORMAT" $given) }}
             - {name: REWIND_LOG_FORMAT, value: json}
+            {{- end }}
             # For IPv6-only pods:
             {{- range $variable, $port := dict "LISTEN" 7070 "PEER_LISTEN" 7071 "HTTP_LISTEN" 7072 }}
             {{ ternary "" "#" $.Values.ipv6 }}- {name: REWIND_{{ $variable }}, value: "[::]:{{ $port }}"}

@@ -1,0 +1,265 @@
+"""The Helm chart under Helm's linter and the schemas of Kubernetes, and the manifests that are rendered from it."""
+
+import json
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+import yaml
+from containers import run
+from deploy_files import DEPLOY, MANIFEST, MONITORING, parsed
+from fakes.kubernetes import container_variables, documents
+from real_kubernetes.commands import VERSION
+
+from rewind_node.config.options import resolve
+from rewind_node.kubernetes.job import Release
+
+CHART = DEPLOY / "helm/rewind"
+BACKUP = "backup.enabled=true,backup.url=s3://a/b,backup.keySecret=backup-key,backup.envSecret=s3"
+GATEWAY = "gateway.enabled=true,gateway.tlsSecret=gateway-tls"
+EVERYTHING = (
+    BACKUP,
+    GATEWAY,
+    "networkPolicy.enabled=true,zoneFrom=machine,ipv6=true,http.tlsSecret=http-tls,persistence.storageClass=fast",
+    "monitoring.serviceMonitor.enabled=true,monitoring.serviceMonitor.tokenSecret=token",
+    "monitoring.rules.enabled=true,monitoring.dashboard.enabled=true",
+    "imagePullSecrets[0].name=registry,nodeSelector.disk=ssd,tolerations[0].operator=Exists,priorityClassName=high",
+    "commonLabels.team=shop,podAntiAffinity=preferred",
+)
+RESTORE = "restore.cluster=c0ffee,restore.until=2030-01-01T00:00:00Z"
+RECOVER = "recover.cluster=c0ffee,recover.lost={rewind-1,rewind-2}"
+
+
+def helm(*words, values=()):
+    command = ["helm", *words, "--kube-version=1.35", "--namespace=shop", *(f"--set={each}" for each in values)]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+def rendered(*values, release="rewind", chart=CHART):
+    """Return the chart's objects by `Kind/name`."""
+    done = helm("template", release, chart, values=values)
+    assert done.returncode == 0, done.stderr
+    found = [each for each in yaml.safe_load_all(done.stdout) if each]
+    objects = {f"{each['kind']}/{each['metadata']['name']}": each for each in found}
+    assert len(objects) == len(found)
+    return objects
+
+
+def pod_templates(objects):
+    specs = {name: each.get("spec", {}) for name, each in objects.items()}
+    specs = {name: spec.get("jobTemplate", {}).get("spec", spec) for name, spec in specs.items()}
+    return {name: spec["template"] for name, spec in specs.items() if "template" in spec}
+
+
+def pod_names(objects):
+    """Return the values of the label by which pods are selected."""
+    return {each["metadata"]["labels"]["app.kubernetes.io/name"] for each in pod_templates(objects).values()}
+
+
+def node_template(*values, **options):
+    return rendered(*values, **options)["StatefulSet/rewind"]["spec"]["template"]
+
+
+@pytest.mark.parametrize("values", [(), EVERYTHING], ids=["defaults", "everything"])
+def test_the_linter_has_no_complaint(values):
+    done = helm("lint", "--strict", CHART, values=values)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_kubernetes_knows_every_field(tmp_path):
+    variants = rendered(*EVERYTHING, RESTORE), rendered(RECOVER, "image.tag=0.4.0", "existingSecret=key")
+    # The validator has no schemas for the objects of the Prometheus operator.
+    objects = [each for variant in variants for each in variant.values() if "coreos" not in each["apiVersion"]]
+    (tmp_path / "all.yaml").write_text(yaml.safe_dump_all(objects), "utf-8")
+
+    output = run(Path(sys.executable).with_name("kubernetes-validate"), "--strict", tmp_path / "all.yaml")
+
+    assert output.count("passed for resource") == len(objects) > 30
+
+
+def test_the_plain_manifests_and_the_chart_s_monitoring_files_are_up_to_date():
+    files = runpy.run_path(str(DEPLOY / "helm/render.py"))["rendered"]()
+
+    assert {path: path.read_text("utf-8") for path in files} == files, "run `python deploy/helm/render.py`"
+
+
+def test_the_chart_has_the_version_of_the_packages():
+    chart = parsed(CHART / "Chart.yaml")
+
+    assert chart["version"] == chart["appVersion"] == VERSION
+
+
+def test_the_fields_that_kubernetes_cannot_change_are_those_of_0_4_0():
+    plain = [each for name in ("rewind", "gateway", "backup") for each in documents(MANIFEST.with_stem(name))]
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Gi"}}}
+
+    for objects in rendered(BACKUP, GATEWAY), {f"{each['kind']}/{each['metadata']['name']}": each for each in plain}:
+        nodes = objects["StatefulSet/rewind"]["spec"]
+        assert objects.keys() >= {
+            *(f"{kind}/{name}" for kind in ("Service", "PodDisruptionBudget") for name in ("rewind", "rewind-gateway")),
+            *("CronJob/rewind-backup", "CronJob/rewind-backup-verify"),
+        }
+        assert (nodes["serviceName"], nodes["podManagementPolicy"]) == ("rewind", "Parallel")
+        assert nodes["volumeClaimTemplates"] == [{"metadata": {"name": "data"}, "spec": claim}]
+        for name in ("StatefulSet/rewind", "Deployment/rewind-gateway"):
+            assert objects[name]["spec"]["selector"] == {"matchLabels": {"app.kubernetes.io/name": name.split("/")[1]}}
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ("replica=5", "'replica'"),
+        ("persistence.sise=1Gi", "'sise'"),
+        ("resources.request.cpu=1", "'request'"),
+        ("replicas=many", "/replicas"),
+        ("partitions=0", "/partitions"),
+        ("persistence.size=100GB", "/persistence/size"),
+        ("replicas=2", "the loss of either volume loses events"),
+        ("extraEnv[0].name=REWIND_DATA_DIR", "would start without their data"),
+        ("extraEnv[0].name=REWIND_BOOTSTRAP", "a second, empty cluster"),
+        ("extraVolumeMounts[0].mountPath=/var/lib/rewind/", "would hide the nodes' data"),
+        (f"fullnameOverride={'x' * 39}", "at most 38 characters"),
+        ("gateway.enabled=true", "gateway.tlsSecret is required"),
+        (f"{BACKUP},backup.keySecret=", "backup.keySecret is required"),
+        (f"{BACKUP},backup.url=/tmp/backups", "/backup/url"),
+        (f"{BACKUP},restore.cluster=c0ffee", "all pods restore the same state"),
+        (f"{BACKUP},{RESTORE},{RECOVER}", "exclude each other"),
+        ("recover.cluster=c0ffee", "recover.lost"),
+        ("monitoring.serviceMonitor.enabled=true", "the nodes refuse Prometheus"),
+    ],
+)
+def test_a_mistyped_or_harmful_value_is_refused_with_its_name_or_the_reason(values, reason):
+    done = helm("template", "rewind", CHART, values=[values])
+
+    assert done.returncode != 0
+    assert reason in done.stderr
+
+
+def test_the_schema_lists_exactly_the_documented_values():
+    def compare(schema, values):
+        assert schema["additionalProperties"] is False
+        assert schema["properties"].keys() - {"global", "enabled"} == values.keys() - {"enabled"}
+        for name, part in schema["properties"].items():
+            if "properties" in part:
+                compare(part, values[name])
+
+    compare(json.loads((CHART / "values.schema.json").read_text("utf-8")), parsed(CHART / "values.yaml"))
+
+
+def test_scaling_enlarging_other_parts_and_a_new_version_of_the_chart_restart_no_node(tmp_path):
+    chart = shutil.copytree(CHART, tmp_path / "rewind")
+    (chart / "Chart.yaml").write_text(yaml.safe_dump(parsed(CHART / "Chart.yaml") | {"version": "9.0.0+a1"}), "utf-8")
+
+    changed = node_template("replicas=5,persistence.size=1Ti,networkPolicy.enabled=true", BACKUP, GATEWAY, chart=chart)
+
+    assert changed == node_template("replicas=0") == node_template()
+
+
+def test_the_jobs_understand_the_release_that_they_are_given():
+    jobs = {
+        name: each for name, each in pod_templates(rendered(*EVERYTHING, RECOVER)).items() if name.startswith("Job")
+    }
+
+    (text,) = {job["spec"]["containers"][0]["command"][-1] for job in jobs.values()}
+
+    release = msgspec.json.decode(text, type=Release)
+    assert list(jobs) == [f"Job/rewind-{name}" for name in (f"users-{release.digest}", "after", "before")]
+    assert (release.users, release.preparation[:2]) == (["gateway", "backup"], ["rewind-node", "recover"])
+    assert json.loads(text).keys() == set(Release.__struct_fields__)
+
+
+def test_the_first_job_needs_only_hooks_because_nothing_else_exists_at_an_installation():
+    objects = rendered(*EVERYTHING)
+    pod = objects["Job/rewind-before"]["spec"]["template"]["spec"]
+
+    for kind in ("ServiceAccount", "Role", "RoleBinding"):
+        assert (
+            "pre-install" in objects[f"{kind}/{pod['serviceAccountName']}"]["metadata"]["annotations"]["helm.sh/hook"]
+        )
+    assert [volume["secret"]["optional"] for volume in pod["volumes"] if "secret" in volume] == [True]
+    assert not any(name.startswith("Secret/") for name in objects), "a rollback or an uninstallation would change it"
+
+
+def test_the_settings_for_all_pods_reach_each_one():
+    objects = rendered(*EVERYTHING, RESTORE, "podSecurityContext.fsGroup=null", f"image.digest=sha256:{'0' * 64}")
+    templates = pod_templates(objects)
+
+    assert len(templates) == 7
+    assert {each["metadata"]["labels"]["team"] for each in (*objects.values(), *templates.values())} == {"shop"}
+    for pod in (each["spec"] for each in templates.values()):
+        assert pod.keys() >= {"imagePullSecrets", "nodeSelector", "tolerations", "priorityClassName"}
+        assert "fsGroup" not in pod["securityContext"]
+        for container in (*pod["containers"], *pod.get("initContainers", ())):
+            assert container["image"] == f"registry.example/rewind@sha256:{'0' * 64}"
+            assert container["securityContext"]["readOnlyRootFilesystem"]
+            assert container["resources"]["requests"]
+
+
+def test_two_releases_share_no_name_and_no_selector_and_the_longest_name_fits_all_limits():
+    one, other = rendered(*EVERYTHING), rendered(*EVERYTHING, release="x" * 31)
+
+    assert one.keys().isdisjoint(other)
+    assert pod_names(one).isdisjoint(pod_names(other))
+    for each in other.values():
+        assert len(each["metadata"]["name"]) <= (52 if each["kind"] in ("StatefulSet", "CronJob") else 63)
+        assert max(map(len, each["metadata"]["labels"].values())) <= 63
+
+
+def test_the_chart_works_as_part_of_another(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts/rewind")
+    dependency = {"name": "rewind", "version": VERSION, "condition": "rewind.enabled"}
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent), "utf-8")
+
+    objects = rendered("global.region=north,rewind.enabled=true,rewind.replicas=5", release="shop", chart=tmp_path)
+
+    assert objects["StatefulSet/shop-rewind"]["spec"]["replicas"] == 5
+
+
+def test_the_node_accepts_its_variables_and_an_extra_one_replaces_the_chart_s_own():
+    extra = "extraEnv[0].name=REWIND_LABEL,extraEnv[0].value=rack=a"
+    (node,) = node_template(extra, "ipv6=true,http.metricsOpen=true,http.tlsSecret=tls")["spec"]["containers"]
+
+    variables = container_variables(node, "rewind-0", "shop")
+    options = resolve({}, variables | {"REWIND_DATA_DIR": "/data", "REWIND_KEY": "/cluster.key"})
+
+    assert len({each["name"] for each in node["env"]}) == len(node["env"])
+    assert (variables["REWIND_LABEL"], options.listen, options.metrics_open) == ("rack=a", "[::]:7070", True)
+
+
+def test_the_network_policies_admit_the_chart_s_pods_and_nobody_who_is_not_listed():
+    objects = rendered(*EVERYTHING, "networkPolicy.clients[0].podSelector.matchLabels.app=shop")
+
+    peers, clients = objects["NetworkPolicy/rewind"]["spec"]["ingress"]
+
+    own, listed = (each["podSelector"] for each in clients["from"])
+    assert peers == {
+        "ports": [{"port": 7071}],
+        "from": [{"podSelector": objects["StatefulSet/rewind"]["spec"]["selector"]}],
+    }
+    assert (clients["ports"], listed) == ([{"port": 7070}], {"matchLabels": {"app": "shop"}})
+    assert set(own["matchExpressions"][0]["values"]) == pod_names(objects)
+    assert "ingress" not in objects["NetworkPolicy/rewind-gateway"]["spec"]
+
+
+def test_prometheus_scrapes_each_node_once_under_a_job_that_the_rules_expect():
+    objects = rendered(*EVERYTHING)
+    monitor = objects["ServiceMonitor/rewind"]["spec"]
+
+    wanted = monitor["selector"]["matchLabels"].items()
+    (service,) = (
+        each for each in objects.values() if each["kind"] == "Service" and wanted <= each["metadata"]["labels"].items()
+    )
+
+    (endpoint,) = monitor["endpoints"]
+    assert {"name": endpoint["port"], "port": 7072} in service["spec"]["ports"]
+    assert (endpoint["scheme"], endpoint["relabelings"][0]["replacement"]) == ("https", "rewind/shop/rewind")
+    assert objects["PrometheusRule/rewind"]["spec"] == parsed(MONITORING / "alerts.yml")
+    assert objects["ConfigMap/rewind-dashboard"]["data"]["rewind.json"] == (MONITORING / "grafana.json").read_text(
+        "utf-8"
+    )

@@ -1,0 +1,159 @@
+"""The job that checks and prepares an installation, an upgrade or a rollback."""
+
+import json
+from copy import deepcopy
+
+import pytest
+from fakes.helm_jobs import FakeJob
+
+from rewind_node.kubernetes import before
+from rewind_node.kubernetes.api import JobError
+
+RESTORE = ["rewind-node", "restore", "s3://a/b"]
+
+
+def run(namespace, **values):
+    before.run(FakeJob(namespace, **values))
+
+
+def refusal(namespace, **values):
+    """Return the reason of a refusal, which must have changed nothing."""
+    del namespace.objects["jobs", "rewind-before"]["spec"]["activeDeadlineSeconds"]
+    objects = deepcopy(namespace.objects)
+    with pytest.raises(JobError) as raised:
+        run(namespace, **values)
+    assert (namespace.objects, namespace.actions) == (objects, [])
+    return str(raised.value)
+
+
+def lose_claims(namespace):
+    for name in namespace.names("persistentvolumeclaims"):
+        del namespace.objects["persistentvolumeclaims", name]
+
+
+def test_an_installation_makes_a_key_once_and_lets_the_pods_bootstrap(namespace):
+    run(namespace)
+    key = namespace.get("secrets", "rewind")
+    run(namespace)
+
+    assert key == namespace.get("secrets", "rewind")
+    assert list(key["data"]) == ["cluster.key"]
+    assert namespace.state == {"bootstrap": "auto", "digest": "new", "partitions": "16", "size": "3"}
+    assert namespace.get("jobs", "rewind-before")["spec"] == {}, "a long removal must not meet the limit for the start"
+
+
+def test_an_upgrade_needs_no_running_cluster_and_keeps_bootstrap_off(namespace):
+    namespace.install()
+    namespace.failures[""] = "no node answers"
+
+    run(namespace, digest="next", replicas=5)
+
+    assert namespace.state == {"bootstrap": "never", "digest": "next", "partitions": "16", "size": "5"}
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"volume_size": "100G"}, "cannot shrink from 100Gi to 100G"),
+        ({"storage_class": "fast"}, "cannot change their class"),
+        ({"partitions": 32}, "created with 16"),
+        ({"replicas": 1}, "cannot shrink below 3"),
+        ({"existing_secret": "other"}, "there is no secret other"),
+        ({"preparation": RESTORE}, "upgrade with replicas=0"),
+    ],
+)
+def test_values_that_would_harm_a_running_cluster_are_refused(namespace, values, reason):
+    namespace.install()
+
+    assert reason in refusal(namespace, **values)
+
+
+def test_kept_claims_get_no_new_key(namespace):
+    namespace.install()
+    del namespace.objects["statefulsets", "rewind"], namespace.objects["secrets", "rewind"]
+
+    assert "a new key would lock out all users" in refusal(namespace)
+
+
+def test_a_cluster_that_has_lost_all_volumes_starts_only_with_a_restore_of_any_size(namespace):
+    namespace.install(5)
+    namespace.scale(0)
+    lose_claims(namespace)
+
+    assert "all volumes of the cluster are gone" in refusal(namespace)
+    run(namespace, preparation=RESTORE, partitions=32)
+
+    assert (namespace.state["size"], namespace.state["bootstrap"], namespace.actions) == ("3", "never", [])
+
+
+def test_a_restore_may_be_corrected_until_a_pod_is_ready(namespace):
+    namespace.install()
+    pod = namespace.objects["statefulsets", "rewind"]["spec"]["template"]["spec"]
+    pod["initContainers"] = [{"name": "restore", "command": [*RESTORE, "--mistake"]}]
+
+    assert "all nodes must stop together first" in refusal(namespace, preparation=RESTORE)
+    for name in namespace.members:
+        namespace.set_pod(name, "crashing")
+    run(namespace, preparation=RESTORE, digest="next")
+
+    assert namespace.state["digest"] == "next"
+
+
+def test_a_stop_removes_no_node_and_the_cluster_cannot_return_with_fewer(namespace):
+    namespace.install(5)
+
+    run(namespace, replicas=0)
+    namespace.scale(0)
+    namespace.objects["jobs", "rewind-before"]["spec"]["activeDeadlineSeconds"] = 300
+
+    assert "the stopped cluster has 5 nodes" in refusal(namespace, replicas=3)
+
+
+def test_a_scale_in_removes_the_last_nodes_and_keeps_their_claims_for_now(namespace):
+    namespace.install(5)
+
+    run(namespace, replicas=3)
+
+    assert namespace.actions == ["remove rewind-3,rewind-4"]
+    assert (namespace.state["size"], namespace.state["shrinking_to"]) == ("5", "3")
+
+
+def test_a_blocked_removal_is_not_begun(namespace):
+    namespace.install(5)
+    namespace.outputs["--dry-run"] = json.dumps({"waits": {"1": "rewind-1 is down"}, "lines": ["rewind-1 is down"]})
+
+    assert "is blocked: rewind-1 is down" in refusal(namespace, replicas=3)
+
+
+def test_a_removal_that_fails_is_cancelled(namespace):
+    namespace.install(5)
+    namespace.failures["--wait"] = "not done after 100 s"
+
+    with pytest.raises(JobError, match="all pods stay: not done after 100 s"):
+        run(namespace, replicas=3)
+
+    assert namespace.actions == ["undrain rewind-3", "undrain rewind-4"]
+    assert "shrinking_to" not in namespace.state
+
+
+def test_a_return_to_the_old_size_cancels_an_unfinished_scale_in_unless_a_node_has_left(namespace):
+    namespace.install(4)
+    namespace.state["shrinking_to"] = "3"
+
+    namespace.failures["undrain"] = "there is no node"
+    assert "upgrade with replicas=3 first" in refusal(namespace, replicas=4)
+    namespace.failures.clear()
+    run(namespace, replicas=4)
+
+    assert namespace.actions == ["undrain rewind-3"]
+    assert "shrinking_to" not in namespace.state
+
+
+def test_an_enlargement_patches_the_claims_and_deletes_the_stateful_set_without_its_pods(namespace):
+    namespace.install()
+
+    run(namespace, volume_size="102400Mi")
+    assert namespace.actions == []
+    run(namespace, volume_size="1.5Ti")
+
+    assert namespace.actions == [*(f"enlarge data-rewind-{number}" for number in range(3)), "delete rewind Orphan"]

@@ -17,6 +17,10 @@ OLD_RELEASE = "d81bf0da0202b201198245ac70af1acf5fa89d8b"  # 0.4.0
 KUBE_HOME = Path(os.environ.get("KUBE_HOME", "/var/tmp/rewind-kubernetes"))  # noqa: S108 - as in kubernetes.sh
 
 
+def has_image(version):
+    return (KUBE_HOME / f"images/registry.example_rewind_{version}.tar").exists()
+
+
 @pytest.fixture(scope="session")
 def old_release(tmp_path_factory):
     """Return a folder with the source of 0.4.0, from the Git history here or in CHECKOUT."""
@@ -27,28 +31,41 @@ def old_release(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def s3_endpoint(old_release, tmp_path_factory):
-    """Start Kubernetes with both images, and return the address of an S3 server in its network."""
+def kubernetes(request):
+    """Start Kubernetes with the images of this version and of the last release."""
     keeps = os.environ.get("KUBE_KEEP")
-    for source, version, is_final in ((old_release, "0.4.0", True), (ROOT, VERSION, keeps)):
-        if not (is_final and (KUBE_HOME / f"images/registry.example_rewind_{version}.tar").exists()):
-            cluster("image", source, f"registry.example/rewind:{version}")
+    if not has_image("0.4.0"):
+        cluster("image", request.getfixturevalue("old_release"), "registry.example/rewind:0.4.0")
+    if not (keeps and has_image(VERSION)):
+        cluster("image", ROOT, f"registry.example/rewind:{VERSION}")
     try:
         cluster("up")
-        with running_s3_server(tmp_path_factory.mktemp("s3"), [SCRIPT, "network"], HUB) as server:
-            yield f"http://{HUB}:{server.port}"
+        yield
     finally:
         if not keeps:
             cluster("down")
 
 
+@pytest.fixture(scope="session")
+def s3_server(kubernetes, tmp_path_factory):
+    """Return an S3 server in the cluster's network."""
+    with running_s3_server(tmp_path_factory.mktemp("s3"), [SCRIPT, "network"], HUB) as server:
+        yield server
+
+
 @pytest.fixture
-def kube(s3_endpoint, tmp_path):
+def bucket(s3_server, kube):
+    """For a test with backups: fill `~/s3.env`."""
+    variables = s3_variables(f"http://{HUB}:{s3_server.port}")
+    (kube.home / "s3.env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()), "utf-8")
+
+
+@pytest.fixture
+def kube(kubernetes, tmp_path):
     """Return a new namespace, which admits only pods of the Pod Security level `restricted`."""
     name = f"shop-{uuid4().hex[:6]}"
     kube = Namespace(name, tmp_path, f"s3://{BUCKET}/{name}")
-    variables = "".join(f"{key}={value}\n" for key, value in s3_variables(s3_endpoint).items())
-    (tmp_path / "s3.env").write_text(variables, encoding="utf-8")
+    (tmp_path / "s3.env").touch()
     kube.run(
         f"cp {shlex.quote(str(KUBE_HOME))}/state/kubeconfig ~",
         f"kubectl config set-context --current --namespace {name}",

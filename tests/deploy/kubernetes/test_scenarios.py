@@ -83,6 +83,7 @@ def secret(kube, name):
     return kube.items(f"secret {name}")[name]["data"]
 
 
+@pytest.mark.usefixtures("bucket")
 def test_01_three_commands_install_a_secure_cluster_in_three_zones_with_gateway_and_backup(kube, writer):
     store_certificate(kube)
     monitoring = "--set networkPolicy.enabled=true,monitoring.dashboard.enabled=true,http.metricsOpen=true"
@@ -109,6 +110,7 @@ def test_01_the_output_of_helm_template_installs_a_cluster_whose_zones_come_from
     assert (status["keys"]["secure"], zones(status)) == (True, ZONES)
 
 
+@pytest.mark.usefixtures("bucket")
 def test_02_an_upgrade_from_the_last_release_and_its_rollback_keep_the_key(kube, writer):
     install(kube, writer, "--set image.tag=0.4.0")
     key, containers = secret(kube, "rewind"), kube.containers()
@@ -241,6 +243,7 @@ def test_07_a_new_installation_continues_with_the_kept_claims_but_not_without_th
     assert kube.well()["cluster_id"] != cluster_id
 
 
+@pytest.mark.usefixtures("bucket")
 def test_08_two_lost_volumes_are_recovered(kube, writer):
     _, *recover = manual("recover")
     install(kube, writer)
@@ -259,6 +262,7 @@ def test_08_two_lost_volumes_are_recovered(kube, writer):
     assert not any("initContainers" in pod["spec"] for pod in kube.pods().values())
 
 
+@pytest.mark.usefixtures("bucket")
 def test_08_all_volumes_are_lost_and_restored_twice_first_with_a_wrong_id(kube, writer):
     install(kube, writer)
     kube.run(*manual("keys"))
@@ -280,6 +284,7 @@ def test_08_all_volumes_are_lost_and_restored_twice_first_with_a_wrong_id(kube, 
     assert origin["time"] == second["TIME"]
 
 
+@pytest.mark.usefixtures("bucket")
 def test_09_a_rotated_key_outlasts_an_upgrade(kube, writer):
     def reach(step):
         until(lambda: kube.status()["keys"]["rotation"] == step, f"the next step is {step}")
@@ -368,6 +373,7 @@ def test_10_the_manifests_upgrade_those_of_the_last_release_scale_in_and_enlarge
     assert (len(kube.well()["nodes"]), kube.containers()) == (3, containers)
 
 
+@pytest.mark.usefixtures("bucket")
 def test_10_the_manifests_are_followed_through_a_recovery_and_two_restores_and_then_adopted(kube, writer):
     def follow(lines, **variables):
         for line in lines:

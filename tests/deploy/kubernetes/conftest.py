@@ -30,7 +30,7 @@ def old_release(tmp_path_factory):
     return folder
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="session", autouse=True)
 def kubernetes(request):
     """Start Kubernetes with the images of this version and of the last release."""
     keeps = os.environ.get("KUBE_KEEP")
@@ -47,7 +47,7 @@ def kubernetes(request):
 
 
 @pytest.fixture(scope="session")
-def s3_server(kubernetes, tmp_path_factory):
+def s3_server(tmp_path_factory):
     """Return an S3 server in the cluster's network."""
     with running_s3_server(tmp_path_factory.mktemp("s3"), [SCRIPT, "network"], HUB) as server:
         yield server
@@ -61,7 +61,7 @@ def bucket(s3_server, kube):
 
 
 @pytest.fixture
-def kube(kubernetes, tmp_path):
+def kube(tmp_path):
     """Return a new namespace, which admits only pods of the Pod Security level `restricted`."""
     name = f"shop-{uuid4().hex[:6]}"
     kube = Namespace(name, tmp_path, f"s3://{BUCKET}/{name}")

@@ -166,25 +166,28 @@ def test_04_a_drain_after_a_power_cut_is_refused(kube, writer):
     (drain,) = manual("drain")
 
     cluster("off", kube.machine_of("rewind-2"))
-    kube.run("kubectl wait pdb/rewind --for=jsonpath={.status.disruptionsAllowed}=0 --timeout=10m")
+    kube.run("kubectl wait pdb/rewind --for=jsonpath={.status.currentHealthy}=1 --timeout=10m")
     assert is_ready(kube.pods()["rewind-2"]), "the survivors must notice the loss before Kubernetes does"
     # This lasts until the survivors are ready again, and Kubernetes has given the machine up.
     assert "disruption budget" in kube.refusal(f"{drain} --timeout 80s", MACHINE=other)
     cluster("up")
 
+    until(lambda: kube.containers()["rewind-2"] != containers["rewind-2"], "the machine has started its pod again")
     kube.well()
     assert [name for name, found in kube.containers().items() if found != containers[name]] == ["rewind-2"]
 
 
 @pytest.mark.usefixtures("machines")
 def test_05_scaling_to_5_3_5_0_and_5_restarts_no_container_and_a_blocked_removal_is_refused(kube, writer):
+    def balanced_status():
+        status = kube.well()
+        return not status["work"] and all(node["replicas"] for node in status["nodes"]) and status
+
     def scale(count):
         kube.run(*manual("scale"), REPLICAS=count)
-        until(lambda: not kube.well()["work"], "the rebalance has ended")
-        status = kube.well()
+        status = until(balanced_status, "the rebalance has ended")
         zone_of = {node["name"]: node["labels"]["zone"] for node in status["nodes"]}
         assert len(zone_of) == len(kube.claim_sizes()) == count
-        assert all(node["replicas"] for node in status["nodes"])
         for partition in status["partitions"][1:]:
             assert sorted(zone_of[replica["node"]] for replica in partition["replicas"]) == ZONES
         assert {pod["status"]["containerStatuses"][0]["restartCount"] for pod in kube.pods().values()} == {0}

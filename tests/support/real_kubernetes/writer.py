@@ -73,7 +73,7 @@ class Writer:
         return [json.loads(line) for line in self._log.read_text("utf-8").split("\n")[:-1]]
 
     def _outside(self, spans):
-        return [each for each in self._appends() if not any(start < each["ended_s"] < stop for start, stop in spans)]
+        return [each for each in self._appends() if not any(start < each["ended_s"] <= stop for start, stop in spans)]
 
     def _wait_for_append(self):
         """Return the time at which an append from now on has been acknowledged."""

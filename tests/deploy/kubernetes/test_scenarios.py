@@ -12,7 +12,7 @@ from real_kubernetes.namespace import NODES, cluster, is_ready, manual, until
 ZONES = ["zone-a", "zone-b", "zone-c"]
 GATEWAY = "--set gateway.enabled=true,gateway.tlsSecret=rewind-gateway-tls"
 # A machine has the host's few cores, and must take the pods of two scenarios while one of them ends.
-SMALL = "--set resources.requests.cpu=100m,gateway.resources.requests.cpu=100m"
+SMALL = "--set resources.requests.cpu=100m,gateway.resources.requests.cpu=100m,jobs.resources.requests.cpu=400m"
 FEW_PARTITIONS = "--set partitions=4"  # Idle partitions take much of those cores.
 WITHOUT_BACKUP = "--set backup.enabled=false"
 LOSE_ALL_VOLUMES = (f"kubectl delete pvc {NODES} --wait=false", f"kubectl delete pods {NODES}")
@@ -68,7 +68,7 @@ def check_pods_wait_without_volumes(kube):
     kube.repeat("kubectl logs rewind-0 | grep 'bootstrap.*never'")
     until(lambda: [pod["status"]["phase"] for pod in kube.pods().values()] == ["Running"] * 3, "all pods run")
     assert "all is well" not in kube.refusal("kubectl exec rewind-0 -- rewind status --wait --timeout 20")
-    assert kube.status()["cluster_id"] is None
+    assert not any(map(is_ready, kube.pods().values()))
 
 
 def versions(kube):

@@ -5,7 +5,10 @@ from collections import deque
 import pytest
 
 from rewind_node.storage import page_cache
+from rewind_node.storage.errors import NotCachedError
+from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.page_cache import WAITING, PageCache, Pages
+from rewind_node.storage.store import Store
 
 READ_S, TURN_S = 0.01, 0.001
 SPACING = 1000  # between the pages of two rows, so that no request brings both
@@ -233,3 +236,20 @@ def test_an_engine_refuses_a_write_within_an_attempt(engine, write):
 
     with pytest.raises(AssertionError, match="an attempt only reads"):
         engine.cache.attempt("owner", write, engine)
+
+
+@pytest.mark.parametrize(("entry_bytes", "wanted"), [(1000, 50), (1024 * 1024, 2)])
+def test_a_look_ahead_copies_each_cached_entry_once_and_few_large_ones(disk, entry_bytes, wanted):
+    store, entry, copied = Store(MemoryEngine()), bytes(entry_bytes), []
+    store.engine.cache = disk.cache
+    store.entry = lambda _, index: copied.append(index) or entry
+
+    def read():
+        try:
+            disk.get(7)
+        except NotCachedError:
+            store.fetch_entries(1, sorted([*range(50)] * 3))
+            raise
+
+    assert disk.cache.attempt("owner", read) is WAITING
+    assert copied == [*range(wanted)]

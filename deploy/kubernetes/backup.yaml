@@ -72,13 +72,13 @@ spec:
                 - {name: REWIND_CREDENTIALS, value: /etc/rewind-backup/user/backup.rewind}
                 - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
               envFrom:
-                - secretRef: {name: rewind-s3}
+                - secretRef: {name: "rewind-s3"}
               volumeMounts:
                 - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
                 - {name: backup-user, mountPath: /etc/rewind-backup/user, readOnly: true}
           volumes:
             - name: backup-key
-              secret: {secretName: rewind-backup-key, defaultMode: 0440}
+              secret: {secretName: "rewind-backup-key", defaultMode: 0440}
             - name: backup-user
               secret: {secretName: rewind-backup-user, defaultMode: 0440}
 ---
@@ -131,9 +131,9 @@ spec:
               env:
                 - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
               envFrom:
-                - secretRef: {name: rewind-s3}
+                - secretRef: {name: "rewind-s3"}
               volumeMounts:
                 - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
           volumes:
             - name: backup-key
-              secret: {secretName: rewind-backup-key, defaultMode: 0440}
+              secret: {secretName: "rewind-backup-key", defaultMode: 0440}

@@ -57,6 +57,12 @@ spec:
         runAsNonRoot: true
         seccompProfile:
           type: RuntimeDefault
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: rewind-gateway}
       containers:
         - name: gateway
           image: registry.example/rewind:0.5.0
@@ -105,4 +111,4 @@ spec:
         - name: user
           secret: {secretName: rewind-gateway-user, defaultMode: 0440}
         - name: tls
-          secret: {secretName: rewind-gateway-tls, defaultMode: 0440}
+          secret: {secretName: "rewind-gateway-tls", defaultMode: 0440}

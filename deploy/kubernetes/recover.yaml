@@ -4,7 +4,8 @@
 #
 # HERE rewind-0 HAS SURVIVED. If it is another pod, change the names in the commands and in --lost: deleting the
 # survivor's claim destroys the last copy. Take the cluster's ID from the first line of the status, which needs no
-# majority. Then stop all pods, and delete the claims of the lost volumes:
+# majority. Then stop all pods, and delete the claims of the lost volumes. A pod on a machine that is off for good
+# ends only after `kubectl delete node MACHINE`.
 #
 #     kubectl exec rewind-0 -- rewind status
 #     kubectl scale statefulset/rewind --replicas 0

@@ -165,7 +165,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: key
-          secret: {secretName: rewind, defaultMode: 0440}
+          secret: {secretName: "rewind", defaultMode: 0440}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
   volumeClaimTemplates:

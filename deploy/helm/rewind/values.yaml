@@ -108,6 +108,7 @@ backup:
   # Required, also for a restore: s3://BUCKET/PREFIX.
   url: ""
   # Required, also for a restore: a secret with the entry backup.key. Keep a copy outside Kubernetes.
+  # Further entries, such as a file for AWS_CA_BUNDLE, appear in /etc/rewind-backup/key/.
   keySecret: ""
   # A secret with the AWS_* variables of docs/operate/s3.md. Required unless serviceAccountName gives the access.
   envSecret: ""
@@ -178,7 +179,7 @@ jobs:
   image: ""
   # The upgrade fails with DeadlineExceeded if the first job has not started by then, as with a wrong image.
   startSeconds: 300
-  # A job may go on after Helm's --timeout, until this one.
+  # A removal of nodes or a restart of pods goes on after Helm's --timeout, until this one.
   timeoutSeconds: 86400
   resources:
     requests: {cpu: 50m, memory: 128Mi}

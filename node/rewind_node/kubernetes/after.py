@@ -24,6 +24,8 @@ def run(job: Job) -> None:
     if "backup" in job.release.users:
         job.wait(lambda: _first_backup(job))
     job.wait(lambda: _replace_next(job, restarts_ready=True))
+    if "gateway" in job.release.users:
+        job.wait(lambda: _gateways(job))
     job.log("all pods are up to date and ready")
 
 
@@ -34,7 +36,12 @@ def _check_current(job: Job) -> None:
 
 def _stopping(job: Job) -> str:
     _check_current(job)
-    return "the pods are stopping" if job.pods() else ""
+    return _stopping_reason(list(job.pods().values()))
+
+
+def _stopping_reason(pods: list[Object]) -> str:
+    places = ", ".join(f"{_names([pod])} on {pod.get('spec', {}).get('nodeName', 'no machine')}" for pod in pods)
+    return places and f"stopping: {places}. On a machine that is off for good, that needs `kubectl delete node MACHINE`"
 
 
 def _replace_next(job: Job, *, restarts_ready: bool) -> str:
@@ -56,7 +63,7 @@ def _replace_next(job: Job, *, restarts_ready: bool) -> str:
     for pod in unready:
         _check_starts(pod)
     if not len(staying) == len(pods) == job.release.replicas:
-        return "pods are being created or deleted"
+        return _stopping_reason([pod for pod in pods.values() if pod not in staying]) or "the number of pods changes"
     if unready:
         is_next = len(unready) == 1 and unready[0] in outdated and _others_are_ready(job, unready[0])
         return _evict(job, unready[0]) if is_next else f"not ready: {', '.join(map(_described, unready))}"
@@ -153,6 +160,23 @@ def _first_backup(job: Job) -> str:
     body = {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": cron_job["spec"]["jobTemplate"]["spec"]}
     job.api.create("jobs", body)
     return _outcome(job, name)
+
+
+def _gateways(job: Job) -> str:
+    """Return the reason to go on waiting for the gateways, or raise `JobError` once Kubernetes has given them up."""
+    _check_current(job)
+    name = f"{job.release.name}-gateway"
+    deployment = job.api.get("deployments", name)
+    advice = f"see `kubectl describe pods --selector app.kubernetes.io/name={name}`"
+    if not deployment or deployment["status"].get("observedGeneration") != deployment["metadata"]["generation"]:
+        return f"Kubernetes has not seen the new Deployment {name} yet"
+    status = deployment["status"]
+    counts = {status.get(key, 0) for key in ("replicas", "updatedReplicas", "readyReplicas")}
+    if counts == {deployment["spec"]["replicas"]}:
+        return ""
+    if any(each.get("reason") == "ProgressDeadlineExceeded" for each in status.get("conditions", ())):
+        raise JobError(f"the gateways do not become ready: {advice}")
+    return f"the gateways are not ready: {advice}"
 
 
 def _outcome(job: Job, name: str) -> str:

@@ -16,7 +16,12 @@ from typing import Any, Self
 from rewind_cluster.util.formatting import format_age
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-GROUPS = {"statefulsets": "apis/apps/v1", "jobs": "apis/batch/v1", "cronjobs": "apis/batch/v1"}
+GROUPS = {
+    "statefulsets": "apis/apps/v1",
+    "deployments": "apis/apps/v1",
+    "jobs": "apis/batch/v1",
+    "cronjobs": "apis/batch/v1",
+}
 REQUEST_TIMEOUT_S = 30
 OUTAGE_MAX_S = 300  # An upgrade of the control plane takes the API away for some minutes.
 RETRY_PAUSE_S = 2
@@ -45,9 +50,9 @@ class Api:
         """Return an object, or an empty one if it does not exist."""
         return self._call("GET", self._path(kind, name), None, [HTTPStatus.NOT_FOUND])
 
-    def labelled(self, kind: str, name: str) -> list[Object]:
-        """Return the objects whose label `app.kubernetes.io/name` is `name`."""
-        return list(self._call("GET", f"{self._path(kind)}?labelSelector=app.kubernetes.io/name%3D{name}")["items"])
+    def labelled(self, kind: str, value: str, label: str = "name") -> list[Object]:
+        """Return the objects whose label `app.kubernetes.io/LABEL` has a value."""
+        return list(self._call("GET", f"{self._path(kind)}?labelSelector=app.kubernetes.io/{label}%3D{value}")["items"])
 
     def machine(self, name: str) -> Object:
         """Return a machine, which Kubernetes calls a node."""
@@ -57,9 +62,9 @@ class Api:
         """Create an object, and return whether it is new."""
         return bool(self._call("POST", self._path(kind), body, [HTTPStatus.CONFLICT]))
 
-    def patch(self, kind: str, name: str, changes: Object) -> None:
-        """Merge changes into an object. None deletes a field."""
-        self._call("PATCH", self._path(kind, name), changes)
+    def patch(self, kind: str, name: str, changes: Object) -> Object:
+        """Merge changes into an object, and return the result. None deletes a field."""
+        return self._call("PATCH", self._path(kind, name), changes)
 
     def delete(self, kind: str, item: Object, **options: str) -> None:
         """Delete an object, unless it is gone or another has taken its name."""

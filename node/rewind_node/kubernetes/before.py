@@ -6,6 +6,7 @@ so a refusal changes nothing. Only a removal needs a running cluster, so an upgr
 
 import json
 import re
+from datetime import datetime, timedelta
 from decimal import Decimal
 
 from rewind_node.config.options import DEFAULTS
@@ -13,8 +14,9 @@ from rewind_node.keys import key_file
 from rewind_node.kubernetes.api import JobError, Object
 from rewind_node.kubernetes.job import CommandError, Job, has_condition
 
-UNITS = {"": 1, "m": Decimal("0.001")} | {
-    unit: base**power
+APPLY_MAX = timedelta(minutes=1)  # from the first object of one `kubectl apply` to the last
+UNITS = {"": Decimal(1), "m": Decimal("0.001")} | {
+    unit: Decimal(base**power)
     for base, units in ((1000, "k M G T P E"), (1024, "Ki Mi Gi Ti Pi Ei"))
     for power, unit in enumerate(units.split(), 1)
 }
@@ -23,29 +25,30 @@ UNITS = {"": 1, "m": Decimal("0.001")} | {
 class Installed:
     """The objects that earlier revisions, an uninstalled release or the plain manifests have left."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, own: Object) -> None:
         self.state = job.state()
         self.stateful_set = job.stateful_set()
         self.claims = job.claims()
+        pods = [pod for pod in job.pods().values() if "deletionTimestamp" not in pod["metadata"]]
+        self.is_serving = any(has_condition(pod, "Ready") for pod in pods)
         spec = self.stateful_set.get("spec")
-        self.replicas: int = spec["replicas"] if spec else 0
+        self.replicas: int = spec["replicas"] if spec else len(pods)  # An interrupted enlargement leaves only pods.
         self.pod: Object = spec["template"]["spec"] if spec else {}
         self.claim_template: Object = spec["volumeClaimTemplates"][0] if spec else {}
-        self.has_data = bool(self.claims) and not self._is_being_applied()
+        self.is_plain = bool(spec) and "helm.sh/chart" not in self.stateful_set["metadata"].get("labels", {})
+        self.has_data = bool(self.claims) and not self._is_applied_with(own)
         known = int(self.state.get("size", self.replicas or max(self.claims, default=-1) + 1))
         self.size = max(known, self.replicas) if self.has_data else 0
 
-    def _is_being_applied(self) -> bool:
+    def _is_applied_with(self, own: Object) -> bool:
         """Return whether the claims were made together with this job, as by `helm template | kubectl apply`."""
-        metadata = self.stateful_set.get("metadata", {})
-        return (
-            not self.state
-            and "helm.sh/chart" in metadata.get("labels", {})
-            and all(
-                claim["metadata"]["creationTimestamp"] >= metadata["creationTimestamp"]
-                for claim in self.claims.values()
-            )
-        )
+        if self.state or self.is_plain or not self.stateful_set:
+            return False
+        return min(map(_created, self.claims.values())) >= max(_created(self.stateful_set), _created(own) - APPLY_MAX)
+
+    def key_secret(self) -> str:
+        """Return the name of the secret from which the pods have the cluster key, or "" if that is not known."""
+        return next((each["secret"]["secretName"] for each in self.pod.get("volumes", ()) if each["name"] == "key"), "")
 
     def preparation(self) -> list[str]:
         """Return the command of the init container that restores or recovers, if there is one."""
@@ -62,10 +65,14 @@ class Installed:
 
 def run(job: Job) -> None:
     """Check the release against what is installed, and prepare for it. Raises `JobError` with a refusal."""
-    release, installed = job.release, Installed(job)
-    job.api.patch("jobs", f"{release.name}-before", {"spec": {"activeDeadlineSeconds": None}})  # It limits the start.
+    release = job.release
+    # That limit is only for the job's start.
+    own = job.api.patch("jobs", f"{release.name}-before", {"spec": {"activeDeadlineSeconds": None}})
+    installed = Installed(job, own)
+    _check_name(job)
     _check_key(job, installed)
     _check_preparation(job, installed)
+    _check_stop(job, installed)
     if installed.has_data:
         _check_fixed_values(job, installed)
     keeps_members = installed.has_data and not release.preparation
@@ -77,7 +84,7 @@ def run(job: Job) -> None:
 
     if not job.key_file.exists():
         _make_key(job)
-    job.api.create("configmaps", {"metadata": {"name": f"{release.name}-state"}, "data": {"bootstrap": "auto"}})
+    job.create("configmaps", f"{release.name}-state", data={"bootstrap": "auto"})
     _enlarge_claims(job, installed)
     job.record(digest=release.digest, partitions=str(release.partitions))
     if release.replicas:
@@ -90,11 +97,28 @@ def run(job: Job) -> None:
     _release_stateful_set(job, installed)
 
 
+def _check_name(job: Job) -> None:
+    release = job.release
+    for each in job.api.labelled("statefulsets", release.instance, "instance"):
+        name, chart = each["metadata"]["name"], each["metadata"]["labels"].get("helm.sh/chart", "")
+        if name != release.name and re.match(rf"{re.escape(release.chart)}-\d", chart):
+            raise JobError(
+                f"under the new name {release.name}, an empty cluster would replace {name}: set fullnameOverride={name}"
+            )
+
+
 def _check_key(job: Job, installed: Installed) -> None:
     release = job.release
-    if job.key_file.exists():
-        return
     secret = release.existing_secret or release.name
+    if job.key_file.exists():
+        try:
+            if installed.is_serving and installed.key_secret() not in ("", secret):
+                job.status()
+        except CommandError as error:
+            raise JobError(
+                f"existingSecret: the secret {secret} must have the same key as {installed.key_secret()}: {error}"
+            ) from None
+        return
     command = f"kubectl create secret generic {secret} --from-file cluster.key"
     if release.existing_secret:
         raise JobError(f"existingSecret: there is no secret {secret} with the entry cluster.key: {command}")
@@ -115,11 +139,23 @@ def _check_preparation(job: Job, installed: Installed) -> None:
                 f"cluster: kubectl delete configmap {release.name}-state"
             )
         return
-    if not installed.replicas or release.preparation == installed.preparation():
-        return
+    kind, is_unchanged = release.preparation[1], release.preparation == installed.preparation()
     # A mistake may be corrected as long as no cluster has come of it.
-    if not installed.preparation() or any(has_condition(pod, "Ready") for pod in job.pods().values()):
-        raise JobError(f"{release.preparation[1]}: all nodes must stop together first: upgrade with replicas=0")
+    if installed.replicas and not is_unchanged and (installed.is_serving or not installed.preparation()):
+        raise JobError(f"{kind}: all nodes must stop together first: upgrade with replicas=0")
+    if installed.is_serving and release.replicas != installed.replicas:
+        raise JobError(f"replicas: the cluster runs again, so remove the values of `{kind}` before you scale it")
+    if (last := max(installed.claims, default=0)) >= release.replicas:
+        raise JobError(
+            f"{kind}: replicas={release.replicas} would leave out the volume data-{release.name}-{last}: raise "
+            "replicas, or delete that claim if its data is lost"
+        )
+
+
+def _check_stop(job: Job, installed: Installed) -> None:
+    """Refuse a stop during a scale-in, after which nobody would know with how many nodes the cluster can start."""
+    if not job.release.replicas and installed.is_serving and (size := installed.state.get("shrinking_to")):
+        raise JobError(f"replicas: an earlier scale-in is not finished: upgrade with replicas={size} first")
 
 
 def _check_fixed_values(job: Job, installed: Installed) -> None:
@@ -145,6 +181,14 @@ def _check_size(job: Job, installed: Installed) -> None:
     wanted, least = job.release.replicas, int(installed.state.get("shrinking_to", installed.size))
     if wanted == 1 < installed.size:
         raise JobError("replicas: a single node keeps one copy of each event, so a cluster cannot shrink below 3")
+    if installed.is_plain and installed.replicas not in (0, wanted):
+        raise JobError(f"replicas: the cluster has {installed.replicas} nodes: set that value, and scale afterwards")
+    for number, claim in installed.claims.items():
+        if installed.size <= number < wanted and "deletionTimestamp" not in claim["metadata"]:
+            name = claim["metadata"]["name"]
+            raise JobError(
+                f"replicas: {name} is left from a removed node, which cannot join: kubectl delete pvc {name}"
+            )
     if not installed.replicas and wanted < least:
         raise JobError(
             f"replicas: the stopped cluster has {least} nodes, and with {wanted} some partitions may lack their "
@@ -180,7 +224,7 @@ def _check_removal(job: Job, names: list[str]) -> None:
 
 def _make_key(job: Job) -> None:
     name = job.release.name
-    if not job.api.create("secrets", {"metadata": {"name": name}, "stringData": {"cluster.key": key_file.new_text()}}):
+    if not job.create("secrets", name, stringData={"cluster.key": key_file.new_text()}):
         raise JobError(f"the secret {name} exists, but has no entry cluster.key: add it, or set existingSecret")
     job.log(f"made a cluster key, in the secret {name}")
 
@@ -214,6 +258,10 @@ def _release_stateful_set(job: Job, installed: Installed) -> None:
     if has != (size_bytes(release.volume_size), release.storage_class):
         job.api.delete("statefulsets", installed.stateful_set, propagationPolicy="Orphan")
         job.wait(lambda: "the StatefulSet is being replaced; its pods go on" if job.stateful_set() else "")
+
+
+def _created(item: Object) -> datetime:
+    return datetime.fromisoformat(item["metadata"]["creationTimestamp"])
 
 
 def _requested(claim: Object) -> str:

@@ -31,6 +31,8 @@ class Release(msgspec.Struct, frozen=True):
 
     name: str  # of the StatefulSet
     namespace: str
+    instance: str  # the release's name
+    chart: str  # the chart's name, or its alias in a parent chart
     digest: str  # of the revision and its values
     replicas: int
     partitions: int
@@ -123,6 +125,11 @@ class Job:
             for item in self.api.labelled(kind, self.release.name)
             if (found := re.fullmatch(rf"{prefix}-(\d+)", item["metadata"]["name"]))
         }
+
+    def create(self, kind: str, name: str, **fields: Object) -> bool:
+        """Create an object that is not part of the release, and return whether it is new."""
+        metadata = {"name": name, "labels": {"app.kubernetes.io/name": self.release.name}}
+        return self.api.create(kind, {"metadata": metadata, **fields})
 
     def stateful_set(self) -> Object:
         """Return the StatefulSet, or an empty object."""

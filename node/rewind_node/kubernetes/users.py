@@ -32,7 +32,7 @@ def _provide(job: Job, user: str) -> str:
         text = job.rewind("user", "add", user, *PERMISSIONS[user], *options)
     if not text:
         return ""
-    if not job.api.create("secrets", {"metadata": {"name": name}, "stringData": {entry: text}}):
+    if not job.create("secrets", name, stringData={entry: text}):
         job.api.patch("secrets", name, {"stringData": {entry: text}})
     job.log(f"stored new credentials in the secret {name}")
     if user == "gateway":  # It reads its credentials once, and the old ones no longer work.

@@ -26,6 +26,7 @@ EVERYTHING = (
     GATEWAY,
     "networkPolicy.enabled=true,zoneFrom=machine,ipv6=true,http.tlsSecret=http-tls,persistence.storageClass=fast",
     "monitoring.serviceMonitor.enabled=true,monitoring.serviceMonitor.tokenSecret=token",
+    "networkPolicy.http[0].podSelector.matchLabels.app=prometheus",
     "monitoring.rules.enabled=true,monitoring.dashboard.enabled=true",
     "imagePullSecrets[0].name=registry,nodeSelector.disk=ssd,tolerations[0].operator=Exists,priorityClassName=high",
     "commonLabels.team=shop,podAntiAffinity=preferred",
@@ -117,6 +118,10 @@ def test_the_fields_that_kubernetes_cannot_change_are_those_of_0_4_0():
         ("persistence.sise=1Gi", "'sise'"),
         ("resources.request.cpu=1", "'request'"),
         ("replicas=many", "/replicas"),
+        ("replicas=null", "'replicas'"),
+        ("fullnameOverride=rewind-backup", "another release's pods"),
+        (f"{BACKUP},{RESTORE},backup.envSecret=,backup.serviceAccountName=s3", "a restore runs in the nodes' pods"),
+        ("monitoring.serviceMonitor.enabled=true,networkPolicy.enabled=true", "must list Prometheus"),
         ("partitions=0", "/partitions"),
         ("persistence.size=100GB", "/persistence/size"),
         ("replicas=2", "the loss of either volume loses events"),
@@ -235,7 +240,7 @@ def test_the_node_accepts_its_variables_and_an_extra_one_replaces_the_chart_s_ow
 def test_the_network_policies_admit_the_chart_s_pods_and_nobody_who_is_not_listed():
     objects = rendered(*EVERYTHING, "networkPolicy.clients[0].podSelector.matchLabels.app=shop")
 
-    peers, clients = objects["NetworkPolicy/rewind"]["spec"]["ingress"]
+    peers, clients, _ = objects["NetworkPolicy/rewind"]["spec"]["ingress"]
 
     own, listed = (each["podSelector"] for each in clients["from"])
     assert peers == {

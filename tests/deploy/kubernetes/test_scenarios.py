@@ -2,7 +2,9 @@
 
 import json
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 
 import pytest
 import trustme
@@ -60,7 +62,7 @@ def back_up(kube):
     cluster_id = kube.status()["cluster_id"]
     listed = kube.run("set -a; . ~/s3.env", "rewind --json backup list s3://BUCKET/PREFIX")
     until_time = max(row["until"] for row in map(json.loads, listed.splitlines()) if row["cluster_id"] == cluster_id)
-    return {"URL": kube.bucket_url, "ID": cluster_id, "TIME": until_time}
+    return {"URL": kube.bucket_url, "ID": cluster_id, "TIME": until_time, "REPLICAS": 3}
 
 
 def check_pods_wait_without_volumes(kube):
@@ -144,6 +146,9 @@ def test_03_upgrades_with_a_wrong_image_a_wrong_option_a_pod_down_and_a_drain_st
         kube.well()
         containers, machine = kube.containers(), kube.machine_of("rewind-1")
         kube.run(*manual("drain"), MACHINE=machine)
+        kube.refusal(
+            "upgrade --set podLabels.interrupted=yes --timeout 30s"
+        )  # Its job goes on, until the next upgrade.
         with ThreadPoolExecutor() as pool:
             restart = pool.submit(kube.run, *manual("restart"))
             kube.repeat("kubectl logs job/rewind-after | grep 'not ready: rewind-1'")
@@ -159,15 +164,21 @@ def test_03_upgrades_with_a_wrong_image_a_wrong_option_a_pod_down_and_a_drain_st
 
 
 @pytest.mark.usefixtures("machines")
-def test_04_a_drain_after_a_power_cut_is_refused(kube, writer):
+def test_04_a_drain_after_a_power_cut_is_refused(kube, writer, capsys):
     install(kube, writer, WITHOUT_BACKUP)
     kube.well()
     containers, other = kube.containers(), kube.machine_of("rewind-1")
     (drain,) = manual("drain")
 
-    cluster("off", kube.machine_of("rewind-2"))
+    machine, cut_s = kube.machine_of("rewind-2"), time.time()
+    cluster("off", machine)
     kube.run("kubectl wait pdb/rewind --for=jsonpath={.status.currentHealthy}=1 --timeout=10m")
-    assert is_ready(kube.pods()["rewind-2"]), "the survivors must notice the loss before Kubernetes does"
+    pods = kube.pods()
+    assert is_ready(pods.pop("rewind-2")), "the survivors must notice the loss before Kubernetes does"
+    changes = [each for pod in pods.values() for each in pod["status"]["conditions"] if each["type"] == "Ready"]
+    noticed_s = max(datetime.fromisoformat(each["lastTransitionTime"]).timestamp() for each in changes)
+    with capsys.disabled():
+        print(f"\nthe survivors were not ready {noticed_s - cut_s:.0f} s after the power cut")  # noqa: T201
     # This lasts until the survivors are ready again, and Kubernetes has given the machine up.
     assert "disruption budget" in kube.refusal(f"{drain} --timeout 80s", MACHINE=other)
     cluster("up")
@@ -211,14 +222,18 @@ def test_05_scaling_to_5_3_5_0_and_5_restarts_no_container_and_a_blocked_removal
         scale(5)
 
 
-def test_06_volumes_are_enlarged_without_a_restart_and_a_new_one_has_the_new_size(kube, writer):
+@pytest.mark.usefixtures("machines")
+def test_06_volumes_are_enlarged_without_a_restart_and_that_of_a_lost_machine_is_replaced(kube, writer):
     install(kube, writer, WITHOUT_BACKUP)
     containers, nodes = kube.containers(), {node["id"] for node in kube.well()["nodes"]}
 
     kube.run(*manual("enlarge"))
     assert kube.containers() == containers
     assert "cannot shrink from 200Gi to 100Gi" in kube.refusal(*manual("rollback"), REVISION=1)
-    kube.run(*manual("replace"))
+    cluster("off", machine := kube.machine_of("rewind-1"))
+    kube.run(*manual("forget"), *manual("replace")[:-1], MACHINE=machine)
+    cluster("up")  # as its replacement
+    kube.run(manual("replace")[-1])
 
     assert list(kube.claim_sizes().values()) == ["200Gi"] * 3
     assert len({node["id"] for node in kube.well()["nodes"]} - nodes) == 1
@@ -237,7 +252,7 @@ def test_07_a_new_installation_continues_with_the_kept_claims_but_not_without_th
     with writer.outage():
         kube.run(*uninstall, "kubectl delete secret rewind")
         assert "a new key would lock out all users" in kube.refusal(again)
-        kube.run("helm uninstall rewind", "kubectl create secret generic rewind --from-file ~/cluster.key", again)
+        kube.run("kubectl create secret generic rewind --from-file ~/cluster.key", again)
 
     assert kube.well()["cluster_id"] == cluster_id
     writer.check()
@@ -254,12 +269,12 @@ def test_08_two_lost_volumes_are_recovered(kube, writer):
 
     with writer.outage(loses_events=True):
         cluster_id = kube.well()["cluster_id"]
-        assert "replicas=0" in kube.refusal(*recover, ID=cluster_id)
+        assert "replicas=0" in kube.refusal(*recover, ID=cluster_id, REPLICAS=3)
         kube.run("kubectl delete pvc data-rewind-{1,2} --wait=false", "kubectl delete pod rewind-{1,2}")
         assert cluster_id in kube.run(*manual("stop")).splitlines()[0]
-        assert cluster_id in kube.refusal(*manual("recover"), ID="0" * 32)
-        kube.run(*recover, ID=cluster_id)
-    kube.run(*manual("recovered"))
+        assert cluster_id in kube.refusal(*manual("recover"), ID="0" * 32, REPLICAS=3)
+        kube.run(*recover, ID=cluster_id, REPLICAS=3)
+    kube.run(*manual("recovered"), REPLICAS=3)
 
     assert kube.well()["origin"]["source_cluster"] == cluster_id
     assert not any("initContainers" in pod["spec"] for pod in kube.pods().values())
@@ -280,7 +295,7 @@ def test_08_all_volumes_are_lost_and_restored_twice_first_with_a_wrong_id(kube, 
     with writer.outage(loses_events=True):
         second = back_up(kube)
         kube.run(*manual("clear"), *manual("restore"), **second)
-    kube.run(*manual("restored"))
+    kube.run(*manual("restored"), REPLICAS=3)
 
     origin = kube.well()["origin"]
     assert origin["source_cluster"] == second["ID"] != first["ID"]
@@ -353,7 +368,9 @@ def adopt(kube, *options):
 
 def test_10_the_chart_adopts_and_upgrades_the_manifests_of_the_last_release(kube, writer, old_release):
     install_manifests(kube, writer, old_release)
+    kube.folder = ROOT
 
+    assert "was created with 16" in kube.refusal(f"{manual('adopt')[0]} {SMALL} {FEW_PARTITIONS}")
     adopt(kube)
 
 

@@ -159,6 +159,21 @@ def test_a_cluster_without_a_backup_gets_one_and_its_failure_fails_the_job(names
     assert namespace.actions == EVICTIONS
 
 
+def test_the_job_waits_for_the_gateways_and_fails_once_kubernetes_gives_them_up(namespace):
+    namespace.install()
+    finish(namespace, "rewind-users-new")
+    status = {"observedGeneration": 1, "replicas": 3, "updatedReplicas": 1, "readyReplicas": 2}
+    namespace.add("deployments", "rewind-gateway", spec={"replicas": 2}, status=status)
+
+    with pytest.raises(JobError, match=r"not done after .*the gateways are not ready"):
+        run(namespace, users=["gateway"])
+    status["conditions"] = [{"reason": "ProgressDeadlineExceeded"}]
+    with pytest.raises(JobError, match="the gateways do not become ready"):
+        run(namespace, users=["gateway"])
+    status.update(replicas=2, updatedReplicas=2)
+    run(namespace, users=["gateway"])
+
+
 def test_new_credentials_are_stored_and_restart_the_gateways_and_valid_ones_stay(namespace):
     namespace.install()
 

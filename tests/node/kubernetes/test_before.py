@@ -18,7 +18,7 @@ def run(namespace, **values):
 
 def refusal(namespace, **values):
     """Return the reason of a refusal, which must have changed nothing."""
-    del namespace.objects["jobs", "rewind-before"]["spec"]["activeDeadlineSeconds"]
+    namespace.objects["jobs", "rewind-before"]["spec"].clear()
     objects = deepcopy(namespace.objects)
     with pytest.raises(JobError) as raised:
         run(namespace, **values)
@@ -68,6 +68,67 @@ def test_values_that_would_harm_a_running_cluster_are_refused(namespace, values,
     assert reason in refusal(namespace, **values)
 
 
+def test_another_name_is_refused(namespace):
+    namespace.install()
+    namespace.add("jobs", "other-before", spec={})
+
+    assert "an empty cluster would replace rewind" in refusal(namespace, name="other")
+
+
+def test_another_secret_must_have_the_same_key(namespace):
+    namespace.install()
+    namespace.add("secrets", name := "other")
+
+    namespace.failures["status"] = "the key is refused"
+    assert "the same key as rewind: the key is refused" in refusal(namespace, existing_secret=name)
+    namespace.failures.clear()
+    run(namespace, existing_secret=name)
+
+
+def test_without_the_config_map_only_claims_from_the_same_apply_count_as_new(namespace):
+    namespace.install()
+    del namespace.objects["configmaps", "rewind-state"], namespace.objects["secrets", "rewind"]
+
+    assert "a new key would lock out all users" in refusal(namespace)
+    namespace.add("jobs", "rewind-before", spec={})
+    run(namespace)
+
+    assert namespace.names("secrets") == ["rewind"]
+
+
+def test_an_adoption_keeps_the_size_and_no_pod_gets_the_claim_of_a_removed_node(namespace):
+    namespace.install(5)
+    del namespace.objects["statefulsets", "rewind"]["metadata"]["labels"]["helm.sh/chart"]
+    assert "the cluster has 5 nodes" in refusal(namespace)
+
+    namespace.install(3)
+    assert "kubectl delete pvc data-rewind-3" in refusal(namespace, replicas=4)
+
+
+def test_pods_without_their_stateful_set_do_not_count_as_stopped(namespace):
+    namespace.install()
+    del namespace.objects["statefulsets", "rewind"]
+
+    assert "all nodes must stop together first" in refusal(namespace, preparation=RESTORE)
+
+
+def test_the_values_of_a_restore_let_no_member_be_left_out(namespace):
+    namespace.install(5)
+    pod = namespace.objects["statefulsets", "rewind"]["spec"]["template"]["spec"]
+    pod["initContainers"] = [{"name": "restore", "command": RESTORE}]
+
+    assert "remove the values of `restore`" in refusal(namespace, preparation=RESTORE)
+    namespace.scale(0)
+    assert "would leave out the volume data-rewind-4" in refusal(namespace, preparation=RESTORE)
+
+
+def test_a_cluster_is_not_stopped_during_a_scale_in(namespace):
+    namespace.install(5)
+    namespace.state["shrinking_to"] = "3"
+
+    assert "upgrade with replicas=3 first" in refusal(namespace, replicas=0)
+
+
 def test_kept_claims_get_no_new_key(namespace):
     namespace.install()
     del namespace.objects["statefulsets", "rewind"], namespace.objects["secrets", "rewind"]
@@ -104,7 +165,6 @@ def test_a_stop_removes_no_node_and_the_cluster_cannot_return_with_fewer(namespa
 
     run(namespace, replicas=0)
     namespace.scale(0)
-    namespace.objects["jobs", "rewind-before"]["spec"]["activeDeadlineSeconds"] = 300
 
     assert "the stopped cluster has 5 nodes" in refusal(namespace, replicas=3)
 

@@ -16,6 +16,8 @@ from rewind_node.kubernetes.job import POLL_S, CommandError, Job, Release
 DEFAULTS = {
     "name": "rewind",
     "namespace": "shop",
+    "instance": "rewind",
+    "chart": "rewind",
     "digest": "new",
     "replicas": 3,
     "partitions": 16,
@@ -26,6 +28,7 @@ DEFAULTS = {
     "users": [],
     "timeout_s": 100,
 }
+KEY = {"name": "key", "secret": {"secretName": "rewind"}}
 CONTAINER_STATES = {
     "ready": {"state": {"running": {}}},
     "starting": {"state": {"running": {}}},  # ready at the next pause
@@ -58,16 +61,21 @@ class FakeNamespace:
         self.failures = {}  # by a part of a `rewind` command
         self.outputs = {"--dry-run": "{}"}
         self.at_pause = lambda: None
+        self.now = "2030-01-01T01:00:00Z"
         self.add("jobs", "rewind-before", spec={"activeDeadlineSeconds": 300})
+        self.now = "2030-01-01T00:00:00Z"  # an hour before the job
 
     def install(self, replicas=3, *, revision="new"):
         """Add a running cluster whose pods have a revision. That of the StatefulSet is `new`."""
         spec = {
             "replicas": replicas,
-            "template": {"spec": {"containers": [{"env": [{"name": "REWIND_PARTITIONS", "value": "16"}]}]}},
+            "template": {
+                "spec": {"containers": [{"env": [{"name": "REWIND_PARTITIONS", "value": "16"}]}], "volumes": [KEY]}
+            },
             "volumeClaimTemplates": [{"spec": _claim_spec("100Gi")}],
         }
-        self.add("statefulsets", "rewind", spec=spec, status={"observedGeneration": 1, "updateRevision": "new"})
+        added = self.add("statefulsets", "rewind", spec=spec, status={"observedGeneration": 1, "updateRevision": "new"})
+        added["metadata"]["labels"] |= {"helm.sh/chart": "rewind-0.5.0", "app.kubernetes.io/instance": "rewind"}
         self.add("secrets", "rewind")
         self.add("configmaps", "rewind-state", data={"bootstrap": "never", "size": str(replicas), "digest": "new"})
         self.members = [f"rewind-{number}" for number in range(replicas)]
@@ -77,7 +85,7 @@ class FakeNamespace:
 
     def add(self, kind, name, label="rewind", **fields):
         metadata = {"name": name, "uid": next(self._uids), "generation": 1, "labels": {"app.kubernetes.io/name": label}}
-        self.objects[kind, name] = {"status": {}, **fields, "metadata": metadata}
+        self.objects[kind, name] = {"status": {}, **fields, "metadata": metadata | {"creationTimestamp": self.now}}
         return self.objects[kind, name]
 
     def set_pod(self, name, state, revision="old"):
@@ -112,9 +120,11 @@ class FakeNamespace:
     def get(self, kind, name):
         return deepcopy(self.objects.get((kind, name), {}))
 
-    def labelled(self, kind, name):
+    def labelled(self, kind, value, label="name"):
         found = (item for (each, _), item in self.objects.items() if each == kind)
-        return [deepcopy(item) for item in found if item["metadata"]["labels"]["app.kubernetes.io/name"] == name]
+        return [
+            deepcopy(item) for item in found if item["metadata"]["labels"].get(f"app.kubernetes.io/{label}") == value
+        ]
 
     def create(self, kind, body):
         name = body["metadata"]["name"]
@@ -131,6 +141,7 @@ class FakeNamespace:
         _merge(self.objects[kind, name], changes | ({"data": encoded} if encoded else {}))
         if kind == "persistentvolumeclaims":
             self.actions.append(f"enlarge {name}")
+        return self.get(kind, name)
 
     def delete(self, kind, item, **options):
         del self.objects[kind, item["metadata"]["name"]]

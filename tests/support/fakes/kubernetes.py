@@ -181,6 +181,8 @@ class FakeKubernetes:
         self._reconcile()
 
     def _delete(self, kind: str, *names: str) -> None:
+        if (kind, *names) == ("pvc", "--selector", "app.kubernetes.io/name=rewind"):
+            names = tuple(claim.name for claim in (self.directory / "claims").iterdir())
         for name in names:
             if kind == "pod":
                 self._stop(name)

@@ -183,6 +183,7 @@ running() {
 }
 
 inside() (
+    running "$1" || fail "$1 is off"
     join_cgroups "$1"
     exec nsenter --target "$(<"$state/$1/pid")" --net --mount --pid --uts --ipc --cgroup \
         env -i PATH="$PATH" HOME="$state" KUBECONFIG="$KUBECONFIG" KUBE_HOME="$KUBE_HOME" \

@@ -7,7 +7,7 @@ metadata:
 spec:
   restartPolicy: Never
   {{- with $own.serviceAccountName }}
-  serviceAccountName: {{ . }}
+  serviceAccountName: {{ quote . }}
   {{- end }}
   automountServiceAccountToken: false
   {{- include "rewind.podSettings" (list $root $own) | nindent 2 }}
@@ -25,7 +25,7 @@ spec:
         - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
       {{- with $own.envSecret }}
       envFrom:
-        - secretRef: {name: {{ . }}}
+        - secretRef: {name: {{ quote . }}}
       {{- end }}
       volumeMounts:
         - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
@@ -34,7 +34,7 @@ spec:
         {{- end }}
   volumes:
     - name: backup-key
-      secret: {secretName: {{ $own.keySecret }}, defaultMode: 0440}
+      secret: {secretName: {{ quote $own.keySecret }}, defaultMode: 0440}
     {{- if $readsCluster }}
     - name: backup-user
       secret: {secretName: {{ include "rewind.fullname" $root }}-backup-user, defaultMode: 0440}

@@ -44,6 +44,12 @@ spec:
       {{- with $own.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: {{ $name }}}
       containers:
         - name: gateway
           {{- include "rewind.containerSettings" (list . (include "rewind.image" .) $own.resources) | nindent 10 }}
@@ -81,5 +87,5 @@ spec:
         - name: user
           secret: {secretName: {{ $name }}-user, defaultMode: 0440}
         - name: tls
-          secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ quote $own.tlsSecret }}, defaultMode: 0440}
 {{- end }}

@@ -20,6 +20,8 @@ The jobs of rewind_node.kubernetes, and their permissions:
 {{- $release := dict
   "name" $name
   "namespace" .Release.Namespace
+  "instance" .Release.Name
+  "chart" .Chart.Name
   "digest" $digest
   "replicas" (int .Values.replicas)
   "partitions" (int .Values.partitions)
@@ -57,15 +59,24 @@ rules:
   - {apiGroups: [""], resources: [configmaps{{ if not $.Values.existingSecret }}, secrets{{ end }}], verbs: [create]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [patch]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get, delete]}
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [list]}
   - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-before], verbs: [patch]}
   {{- else }}
-  - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [delete]}
+  - {apiGroups: [""], resources: [pods], verbs: [delete]}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
+  {{- with int $.Values.replicas }}
+  # Only the claims that a scale-in can leave, so no mistake deletes that of a member or of another application.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames: [{{ range untilStep . (int (add . 64)) 1 }}data-{{ $name }}-{{ . }}, {{ end }}]
+    verbs: [delete]
+  {{- end }}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
   {{- if $users }}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-gateway-user, {{ $name }}-backup-user], verbs: [get, patch]}
   - {apiGroups: [batch], resources: [jobs], verbs: [get{{ if has "backup" $users }}, create{{ end }}]}
+  - {apiGroups: [apps], resources: [deployments], resourceNames: [{{ $name }}-gateway], verbs: [get]}
   - {apiGroups: [batch], resources: [cronjobs], resourceNames: [{{ $name }}-backup], verbs: [get]}
   {{- end }}
   {{- end }}
@@ -130,7 +141,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: key
-          secret: {secretName: {{ include "rewind.keySecret" $ }}, defaultMode: 0440, optional: {{ eq $job "before" }}}
+          secret: {secretName: {{ include "rewind.keySecret" $ | quote }}, defaultMode: 0440, optional: {{ eq $job "before" }}}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
 {{- end }}

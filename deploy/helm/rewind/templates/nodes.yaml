@@ -53,7 +53,7 @@ spec:
       {{- include "rewind.podMetadata" (list . "node" .Values) | nindent 6 }}
     spec:
       {{- with .Values.serviceAccountName | default (ternary $name "" $readsMachine) }}
-      serviceAccountName: {{ . }}
+      serviceAccountName: {{ quote . }}
       {{- end }}
       automountServiceAccountToken: false
       {{- include "rewind.podSettings" (list . .Values) | nindent 6 }}
@@ -103,7 +103,7 @@ spec:
           {{- with .Values.backup.envSecret }}
           # Only this container gets the bucket's credentials and the backup key.
           envFrom:
-            - secretRef: {name: {{ . }}}
+            - secretRef: {name: {{ quote . }}}
           {{- end }}
           {{- end }}
           volumeMounts:
@@ -196,16 +196,16 @@ spec:
             {{- end }}
       volumes:
         - name: key
-          secret: {secretName: {{ include "rewind.keySecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "rewind.keySecret" . | quote }}, defaultMode: 0440}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
         {{- with .Values.http.tlsSecret }}
         - name: tls
-          secret: {secretName: {{ . }}, defaultMode: 0440}
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         {{- if $restores }}
         - name: backup-key
-          secret: {secretName: {{ .Values.backup.keySecret }}, defaultMode: 0440}
+          secret: {secretName: {{ quote .Values.backup.keySecret }}, defaultMode: 0440}
         {{- end }}
         {{- if $readsMachine }}
         # Only the init container gets the account's token.

@@ -3,12 +3,8 @@
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,36}[a-z0-9])?$" $name) }}
 {{- fail (printf "the full name %s must begin with a letter, and have no dot and at most 38 characters, because Kubernetes limits the names made of it: set fullnameOverride" $name) }}
 {{- end }}
-{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
-{{- $labels := .metadata.labels | default dict }}
-{{- $isOurs := and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch (printf "^%s-[0-9]" $.Chart.Name) (get $labels "helm.sh/chart")) }}
-{{- if and $isOurs (ne .metadata.name $name) }}
-{{- fail (printf "under the new name %s, an empty cluster would replace %s: set fullnameOverride=%s" $name .metadata.name .metadata.name) }}
-{{- end }}
+{{- if regexMatch "-(backup|gateway|jobs)$" $name }}
+{{- fail (printf "the full name %s is also the label of another release's pods, which its service would select: choose another ending" $name) }}
 {{- end }}
 {{- with .Values }}
 {{- if eq (int .replicas) 2 }}
@@ -39,6 +35,12 @@
 {{- $_ := required "backup.url is required, as in s3://BUCKET/PREFIX" .backup.url }}
 {{- $_ := required "backup.keySecret is required: make backup.key yourself and keep a copy, because no backup can be restored without it" .backup.keySecret }}
 {{- $_ := required "backup.envSecret or backup.serviceAccountName is required, for the access to the bucket" (or .backup.envSecret .backup.serviceAccountName) }}
+{{- end }}
+{{- if .restore.cluster }}
+{{- $_ := required "a restore runs in the nodes' pods, so it needs backup.envSecret or serviceAccountName for the access to the bucket" (or .backup.envSecret .serviceAccountName) }}
+{{- end }}
+{{- if and .monitoring.serviceMonitor.enabled .networkPolicy.enabled (not .networkPolicy.http) }}
+{{- fail "networkPolicy.http must list Prometheus, or the policy blocks monitoring.serviceMonitor" }}
 {{- end }}
 {{- if .gateway.enabled }}
 {{- $_ := required "gateway.tlsSecret is required, because callers send their keys to the gateway" .gateway.tlsSecret }}

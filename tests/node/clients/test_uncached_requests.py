@@ -376,3 +376,16 @@ def test_an_invalid_name_behind_a_deferred_append_is_refused_and_never_looked_up
     codes = writer.append(writer.run(stream=STREAMS[3]), writer.run(stream="x" * 600))  # too long for a key
 
     assert (codes[0], codes[1] in (Code.INVALID, Code.TOO_LARGE), loaded) == (Code.OK, True, [STREAMS[3]])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("eviction")
+def test_appends_that_need_no_disk_never_overtake_a_deferred_one(cluster, writer):
+    runs = [*writer.send(to_all(writer, 1))]
+
+    for number in range(12):
+        cluster.turns(1)
+        runs += writer.send(writer.run(stream=f"{{k}}new-{number}"))
+    positions = [writer.answer(run)[1][0][1] for run in runs]
+
+    assert positions == sorted(positions)

@@ -356,7 +356,7 @@ Expectation = tuple[str, Callable[[View], bool]]  # A description of an answer, 
 def _of_stream(chunk: Any, stream: str, after: int, writes: Sequence[Write], shape: Shape) -> Expectation:
     """Expect all events after a version. A piece has one at least, and lacks only some of the last append.
 
-    In a run with cache misses, a chunk may also end before any later append.
+    In a run with cache misses, a chunk may end after any of its events, if it says that there are more.
     If the version is within an append, the chunk may begin at that append's start. Readers skip those events.
     """
     events = visible(chunk.events)

@@ -69,9 +69,9 @@ def test_a_plan_survives_being_written_down():
         assert from_json(plan.to_json()) == plan
 
 
-def test_a_campaign_goes_on_where_it_stopped(tmp_path):
+def test_a_campaign_goes_on_where_it_stopped_and_one_job_gives_the_same_results_as_two(tmp_path):
     results = tmp_path / "results.jsonl"
-    whole = simulate("--seeds", SHORT_SEEDS, "--json", str(results))
+    whole = simulate("--seeds", SHORT_SEEDS, "--jobs", "2", "--json", str(results))
     assert whole.returncode == 0, whole.stderr
     lines = results.read_text().splitlines(keepends=True)
     kept = lines[0].replace(lines[0].split('"trace_hash":"')[1][:32], "kept")
@@ -84,16 +84,6 @@ def test_a_campaign_goes_on_where_it_stopped(tmp_path):
     assert resumed[0] == kept
     assert results_of(resumed[1]) == results_of(lines[1])
     assert len(resumed) == 2
-
-
-def test_two_jobs_come_to_the_same_as_one(tmp_path):
-    results = tmp_path / "results.jsonl"
-
-    parallel = simulate("--seeds", SHORT_SEEDS, "--jobs", "2", "--json", str(results))
-    serial = simulate("--seeds", SHORT_SEEDS, "--json", "-")
-
-    assert parallel.returncode == 0, parallel.stderr
-    assert results_of(results.read_text()) == results_of(serial.stdout)
 
 
 def test_a_seed_is_reported_with_the_command_that_runs_it_again():

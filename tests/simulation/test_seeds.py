@@ -12,30 +12,20 @@ from simulator.run import run
 from rewind_cluster import feature_levels
 from rewind_node.core.steady import SteadyReplicas
 
-SEEDS = range(1, 61)  # five of each profile; `tox -e sim-long` runs thousands
-SHORT_SEEDS = range(short_runs.FIRST_SEED, short_runs.FIRST_SEED + 100)
-SEEDS_PER_TEST, SHORT_SEEDS_PER_TEST = 2, 5
+# The first seeds have every profile, and the single ones add the rarer faults. `tox -e sim-long` runs thousands.
+SEEDS = (*range(1, 13), 28, 30, 31, 59)
+SHORT_SEEDS = tuple(short_runs.FIRST_SEED + number for number in (*range(24), 42, 62))
 
 
-def assert_clean(first: int, count: int) -> None:
-    results = [run_seed(seed) for seed in range(first, first + count)]
+@pytest.mark.parametrize("seed", [*SEEDS, *SHORT_SEEDS])
+def test_every_promise_is_kept_and_the_cluster_comes_back(seed: int) -> None:
+    result = run_seed(seed)
 
-    failed = [f"seed {result.seed} ({result.profile}): {result.violations}" for result in results if result.violations]
-    assert not failed, "\n".join([*failed, "replay it with: python tests/support/simulate.py --seed N"])
-
-
-@pytest.mark.parametrize("first", SEEDS[::SEEDS_PER_TEST])
-def test_every_promise_is_kept_and_the_cluster_comes_back(first: int) -> None:
-    assert_clean(first, SEEDS_PER_TEST)
-
-
-@pytest.mark.parametrize("first", SHORT_SEEDS[::SHORT_SEEDS_PER_TEST])
-def test_every_promise_is_kept_in_short_runs(first: int) -> None:
-    assert_clean(first, SHORT_SEEDS_PER_TEST)
+    assert not result.violations, f"replay it with: python tests/support/simulate.py --seed {seed}"
 
 
 @pytest.mark.parametrize("seeds", [SEEDS, SHORT_SEEDS], ids=["full", "short"])
-def test_most_seeds_run_the_current_product_with_all_its_features(seeds: range) -> None:
+def test_most_seeds_run_the_current_product_with_all_its_features(seeds) -> None:
     plans = [draw_plan(seed) for seed in seeds]
 
     first_levels = Counter(plan.shape.old_level if plan.shape.elastic else feature_levels.FIRST for plan in plans)

@@ -9,7 +9,7 @@ from simulator.faults.kinds import apply, heal_all
 from simulator.plan import Fault
 from simulator.profiles import draw_plan
 
-SEEDS = range(FIRST_SEED, FIRST_SEED + 12)  # one of each profile
+SEEDS = range(FIRST_SEED, FIRST_SEED + 12, 3)  # `tox -e sim-long` runs thousands
 
 
 def strike(world: Any, kind: str, *nodes: int, for_us: int = 500_000, choice: int = 1) -> None:

@@ -37,6 +37,8 @@ SHARES = {  # A file's own entry overrides that of its folder.
     "simulation/test_checker.py": Share.FIRST_CASES,
     "simulation/test_seeds.py": Share.FIRST_TEST,
     # These need pandas, Polars, PyArrow or matplotlib, which take long to install.
+    "client/bench/test_bench_command.py": Share.NOTHING,
+    "client/bench/test_bench_texts.py": Share.NOTHING,
     "client/bench/test_chart.py": Share.NOTHING,
     "client/sql/test_arrow.py": Share.NOTHING,
     "client/sql/test_guide.py": Share.NOTHING,

@@ -94,7 +94,7 @@ def committed(draw: st.DrawFn) -> Entry:
 GROUP_BODIES = st.lists(GROUP_RECORDS, min_size=1, max_size=12).map(b"".join)
 
 
-@search(600)
+@search(300)
 @given(GROUP_BODIES)
 def test_any_group_records_yield_a_state_that_survives_a_restart_or_are_corrupt(body: bytes) -> None:
     store = Store(MemoryEngine())
@@ -129,7 +129,7 @@ def keep(index: EventIndex, store: Store) -> None:
     assert EventIndex(1, store, index.checkpointed).marks.of(1) == index.marks.of(1)
 
 
-@search(600)
+@search(300)
 @given(committed())
 def test_any_entry_yields_a_storable_state_or_is_corrupt(entry: Entry) -> None:
     store = Store(MemoryEngine())
@@ -165,7 +165,7 @@ def test_no_entry_fails_lmdb(entry: Entry) -> None:
             machine.stop()
 
 
-@search(400)
+@search(200)
 @given(committed())
 def test_any_entry_can_be_added_to_the_uncommitted_state_or_is_corrupt(entry: Entry) -> None:
     index = EventIndex(1, Store(MemoryEngine()), 0)

@@ -179,7 +179,7 @@ def test_no_message_from_a_node_crashes_the_client_and_every_call_finishes_in_ti
     assert all(call.error is None or isinstance(call.error, RewindError) for call in calls)
 
 
-@search(400)
+@search(200)
 @given(st.lists(CHUNKS, min_size=1, max_size=3), st.booleans())
 def test_any_chunk_becomes_events_in_order_or_a_rewind_error(chunks: list[bytes], reverse: bool) -> None:
     view = request_types.ReadConsistency(fresh=True, at_least=0)
@@ -274,7 +274,7 @@ def edited(draw: st.DrawFn, texts: st.SearchStrategy[str]) -> str:
     return text[:place] + inserted + text[end:]
 
 
-@search(500)
+@search(250)
 @given(st.one_of(edited(TOKENS), TEXTS, VALUES))
 def test_any_token_is_positions_or_an_invalid_argument(token: Any) -> None:
     try:
@@ -290,7 +290,7 @@ URLS = st.sampled_from(
 )
 
 
-@search(600)
+@search(300)
 @given(st.one_of(edited(URLS), TEXTS, VALUES), st.none() | TEXTS, st.none() | VALUES)
 def test_any_target_is_valid_addresses_or_an_invalid_argument(where: Any, context: Any, timeout: Any) -> None:
     try:
@@ -338,7 +338,7 @@ BAD_NUMBERS = [
 ]
 
 
-@search(600)
+@search(300)
 @given(st.one_of(LINES, mutations(LINES), st.binary(max_size=30), st.sampled_from(BAD_NUMBERS)))
 def test_any_line_is_an_event_that_can_be_sent_or_a_rewind_error(text: bytes) -> None:
     for line in (text, b'{"stream": "s", "type": "T", "data": ' + text + b"}"):

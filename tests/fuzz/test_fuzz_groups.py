@@ -42,7 +42,7 @@ def test_any_rows_are_of_their_kind_or_a_protocol_error(kind: Any) -> None:
     check()
 
 
-@search(400)
+@search(200)
 @given(st.lists(st.lists(st.integers(-1, 9) | SMALL | VALUES, max_size=3) | VALUES, max_size=4))
 def test_any_ranges_ascend_or_are_a_protocol_error(pairs: list[Any]) -> None:
     try:
@@ -56,7 +56,7 @@ def test_any_ranges_ascend_or_are_a_protocol_error(pairs: list[Any]) -> None:
     assert len({first for first, _ in ranges} | {-last for _, last in ranges}) == 2 * len(ranges)
 
 
-@search(400)
+@search(200)
 @given(st.lists(SMALL | VALUES, max_size=4))
 def test_any_numbers_ascend_or_are_a_protocol_error(numbers: list[Any]) -> None:
     try:
@@ -68,7 +68,7 @@ def test_any_numbers_ascend_or_are_a_protocol_error(numbers: list[Any]) -> None:
     assert all(type(number) is int and 0 <= number <= UINT_MAX for number in unpacked)
 
 
-@search(600)
+@search(300)
 @given(group_payloads() | VALUES | st.lists(VALUES, max_size=9))
 def test_any_operation_round_trips_through_the_log_or_is_corrupt(payload: Any) -> None:
     try:

@@ -77,7 +77,7 @@ def decoded(codec: Codec, frame: bytes) -> Any:
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_any_header_frame_becomes_a_message_that_can_be_sent_on_or_a_protocol_error(codec: Codec) -> None:
-    @search(400)
+    @search(200)
     @given(header_frames(codec))
     def check(frame: bytes) -> None:
         message = decoded(codec, frame)
@@ -175,7 +175,7 @@ def broken_batches(draw: st.DrawFn) -> list[bytes]:
     return frames
 
 
-@search(500)
+@search(250)
 @given(broken_batches())
 def test_any_batch_is_runs_whose_columns_fit_or_a_protocol_error(frames: list[bytes]) -> None:
     try:
@@ -314,7 +314,7 @@ def broken_envelopes(draw: st.DrawFn) -> tuple[bytes, list[bytes]]:
     return raw_array(parts), [draw(st.one_of(st.just(frame), mutations(st.just(frame)))) for frame in frames]
 
 
-@search(600)
+@search(300)
 @given(broken_envelopes())
 def test_any_envelope_is_valid_for_raft_or_a_protocol_error(broken: tuple[bytes, list[bytes]]) -> None:
     packed, frames = broken

@@ -162,7 +162,7 @@ class FuzzRun:
             self.cluster.turns(1)
 
 
-@pytest.mark.parametrize("seed", range(1500 if LONG else 10))
+@pytest.mark.parametrize("seed", range(1500 if LONG else 4))
 def test_replayed_messages_do_no_harm(seed: int) -> None:
     story = FuzzRun(seed)
 

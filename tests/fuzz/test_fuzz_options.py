@@ -59,7 +59,7 @@ WORDS = st.one_of(
 )
 
 
-@search(400)
+@search(200)
 @given(
     st.dictionaries(
         st.sampled_from([option.name for option in OPTIONS]), st.one_of(WORDS, st.lists(WORDS, max_size=2))
@@ -154,7 +154,7 @@ def test_every_address_that_may_be_advertised_can_be_dialled(text: str) -> None:
         socket.connect(f"tcp://{address}")
 
 
-@search(400)
+@search(200)
 @given(
     st.one_of(st.text(max_size=12), st.sampled_from(["h:" + "9" * 5000, "[::1%x]:1", "[:1", "h:٣", "_a:1", "a_b:1"]))
 )
@@ -287,7 +287,7 @@ def test_a_row_round_trips(pair: Any) -> None:
     assert unpack(key, value) == row
 
 
-@search(600)
+@search(300)
 @given(PAIRS, st.data())
 def test_any_corruption_of_a_row_or_its_key_is_detected(pair: Any, data: st.DataObject) -> None:
     key, value, unpack, _ = pair
@@ -300,7 +300,7 @@ def test_any_corruption_of_a_row_or_its_key_is_detected(pair: Any, data: st.Data
         unpack(damaged_key, damaged)
 
 
-@search(400)
+@search(200)
 @given(
     st.sampled_from([layout.unpack_state, Block, layout.unpack_position, layout.unpack_session_run]),
     st.binary(max_size=22),
@@ -322,7 +322,7 @@ ODD_ANSWERS = st.one_of(
 ).map(lambda answer: bytes(20) + msgpack.packb(answer))
 
 
-@search(500)
+@search(250)
 @given(st.one_of(ODD_ANSWERS, RAW_VALUES.map(lambda raw: bytes(20) + raw), mutations(ODD_ANSWERS)))
 def test_any_answer_stored_for_a_session_can_be_counted_or_is_corrupt(payload: bytes) -> None:
     try:

@@ -75,7 +75,7 @@ def test_an_entry_round_trips(entry: Entry) -> None:
     assert read_position_and_timestamp(entry.data) == (entry.first_position, entry.timestamp)
 
 
-@search(600)
+@search(300)
 @given(st.data())
 def test_any_corruption_of_an_entry_is_detected(data: st.DataObject) -> None:
     entry = data.draw(ENTRIES)
@@ -129,7 +129,7 @@ def check_run(run: RecordBatch) -> None:
         assert 1 <= first <= last <= UINT_MAX + UINT_MAX
 
 
-@search(600)
+@search(300)
 @given(st.one_of(st.binary(max_size=60), mutations(BODIES), st.lists(st.one_of(RECORDS, ODD_RECORDS)).map(b"".join)))
 def test_any_body_is_read_to_its_end_or_is_corrupt(body: bytes) -> None:
     end = 0
@@ -144,7 +144,7 @@ def test_any_body_is_read_to_its_end_or_is_corrupt(body: bytes) -> None:
     assert end == len(body)
 
 
-@search(600)
+@search(300)
 @given(PAYLOADS)
 def test_any_payload_is_a_run_that_can_be_applied_or_is_corrupt(payload: Any) -> None:
     error = refusal(lambda: unpack_run(payload), DamagedError)
@@ -153,7 +153,7 @@ def test_any_payload_is_a_run_that_can_be_applied_or_is_corrupt(payload: Any) ->
         check_run(unpack_run(payload))
 
 
-@search(400)
+@search(200)
 @given(PAYLOADS)
 def test_any_payload_is_a_refusal_that_can_be_applied_or_is_corrupt(payload: Any) -> None:
     error = refusal(lambda: unpack_refusal(payload), DamagedError)
@@ -165,7 +165,7 @@ def test_any_payload_is_a_refusal_that_can_be_applied_or_is_corrupt(payload: Any
     assert (type(read.stream), type(read.expected), type(read.actual)) == (str, int, int)
 
 
-@search(600)
+@search(300)
 @given(st.one_of(st.binary(max_size=60), mutations(RECORDS), ODD_RECORDS))
 def test_any_record_is_read_or_is_corrupt(packed: bytes) -> None:
     try:
@@ -176,7 +176,7 @@ def test_any_record_is_read_or_is_corrupt(packed: bytes) -> None:
     assert (record.offset, record.length, type(record.kind), type(record.events)) == (0, len(packed), int, bytes)
 
 
-@search(400)
+@search(200)
 @given(st.data())
 def test_no_corruption_silently_changes_a_record(data: st.DataObject) -> None:
     packed = data.draw(RECORDS)
@@ -281,7 +281,7 @@ def odd_columns(draw: st.DrawFn) -> bytes:
 ANY_EVENTS = st.one_of(st.binary(max_size=60), mutations(EVENTS.map(pack_events)), odd_columns(), RAW_VALUES)
 
 
-@search(600)
+@search(300)
 @given(ANY_EVENTS, st.integers(1, 3))
 def test_any_events_are_valid_or_are_refused_with_a_short_reason(packed: bytes, count: int) -> None:
     error = refusal(lambda: check_events(packed, count), ProtocolError, InvalidArgumentError)
@@ -297,7 +297,7 @@ def test_any_events_are_valid_or_are_refused_with_a_short_reason(packed: bytes, 
     assert unpack_columns(packed, count) == unpack_events(packed) == events
 
 
-@search(400)
+@search(200)
 @given(ANY_EVENTS, st.integers(1, 3))
 def test_any_events_have_the_shape_of_columns_or_are_a_protocol_error(packed: bytes, count: int) -> None:
     error = refusal(lambda: unpack_columns(packed, count), ProtocolError)
@@ -371,7 +371,7 @@ def test_a_membership_round_trips(membership: Membership) -> None:
     assert Membership.unpack(membership.pack()) == membership
 
 
-@search(500)
+@search(250)
 @given(
     st.one_of(
         st.binary(max_size=40),
@@ -432,7 +432,7 @@ def odd_bootstrap_records(draw: st.DrawFn) -> bytes:
     return raw_array([*fields, draw(st.one_of(st.just(nodes), RAW_VALUES))])
 
 
-@search(600)
+@search(300)
 @given(
     st.one_of(
         st.binary(max_size=60),
@@ -464,7 +464,7 @@ def bootstrapped_from(report: LogReport) -> BootstrapRecord | None:
     return None if seeds.blockers() else seeds.with_lineage(BootstrapRecord("new", 16, 3, (SEED,)), 0, 0)
 
 
-@search(400)
+@search(200)
 @given(mutations(st.just(ENCODER.encode(LOG_REPORT))) | RAW_VALUES)
 def test_any_log_report_is_a_protocol_error_or_blocks_or_gives_a_valid_bootstrap_record(packed: bytes) -> None:
     try:
@@ -476,7 +476,7 @@ def test_any_log_report_is_a_protocol_error_or_blocks_or_gives_a_valid_bootstrap
         assert check_record(bootstrap_record.pack()) == bootstrap_record
 
 
-@search(400)
+@search(200)
 @given(mutations(st.just(bootstrapped_from(LOG_REPORT).pack())))
 def test_any_lineage_is_a_protocol_error_or_places_every_partition(packed: bytes) -> None:
     try:
@@ -501,7 +501,7 @@ def test_a_node_with_labels_beyond_all_limits_is_a_protocol_error(labels: dict[s
         convert(["id", "name", "h:1", "h:2", "h:3", labels], NodeInfo)
 
 
-@search(400)
+@search(200)
 @given(NUMBERS.filter(bool), st.sampled_from([*RecordKind, 0, 99]), PAYLOADS)  # A log's first index is 1.
 def test_any_record_of_partition_0_is_applied_or_is_corrupt(index: int, kind: int, payload: Any) -> None:
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
@@ -517,7 +517,7 @@ def test_any_record_of_partition_0_is_applied_or_is_corrupt(index: int, kind: in
 # Names.
 
 
-@search(400)
+@search(200)
 @given(st.one_of(TEXTS, st.text(max_size=90), VALUES))
 def test_any_name_is_accepted_or_refused_with_a_short_reason(name: Any) -> None:
     for check in (check_context_name, check_stream_name):

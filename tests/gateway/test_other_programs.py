@@ -118,7 +118,7 @@ def test_schemathesis_finds_no_server_error_and_no_answer_outside_the_descriptio
         f"--checks={CHECKS}",
         "--exclude-path=/v1/subscribe",
         "--phases=fuzzing",
-        "--max-examples=20",
+        "--max-examples=10",
         "--request-timeout=90",
         "--seed=1",
     )

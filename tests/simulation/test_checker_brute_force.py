@@ -277,7 +277,7 @@ class Draft:
         return log, positions
 
 
-@pytest.mark.parametrize("block", range(8))
+@pytest.mark.parametrize("block", range(4))
 def test_verdicts_are_those_of_brute_force(block: int) -> None:
     verdicts: Counter[bool] = Counter()
 

@@ -11,6 +11,8 @@ from planted.two_leaders import two_leaders_plan
 from simulator import short_runs
 from simulator.run import run
 
+pytestmark = pytest.mark.xdist_group(__name__)  # Bugs share plans, and a worker runs each without a bug only once.
+
 SEEDS_MAX = 10  # the first three show each of them; drawing runs in another way must not break this
 SHORT_SEEDS_MAX = 40
 ON_SHORT_RUNS = (

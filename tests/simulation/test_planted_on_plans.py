@@ -6,6 +6,8 @@ from planted.catalogue import PLANTS
 from planted.hunt import hunt
 from planted.made_plans import SHOWN_BY
 
+pytestmark = pytest.mark.xdist_group(__name__)  # Bugs share plans, and a worker runs each without a bug only once.
+
 # `test_planted_order.py` has the bugs of the one order.
 BUGS = [(name, plan) for name, plan in SHOWN_BY.items() if name not in order_plans.SHOWN_BY]
 

@@ -5,6 +5,8 @@ from histories.violations import Kind
 from planted import ordering
 from planted.hunt import hunt
 
+pytestmark = pytest.mark.xdist_group(__name__)  # Bugs share plans, and a worker runs each without a bug only once.
+
 NOT_A_WRONG_ORDER = {
     "cut without a heartbeat round": Kind.BROKEN_CUT,
     "cut confirmed by the new voters alone": Kind.BROKEN_CUT,

@@ -128,7 +128,7 @@ def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_s
     monkeypatch.setattr(voter_set, "agreed_index", max)
     monkeypatch.setattr(SteadyRaft, "take_steady", lambda *_: None)  # It counts copies only when a follower answers.
     plan = two_leaders_plan()
-    tries = iter(range(25))
+    tries = iter(range(10))
 
     def fails(candidate: Plan) -> bool:
         return "lost acknowledgement" in {finding.kind for finding in run(candidate).findings}

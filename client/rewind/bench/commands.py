@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from rewind.bench import chart, report, workloads
+from rewind.bench import report, workloads
 from rewind.bench.failover import SIGNALS, FailoverPlan
 from rewind.bench.failover import failover as lose_leaders
 from rewind.bench.figures import Findings, MeasuredRun, findings_of
@@ -255,6 +255,8 @@ def _carry_out(
 ) -> int:
     """Sample the machine's load, run the workload, and print the findings. `drawn`: the chart's file, if any."""
     if drawn is not None:
+        from rewind.bench import chart  # noqa: PLC0415 - matplotlib takes a second to import
+
         chart.check_path(drawn)
     servers = options.servers or ",".join(options.target.addresses)
     with workloads.opened(

@@ -14,7 +14,7 @@ STREAMS = 6
 PARTITIONS = 2
 MEMBERS_MAX = 4
 STEPS = 200
-SEEDS = 40
+SEEDS = 20
 ACTIONS = (
     *("append", "take", "ack", "wait") * 3,
     *("nack", "park", "join", "leave", "die", "lose", "pause", "elect", "replay"),

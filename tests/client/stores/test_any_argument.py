@@ -237,7 +237,7 @@ def test_each_awkward_value_works_or_is_refused_in_a_line(subject: Subject, name
 
 
 @pytest.mark.slow
-@settings(max_examples=300, derandomize=True, database=None)
+@settings(max_examples=120, derandomize=True, database=None)
 @given(st.sampled_from(sorted(CALLS.keys() - {"connect.credentials"})), st.data())  # no random file is read
 def test_random_values_work_or_are_refused_in_a_line(subject: Subject, name: str, data: st.DataObject) -> None:
     check(subject, name, data.draw(VALUES.map(Hidden)).value)

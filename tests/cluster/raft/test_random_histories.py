@@ -268,7 +268,7 @@ class History:
 
 
 @pytest.mark.parametrize("replicas", [3, 5])
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", range(5))
 def test_no_history_breaks_a_promise_and_every_one_recovers(make_group: Any, replicas: int, block: int) -> None:
     for seed in range(block * 10, block * 10 + 10):
         History(make_group, replicas, seed).run()

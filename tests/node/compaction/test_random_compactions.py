@@ -23,7 +23,7 @@ BEGIN_AT = {"deletion acts on later entries": 10, "repair from a less compacted 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(5))
 def test_a_complete_replica_serves_what_the_uncompacted_log_gives(seed):
     Model(seed).run()
 

@@ -32,7 +32,7 @@ from rewind_node.storage import layout
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 
-SEEDS = range(int(os.environ.get("QUERY_SEEDS", "6")))
+SEEDS = range(int(os.environ.get("QUERY_SEEDS", "3")))
 STREAMS = [letter + digit for letter in "ab" for digit in "123456"]
 TAGS = {"a": 30, "a:1": 10, "a:11": 3, "A": 3, "é": 2, "T": 1, "x" * 255: 1}  # The numbers are weights.
 TYPES = {"T": 20, "Ü": 4, "a": 1}

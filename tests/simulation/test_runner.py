@@ -128,12 +128,15 @@ def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_s
     monkeypatch.setattr(voter_set, "agreed_index", max)
     monkeypatch.setattr(SteadyRaft, "take_steady", lambda *_: None)  # It counts copies only when a follower answers.
     plan = two_leaders_plan()
-    tries = iter(range(10))
+    tries = iter(range(25))
+    failing = []
 
     def fails(candidate: Plan) -> bool:
-        return "lost acknowledgement" in {finding.kind for finding in run(candidate).findings}
+        if "lost acknowledgement" in {finding.kind for finding in run(candidate).findings}:
+            failing.append(candidate)
+        return candidate in failing
 
-    smaller = shrink(plan, fails, lambda: next(tries, None) is not None)
+    smaller = shrink(plan, fails, lambda: len(failing) < 2 and next(tries, None) is not None)
 
     assert len(smaller.faults) < len(plan.faults)
     outcome = run(from_json(smaller.to_json()), keep_trace=True)

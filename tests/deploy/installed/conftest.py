@@ -1,15 +1,10 @@
 """Fixtures for the tests that install Rewind as operators do. They need root, and the mirrors of Debian and PyPI."""
 
 import shutil
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from containers import Buildah
+from installing.containers import Buildah
 
 
 @pytest.fixture(scope="module")

@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 import yaml
-from containers import run
-from deploy_files import DEPLOY, MANIFEST, MONITORING, parsed
 from fakes.kubernetes import container_variables, documents
+from installing.containers import run
+from installing.deploy_files import DEPLOY, MANIFEST, MONITORING, parsed
 from real_kubernetes.commands import VERSION
 
 from rewind_node.config.options import resolve

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from containers import run
-from deploy_files import (
+from fakes.kubernetes import documents, merged
+from installing.containers import run
+from installing.deploy_files import (
     BACKUP_UNIT,
     COMPOSE,
     GATEWAY_MANIFEST,
@@ -29,7 +30,6 @@ from deploy_files import (
     pod_variables,
     resource,
 )
-from fakes.kubernetes import documents, merged
 
 from rewind_node.config.options import resolve
 

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 import trustme
-from containers import Buildah, Container, Site, run, site_of
-from deploy_files import (
+from fakes.kubernetes import documents
+from installing.containers import Buildah, Container, Site, run, site_of
+from installing.deploy_files import (
     COMPOSE,
     DOCKERFILE,
     GATEWAY_MANIFEST,
@@ -21,7 +22,6 @@ from deploy_files import (
     reading_through_gateway,
     resource,
 )
-from fakes.kubernetes import documents
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 

@@ -14,8 +14,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from containers import Buildah, Container, run, site_of
-from deploy_files import (
+from installing.containers import Buildah, Container, run, site_of
+from installing.deploy_files import (
     BACKUP_UNIT,
     GATEWAY_UNIT,
     MONITORING,

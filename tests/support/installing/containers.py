@@ -14,8 +14,9 @@ from pathlib import Path
 
 import psutil
 from chaos.network import Network
-from deploy_files import ROOT
 from real_nodes.cluster import WAIT_MAX_S, eventually
+
+from installing.deploy_files import ROOT
 
 LEFT_OUT = ("doc", "info", "locale", "man")  # of /usr/share, as in Debian's slim images
 GET = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1]).read())"

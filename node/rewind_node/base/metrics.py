@@ -271,7 +271,7 @@ class Activity:
     def report(self, now_us: int) -> ActivityReport:
         """Return the load since the start of the window."""
         first, now = self._samples[0], self._sample(now_us)
-        # These are the window's commits by histogram bucket, cumulative, so the last count is their total.
+        # The window's commits by histogram bucket, cumulative, so the last count is their total.
         counts = list(accumulate(new - old for old, new in zip(first.commit_counts, now.commit_counts, strict=True)))
         bounds, commits = self._metrics.commit_seconds.bounds, counts[-1]
         p99_s = bounds[min(bisect_left(counts, commits * 0.99), len(bounds) - 1)]

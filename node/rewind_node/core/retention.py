@@ -54,7 +54,7 @@ class RetentionEnforcer:
         self._next_us = 0
         self._is_waiting = False  # A step cannot begin or end until the disk has delivered a page.
         self._lagging: set[tuple[int, int, str]] = set()  # The groups that are reported: partition, context and name.
-        # These are the times of the last call of `work`, and of the first call after the process was last suspended.
+        # The times of the last call of `work`, and of the first call after the process was last suspended.
         self._worked_us = self._awake_us = state.now_us
         self._clock = RetentionClock(state.store, state.now_us, state.wall_us)
         self._check_us = 0  # Deleted contexts and warnings are next checked at this time.

@@ -70,7 +70,7 @@ class BackgroundThrottle:
         self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
         self._reads = 0  # the number of reads and pushed events at the last poll
-        # These are the logs' last indexes at the last poll, by partition and last term.
+        # The logs' last indexes at the last poll, by partition and last term.
         self._last_indexes: dict[tuple[int, int], int] = {}
         self._sliced = False  # whether this turn has done a slice
 

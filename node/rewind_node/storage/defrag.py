@@ -147,9 +147,9 @@ class FileDefragmentation:
         self._omitted = sorted(omitted)
         self._replace_file = replace_file
         self._draft: _Draft | None = None
-        self._error = DefragmentationError("it has ended")  # This is raised whenever there is no draft.
-        self._copied: dict[str, bytes] = {}  # This is the last key copied of each table that was begun.
-        # This is the same for the second pass. In both, `TABLE_END` marks a finished table.
+        self._error = DefragmentationError("it has ended")  # raised whenever there is no draft
+        self._copied: dict[str, bytes] = {}  # the last key copied of each table that was begun
+        # The same for the second pass. In both, `TABLE_END` marks a finished table.
         self._compared: dict[str, bytes] = {}
         self._uncommitted_bytes = self._unsynced_bytes = self._unchecked_bytes = self._mapped_bytes = 0
         self._growth_bytes = 0  # The tables have grown by this much since the last slice, beyond what was copied.

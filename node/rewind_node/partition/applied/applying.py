@@ -223,7 +223,7 @@ class EventIndex:
                 raise self._mismatch(entry, f"it holds {event_offset} events, its header says {entry.event_count}")
             if event_offset:
                 self.positions.add(entry.context, PositionRow(entry.first_position, event_offset, entry.index))
-        if entry.data[FLAGS_AT] or entry.context in self.tags.starts:  # This is `has_tags`, without the call.
+        if entry.data[FLAGS_AT] or entry.context in self.tags.starts:  # `has_tags`, without the call
             self.tags.add(entry)
         self.applied = entry.index
         return applied

@@ -109,7 +109,7 @@ class DeletionTable:
         self.contexts: set[int] = set()
         self._partition = partition
         self._engine = store.engine
-        self._last_indexes: dict[int, int] = {}  # This is the entry of each context's newest deletion.
+        self._last_indexes: dict[int, int] = {}  # the entry of each context's newest deletion
         self._streams = _StreamSet()
         self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
         self._frozen: dict[Key, StreamDeletions] = {}  # The checkpoint in progress writes these rows.

@@ -180,7 +180,7 @@ class StreamIndex:
         self._engine = store.engine
         self.deletions = DeletionTable(partition, store)
         self.segments = StreamSegments(partition, store.engine, applied, self._pruning)
-        self._watermarks = self.deletions.watermarks  # This is the same dictionary, kept for the hot path.
+        self._watermarks = self.deletions.watermarks  # the same dictionary, kept for the hot path
         self._fresh: dict[int, Table] = {}  # context → the rows applied since the last checkpoint began
         self._frozen: dict[int, Table] = {}
         self._writing: list[_Writing] = []

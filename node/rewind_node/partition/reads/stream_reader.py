@@ -126,7 +126,7 @@ class StoredRuns:
         self.opened_bytes = 0
         # Keyed by entry index and offset, least recently used first.
         self._runs: dict[tuple[int, int], StoredRun | None] = {}
-        self._partial: tuple[int, PartialEntry] | None = None  # This is the last one opened, with its index.
+        self._partial: tuple[int, PartialEntry] | None = None  # the last one opened, with its index
 
     def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
         """Return the append that an index row leads to, verified. It lacks any events that compaction has removed."""

@@ -38,7 +38,7 @@ class SimulatedPages(Pages):
         self._watch = watch
         self._is_blind = is_blind
         self._cached_us: dict[int, float] = {}  # from when each page is in memory, of those that were looked up
-        self._requested: set[int] = set()  # These are not evicted before the node has seen them come.
+        self._requested: set[int] = set()  # not evicted before the node has seen them come
         self._eviction_us = 0
         self._faults = 0
 

@@ -49,7 +49,8 @@ def kubernetes(request):
 @pytest.fixture(scope="session")
 def s3_server(tmp_path_factory):
     """Return an S3 server in the cluster's network."""
-    with running_s3_server(tmp_path_factory.mktemp("s3"), [SCRIPT, "network"], HUB) as server:
+    on_network = ["/usr/bin/env", f"KUBE_HOME={KUBE_HOME}", SCRIPT, "network"]  # The server inherits no variables.
+    with running_s3_server(tmp_path_factory.mktemp("s3"), on_network, HUB) as server:
         yield server
 
 

@@ -251,6 +251,8 @@ _init() {
 off() {
     local cgroup
     [[ -d $state/${1:?usage: off MACHINE} ]] || fail "there is no $1"
+    # The cable goes first. Otherwise the kernel would tell the others by closing the machine's connections.
+    if running hub; then inside hub ip link set "$1" down 2>/dev/null || true; fi
     if running "$1"; then kill -KILL "$(<"$state/$1/pid")"; fi
     rm -f "$state/$1/pid"
     while read -r _ cgroup; do

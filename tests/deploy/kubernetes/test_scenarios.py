@@ -382,10 +382,12 @@ def test_10_the_manifests_upgrade_those_of_the_last_release_scale_in_and_enlarge
     assert versions(kube) == {VERSION}
 
     containers = kube.containers()
-    spare = '[{"op": "remove", "path": "/spec/template/spec/affinity"}]'  # There are only three machines.
-    kube.run(f"kubectl patch statefulset/rewind --type json --patch '{spare}'", "kubectl scale sts/rewind --replicas 4")
+    cluster("up", "4")
+    kube.run("kubectl scale statefulset/rewind --replicas 4")
     until(lambda: len(kube.well()["nodes"]) == 4, "the fourth node has joined")
     kube.run(*block("install.md", "scale in"))
+    cluster("off", "machine-4")
+    kube.run(*manual("forget"), MACHINE="machine-4")
     edit(kube, "rewind.yaml", "storage: 100Gi", "storage: 200Gi")
     kube.run(*block("install.md", "enlarge"))
 

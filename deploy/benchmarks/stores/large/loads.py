@@ -45,7 +45,7 @@ async def other_appends(client: Client, begun: Event, ended: Event) -> Figures:
 
     await asyncio.gather(*(timed() for _ in range(100)))  # This opens a session in each partition.
     begun.set()
-    appends = []
+    appends: list[asyncio.Future[float]] = []
     while not appends or not ended.is_set():
         appends.append(asyncio.ensure_future(timed()))
         await asyncio.sleep(APPEND_INTERVAL_S)

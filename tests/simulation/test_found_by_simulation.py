@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from simulator.campaign import run_seed
 from simulator.faults import changes, elastic
 from simulator.health import is_ready
 
@@ -141,3 +142,8 @@ def test_the_operator_starts_another_node_if_too_few_are_left_to_remove_a_dead_o
         elastic.settle_down(world)
 
     assert {dead.node_id, leaving.node_id} <= elastic.newest_map(world).removed.keys()
+
+
+def test_a_new_disk_is_not_ready_while_the_old_one_still_votes_beside_it():
+    """The old disk is back in another machine, and the new one has got its replica from a third node."""
+    assert not run_seed(700_354).violations

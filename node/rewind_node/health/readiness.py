@@ -154,11 +154,12 @@ def _takeover_reasons(state: State) -> list[str]:
         if other.id == me.id or (other.name != me.name and cluster_map.successor(other.id) != me.id):
             continue
         remaining = [CONTROL] if other.id in control_voters else []
-        remaining += [
-            partition
-            for partition in cluster_map.partitions
-            if me.id not in cluster_map.converged(partition).replicas and cluster_map.may_be_on(partition, other.id)
-        ]
+        for partition in cluster_map.partitions:
+            replicas = cluster_map.converged(partition).replicas
+            # The replica here may have come from a third node, so that the former disk still votes beside it.
+            is_replaced = me.id in replicas and (other.name != me.name or other.id not in replicas)
+            if not is_replaced and cluster_map.may_be_on(partition, other.id):
+                remaining.append(partition)
         if remaining:
             name = f"the former {other.name}" if other.name == me.name else other.name
             lines.append(f"taking over from {name}: {partition_list(remaining)} to go")

@@ -153,10 +153,10 @@ MUTATIONS = {
     "events expire before they are due": (
         findings.EXPIRED_EARLY,
         Change(
-            RetentionEnforcer._log,
+            RetentionEnforcer._next_step,
             """
-            - watermark = watermark_up_to(replica.index, self._state.store, context, position)
-            + watermark = watermark_up_to(replica.index, self._state.store, context, replica.index.position(context))
+            - position = 0 if ended is None else min(ended.position, due)
+            + position = replica.index.position(limit.context) if ended and min(ended.position, due) else 0
             """,
         ),
     ),

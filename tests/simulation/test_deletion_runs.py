@@ -94,6 +94,8 @@ ONCE_FAILED = {
     "the disk fails in the switch of a defragmentation, which is durable": 2_105_916,
     "clients use a context whose deletion a recovery has lost in partition 0": 2_108_982,
     "partition 0 hands over its leadership as the last backup ends": 2_119_465,
+    "a stream's subscription reads from a replica that lacks the newest expiry": 2_500_044,
+    "a learner's log is corrupt, and another would lose its disk as both are promoted": 2_500_016,
 }
 
 

@@ -106,6 +106,7 @@ class ReadBudget:
 class Subscriber:
     """One partition of a subscription that a shared feed serves.
 
+    `start`: the position of the subscription's first checkpoint.
     `through`: the position up to which everything was delivered. While the subscriber is attached, the shared
     feed's position applies instead if that is higher.
     `version`: in a subscription to one stream, the version of the last delivered event.
@@ -131,6 +132,7 @@ class Subscriber:
         "partition",
         "reads_by_position",
         "shared",
+        "start",
         "subscription",
         "through",
         "version",
@@ -143,7 +145,8 @@ class Subscriber:
         self.subscription = subscription
         self.partition = partition
         self.shared = shared
-        self.through = 0 if subscription.starts_at_version else subscription.positions[partition]
+        self.start = subscription.positions[partition]
+        self.through = 0 if subscription.starts_at_version else self.start
         self.version = subscription.version
         self.reads_by_position = not subscription.stream or subscription.starts_at_checkpoint
         self.has_reached_version = self.reads_by_position or self.through > 0
@@ -564,7 +567,12 @@ class SharedFeed:
                 subscription.stream, chunk.first_version,
             )  # fmt: skip
         subscriber.has_reached_version = chunk.version >= subscriber.version
-        self._deliver_events(subscriber, events, events[-1].position if chunk.more else chunk.position, _size(events))
+        through, start = events[-1].position if chunk.more else chunk.position, subscriber.start
+        if events and events[0].position <= start:
+            # The first checkpoint is beyond these events. They have expired, but this replica does not know that yet.
+            subscriber.version, through = events[-1].version, max(through, start)
+            events = [event for event in events if event.position > start]
+        self._deliver_events(subscriber, events, through, _size(events))
 
     def _resume(self, subscriber: Subscriber, error: RewindError | None) -> None:
         """Continue after a subscriber's request: take the next step, retry, or end its subscription with the error."""

@@ -19,7 +19,7 @@ from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code
 from rewind_node.placement.controller import current_situation
 from simulator.faults.fault_actions import ActiveFault
-from simulator.faults.tolerance import may_lose, may_lose_at_once
+from simulator.faults.tolerance import may_lose
 from simulator.host import Host
 from simulator.world import World
 
@@ -163,7 +163,7 @@ def replace_disk(it: ActiveFault, down_us: int | None = None) -> None:
         it.left_out("no cluster has been bootstrapped on it")
     elif host.node_id not in active_nodes(it.world):
         it.left_out("the cluster does not know it, or not any more")
-    elif not may_lose(it.world, host) or not may_lose_at_once(it.world, host):
+    elif not may_lose(it.world, host):
         it.left_out("too much would be lost")
     else:
         host.crash(notice=False)

@@ -2,7 +2,7 @@
 
 A replica is missing if its host has lost its data, if its vote or membership is corrupt, and while it has unrepaired
 corruption. A majority of every partition's voters must remain, in every membership that any host might still use. Nor
-may a majority of its next voters lose their disks at once.
+may a majority of its next voters have a fault that their leader has not noticed, because it would promote them.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ def is_missing(host: Host, partition: int) -> bool:
     """
     if host.lost or (host.wiped and host.world.bootstrap_record is None):
         return True
-    if any(partition_of(flip) == partition for flip in host.engine.damaged_rows()):
+    if _has_damaged_row(host, partition):
         return True
     return host.node is not None and partition in host.node.state.repairs
 
@@ -55,29 +55,38 @@ def may_lose(world: World, host: Host) -> bool:
     return all(may_miss(world, host, partition) for partition in range(world.shape.partitions + 1))
 
 
-def may_lose_at_once(world: World, host: Host) -> bool:
-    """Return whether a host may lose its disk, given the recent losses that leaders have not noticed yet."""
+def may_miss(world: World, host: Host, partition: int) -> bool:
+    """Return whether a host's replica of a partition may be missing."""
+    if not all(has_majority(world, partition, each, without=host) for each in memberships(world, partition)):
+        return False
+    nodes = _next_voters(world, partition)
+    unnoticed = nodes & _unnoticed_faults(world, partition)
+    return host.node_id not in nodes or not unnoticed or 2 * len({*unnoticed, host.node_id}) < len(nodes)
+
+
+def _unnoticed_faults(world: World, partition: int) -> set[str]:
+    """Return the nodes that have just lost their disk, or whose replica has a damaged row."""
     lost = {node for node, at_us in world.lost_us.items() if world.now_us - at_us < UNNOTICED_US}
-    among = (nodes for nodes in _next_voters(world) if host.node_id in nodes)
-    return not lost or all(2 * len(nodes & {*lost, host.node_id}) < len(nodes) for nodes in among)
+    return lost | {host.node_id for host in world.hosts if _has_damaged_row(host, partition)}
 
 
-def _next_voters(world: World) -> Iterator[set[str]]:
-    """Yield the nodes that are to vote, of each partition whose votes are about to change."""
+def _has_damaged_row(host: Host, partition: int) -> bool:
+    return any(partition_of(flip) == partition for flip in host.engine.damaged_rows())
+
+
+def _next_voters(world: World, partition: int) -> set[str]:
+    """Return the nodes that are to vote in a partition, if its votes are about to change."""
     controller = world.leader(CONTROL)
     control = world.replica(controller, CONTROL) if controller is not None else None
     if control is None:
-        return
-    yield from (set(control.map.placement(partition).nodes) for partition in control.map.moving)
+        return set()
+    if partition != CONTROL:
+        return set(control.map.placement(partition).nodes) if partition in control.map.moving else set()
     membership = control.raft.membership
     change = next_control_step(membership, control.map, membership.members, (), control.raft.replica)
-    if change is not None and change.joint:
-        yield {change.members[voter].node for voter in change.voter_sets[-1]}
-
-
-def may_miss(world: World, host: Host, partition: int) -> bool:
-    """Return whether a host's replica of a partition may be missing."""
-    return all(has_majority(world, partition, each, without=host) for each in memberships(world, partition))
+    if change is None or not change.joint:
+        return set()
+    return {change.members[voter].node for voter in change.voter_sets[-1]}
 
 
 def has_majority(world: World, partition: int, membership: Membership, without: Host | None = None) -> bool:
@@ -92,7 +101,7 @@ def has_majority(world: World, partition: int, membership: Membership, without: 
 
 def _replica_id(host: Host, partition: int) -> int | None:
     """Return the ID of a host's replica, None where there is none or some of it is damaged."""
-    if any(partition_of(flip) == partition for flip in host.engine.damaged_rows()):
+    if _has_damaged_row(host, partition):
         return None
     replica = host.node.state.replicas.get(partition) if host.node is not None else None
     if replica is not None:

@@ -158,6 +158,7 @@ class _PackedRecord(msgspec.Struct, array_like=True, gc=False):
 
 _pack = msgspec.msgpack.Encoder().encode
 _decode_record = msgspec.msgpack.Decoder(_PackedRecord).decode
+_RECORD_STARTS = {kind: _pack(_PackedRecord(kind, 0, b"", b""))[:2] for kind in RecordKind}
 
 
 def _checksum(packed: bytes, events: bytes) -> int:
@@ -168,6 +169,11 @@ def pack_record(kind: int, payload: tuple[Any, ...], events: bytes = b"") -> byt
     """Return one record's bytes."""
     packed = _pack(payload)
     return _pack((kind, _checksum(packed, events), packed, events))
+
+
+def may_have_record(entry: Entry, kind: RecordKind) -> bool:
+    """Return False if an entry has no record of a kind. It searches for a record's first bytes, and decodes nothing."""
+    return _RECORD_STARTS[kind] in entry.data
 
 
 def pack_session(client_id: str) -> bytes:

@@ -32,6 +32,7 @@ from rewind_cluster.records import (
     RecordBatch,
     RecordKind,
     iterate_body,
+    may_have_record,
     unpack_marking,
     unpack_refusal,
     unpack_run,
@@ -180,7 +181,8 @@ class EventIndex:
         if self.streams.has_waited and self.streams.row_count >= 2 * self._rows_due:
             return False
         context = entry.context
-        if entry.event_count and context in self.positions.known_heads and context not in self.deletions.contexts:
+        may_delete = context in self.deletions.contexts and may_have_record(entry, RecordKind.DELETION)
+        if entry.event_count and context in self.positions.known_heads and not may_delete:
             return True
         return self.engine.cache.attempt(self, self._prefetch, entry, urgent=True) is not WAITING
 

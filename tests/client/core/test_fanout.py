@@ -12,6 +12,7 @@ from rewind import has_reached
 from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.feed import NOW
 from rewind.core.receiving import fanout
+from rewind.core.receiving.stream_start import StreamStartPosition
 from rewind.core.subscriptions import IDLE_CHECK_US
 from rewind.errors import Closed, ContextNotFound, InvalidArgument, Overloaded, TooLarge
 from rewind.events import ANY, Event, NewEvent
@@ -196,6 +197,23 @@ def test_a_stream_is_followed_from_any_version(lab: Any, after: Any, expected: l
     add(lab, kinds="TTT")
 
     assert versions(watcher) == expected
+
+
+@pytest.mark.parametrize("chunk_events", [1, 100])
+def test_a_replica_that_lacks_an_expiry_delivers_nothing_below_the_first_checkpoint(
+    one: Any, monkeypatch: pytest.MonkeyPatch, chunk_events: int
+) -> None:
+    monkeypatch.setattr(fanout, "CHUNK_EVENTS_MAX", chunk_events)
+    for _ in range(3):
+        add(one)
+    one.core.routing.expiring = {one.calls.origin.context}
+    monkeypatch.setattr(StreamStartPosition, "_position_in", lambda *_: 2)  # Only the leader has this watermark.
+
+    watcher = one.subscribe_stream("s", None)
+    one.settle()
+    add(one)
+
+    assert versions(watcher) == [3, 4]
 
 
 def test_an_error_of_a_shared_feed_ends_all_its_subscriptions(crowded: Any) -> None:

@@ -25,6 +25,7 @@ REASONS: dict[int, str] = {
     zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it has another cluster key",
 }
 UNFINISHED = "it did not finish the handshake: it has no key, speaks no ZeroMQ, or is only a port probe"
+CALLER_PROPERTIES = b"User-Id", b"Peer-Address"
 
 
 class Authenticator:
@@ -98,14 +99,9 @@ class Authenticator:
         now_us = time.monotonic_ns() // 1000
         self._audit.note(now_us, "refused a connection", port=port.decode(), reason=reason, **details)
 
-    def caller(self, frame: zmq.Frame) -> Caller:
-        """Return the sender of a frame on the client port. `User-Id` is ignored on an open port: it can be forged."""
-        key = _property(frame, "User-Id") if self._keyring.locks_clients else ""
-        return Caller(key, _property(frame, "Peer-Address"))
+    def caller(self, user_id: bytes, address: bytes) -> Caller:
+        """Return a client from its `CALLER_PROPERTIES`. The user ID is ignored on an open port: it can be forged.
 
-
-def _property(frame: zmq.Frame, name: str) -> str:
-    try:
-        return str(frame.get(name))
-    except (zmq.ZMQError, UnicodeError):  # The connection closed before ZeroMQ asked for its address.
-        return ""
+        The address is empty if the connection closed before ZeroMQ asked for it.
+        """
+        return Caller(user_id.decode() if self._keyring.locks_clients else "", address.decode(errors="ignore"))

@@ -172,7 +172,10 @@ def pack_record(kind: int, payload: tuple[Any, ...], events: bytes = b"") -> byt
 
 
 def may_have_record(entry: Entry, kind: RecordKind) -> bool:
-    """Return False if an entry has no record of a kind. It searches for a record's first bytes, and decodes nothing."""
+    """Return False if an entry has no record of a kind. It searches for a record's first bytes, and decodes nothing.
+
+    It misses a record to which a later version has added fields, so use it only to save optional work.
+    """
     return _RECORD_STARTS[kind] in entry.data
 
 

@@ -1,7 +1,10 @@
 """Messages on real sockets, through the native functions and through their Python references."""
 
+import os
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -130,3 +133,43 @@ def test_without_the_functions_of_libzmq_pyzmq_is_used(native: ModuleType, ends,
         assert receive(receiver, ALL, ALL, ()) == ([[b"body"]], True)
     finally:
         bind_libzmq(native)
+
+
+def run_with(native: ModuleType, program: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run a program in which `native` is that module."""
+    start = f"""
+import importlib.util, os, signal, sys, zmq
+from rewind_cluster.protocol.multipart import bind_libzmq
+spec = importlib.util.spec_from_file_location({native.__name__!r}, {native.__file__!r})
+spec.loader.exec_module(native := importlib.util.module_from_spec(spec))
+"""
+    command = [sys.executable, "-c", start + program]
+    return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=60, check=True)
+
+
+@pytest.mark.slow
+def test_nothing_is_bound_if_pyzmq_may_call_another_libzmq(native: ModuleType, tmp_path: Path) -> None:
+    other = tmp_path / "other.so"
+    source = "int zmq_send(void) { return -1; }"
+    command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", other]
+    subprocess.run(command, input=source, text=True, check=True)
+
+    assert run_with(native, "print(bind_libzmq(native))").stdout == "True\n"
+    assert run_with(native, "print(bind_libzmq(native))", LD_PRELOAD=str(other)).stdout == "False\n"
+
+
+@pytest.mark.slow
+def test_a_signal_ends_the_retries_on_a_socket_that_a_forked_child_has_inherited(native: ModuleType) -> None:
+    program = """
+bind_libzmq(native)
+socket = zmq.Context().socket(zmq.DEALER)
+if not os.fork():
+    signal.signal(signal.SIGALRM, lambda *_: os._exit(7))
+    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    signal.setitimer(signal.ITIMER_VIRTUAL, 5)  # This kills a child that ignores the other signal.
+    native.receive_messages(None, socket, 1, 1, ())
+    os._exit(0)
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+    assert run_with(native, program).stdout == "7\n"

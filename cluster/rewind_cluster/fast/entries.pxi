@@ -8,7 +8,7 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 cdef object pack = Encoder().encode, record_digest = xxh3_64_intdigest, body_digest = xxh3_128_digest
 
-cdef enum:  # These are part of the stored format, so they never change; see `rewind_cluster.entry`.
+cdef enum:  # Part of the stored format, so they never change; see `rewind_cluster.entry`.
     FORMAT_AT = 1
     CONTEXT_AT = 4
     TERM_AT = 8

@@ -3,11 +3,15 @@
 # The only pointers are libzmq's: a socket's handle, which is read anew for each call and is null once the socket is
 # closed, and a received frame, which is copied at once. No Python code runs while a handle is in use.
 
+from cpython.exc cimport PyErr_CheckSignals
 from libc.errno cimport EAGAIN, EHOSTUNREACH, EINTR, errno
 from libc.stdint cimport uintptr_t
 from posix.dlfcn cimport RTLD_LAZY, dlopen, dlsym
 
-cdef enum:  # These constants and the size of a frame are part of libzmq's ABI.
+cdef extern from "<dlfcn.h>":
+    void *RTLD_DEFAULT
+
+cdef enum:  # The constants and the size of a frame are part of libzmq's ABI.
     ZMQ_DONTWAIT = 1
     ZMQ_SNDMORE = 2
     ZMQ_POLLIN = 1
@@ -56,6 +60,9 @@ def bind_libzmq(bytes extension):
         return False
     if not (zmq_msg_recv and zmq_send and zmq_getsockopt):
         return False
+    # If the program has another libzmq in its global scope, pyzmq may be calling that one.
+    if dlsym(RTLD_DEFAULT, "zmq_send") not in (NULL, <void *>zmq_send):
+        return False
     zmq_error_class, underlying = zmq.ZMQError, zmq.backend.Socket.underlying.__get__
     zmq_socket_class = zmq.Socket
     return True
@@ -91,6 +98,8 @@ def receive_messages(reference, socket, Py_ssize_t count_max, Py_ssize_t bytes_m
             if zmq_msg_recv(&frame, handle, ZMQ_DONTWAIT) < 0:
                 failure = errno
                 if failure == EINTR:
+                    if not frames:
+                        PyErr_CheckSignals()  # In a forked child, an inherited socket is interrupted for ever.
                     continue
                 if failure == EAGAIN:
                     return messages, True
@@ -128,4 +137,6 @@ def send_message(reference, socket, frames):
                 return failure
             if failure != EINTR:
                 raise zmq_error_class(failure)
+            if left == len(parts) - 1:  # Nothing is sent yet, so pyzmq can retry. It also handles signals.
+                return reference(socket, frames)
     return 0

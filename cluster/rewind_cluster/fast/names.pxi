@@ -1,6 +1,6 @@
 # Native implementations that validate and hash names, for `rewind_cluster.names`.
 
-cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # This is zlib's CRC-32, repeated so that a build needs no zlib headers.
+cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's CRC-32, repeated so that a build needs no zlib headers.
 cdef uint32_t CRC_START = 0xFFFFFFFF
 # The tables of a slicing-by-4 CRC. Their bounds are not checked, so they are indexed only by `uint8_t`.
 cdef uint32_t[4][256] CRC_OF = [[shifted(byte, bits) for byte in range(256)] for bits in (8, 16, 24, 32)]

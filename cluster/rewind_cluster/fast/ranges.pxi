@@ -6,10 +6,10 @@
 cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 600 for a microsecond.
     ENTRY_COST = 700
     RUN_COST = 450
-    EVENT_COST = 250  # This is charged for each event of a run that cannot be copied as it is stored.
-    TAGS_COST = 100  # This is charged for matching an event's tags, and more for each byte of its metadata.
+    EVENT_COST = 250  # charged for each event of a run that cannot be copied as it is stored
+    TAGS_COST = 100  # charged for matching an event's tags, and more for each byte of its metadata
     TAGS_BYTE_COST = 12
-    LOOKUP_COST = 3000  # This is a lookup of a stream's deletions, of a gap, or of an entry's further pieces.
+    LOOKUP_COST = 3000  # a lookup of a stream's deletions, of a gap, or of an entry's further pieces
     # Entries that are far apart lie in different pages, each of which may have to be read from the disk.
     SKIPPED_ENTRY_COST = 64
     SKIPPED_ENTRIES_MAX = 64
@@ -90,14 +90,14 @@ cdef class RangeBuilder:
     cdef int64_t count_max, bytes_max, first_bytes_max, cost_max
     cdef list filters
     cdef dict deletions  # This has the result of each lookup in the deletion table.
-    # These are the progress.
+    # The progress.
     cdef list rows
     cdef uint64_t through, last_timestamp, deleted
     cdef int64_t size, events, cost
     # The current entry would add these.
     cdef uint64_t new_timestamp, new_visible
     cdef int64_t new_size, new_events
-    cdef TagMatcher matcher  # This is None unless the query has tags.
+    cdef TagMatcher matcher  # None unless the query has tags
     cdef bint skips
     cdef uint64_t body_max
 

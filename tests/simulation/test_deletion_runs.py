@@ -96,6 +96,7 @@ ONCE_FAILED = {
     "partition 0 hands over its leadership as the last backup ends": 2_119_465,
     "a stream's subscription reads from a replica that lacks the newest expiry": 2_500_044,
     "a learner's log is corrupt, and another would lose its disk as both are promoted": 2_500_016,
+    "a subscription resumes from a version that is truncated, in a context with retention": 2_510_074,
 }
 
 

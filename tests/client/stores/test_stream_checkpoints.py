@@ -77,6 +77,17 @@ def test_expired_events_of_other_streams_do_not_overtake_the_first_checkpoint(
     assert version_after(store, first_checkpoint(after)) == first
 
 
+def test_the_first_checkpoint_after_a_truncated_version_is_not_before_it(store, first_checkpoint):
+    seen = store.append("s", THREE)
+    store.append("s", THREE)
+    store.truncate_stream("s", before=5)
+
+    checkpoint = first_checkpoint(seen.version)
+
+    assert rewind.has_reached(checkpoint, seen.token)
+    assert version_after(store, checkpoint) == 5
+
+
 @pytest.mark.parametrize(("after", "warnings"), [(2, 1), (0, 0), (None, 0), (rewind.NOW, 0)], ids=str)
 def test_a_version_draws_a_warning_in_a_context_with_retention(
     store, context, first_checkpoint, caplog, after, warnings

@@ -78,10 +78,10 @@ class StreamStartPosition(StartPosition):
             self._stream,
             FRESH,
             timeout_us,
-            after=self._version,
+            after=max(0, self._version - 1),  # If that version is gone, the reply has the first event that is left.
             count_max=1,
             bytes_max=1,
-            reverse=True,
+            reverse=not self._version,
         )
         return [(self._partition, lookup)]
 
@@ -110,6 +110,8 @@ class StreamStartPosition(StartPosition):
             if event.version == self._version:
                 return event.position
         is_left = self._version < chunk.version and chunk.first_version <= max(self._version + 1, chunk.truncated)
+        if is_left and chunk.events:
+            return chunk.events[0].position - 1
         return chunk.expired if is_left or self._starts_at_oldest else 0
 
     def failed(self, error: RewindError) -> None:

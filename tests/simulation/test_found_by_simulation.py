@@ -147,3 +147,8 @@ def test_the_operator_starts_another_node_if_too_few_are_left_to_remove_a_dead_o
 def test_a_new_disk_is_not_ready_while_the_old_one_still_votes_beside_it():
     """The old disk is back in another machine, and the new one has got its replica from a third node."""
     assert not run_seed(700_354).violations
+
+
+def test_a_recovered_node_drops_a_log_that_is_not_in_the_page_cache():
+    """It waited for the disk within one turn, and so for ever."""
+    assert not run_seed(4_500_089).violations

@@ -70,5 +70,6 @@ def _create_empty(store: Store, partition: int) -> None:
 
 def _drop(store: Store, partition: int, *, whole: bool) -> None:
     """Delete a replica: all of it if `whole`, else only the first slice, which marks it as being deleted."""
-    while not store.drop_partition(partition, SLICE_BYTES) and whole:
-        pass
+    with store.engine.cache.blocking():  # No turn runs meanwhile, so a wait for the disk would never end.
+        while not store.drop_partition(partition, SLICE_BYTES) and whole:
+            pass

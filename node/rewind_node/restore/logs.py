@@ -77,7 +77,8 @@ class RestoredLogs:
         self._splitter = None
         if restore.split > 1:
             control_log = stored_entries(store, CONTROL, 1) if CONTROL in self._logs else ()
-            self._splitter = Splitter(restore.partitions, restore.split, chain.from_iterable(control_log))
+            control_entries = chain.from_iterable(control_log)
+            self._splitter = Splitter(restore.partitions, restore.split, control_entries, self._entry_at)
 
     @property
     def partitions(self) -> list[int]:
@@ -110,6 +111,12 @@ class RestoredLogs:
                     splits[first] = self._splitter.split(partition, ready)
                 ready = splits[first][child]
             self._append(child, ready)
+
+    def _entry_at(self, partition: int, context: int, position: int) -> Entry | None:
+        """Return the stored entry that has a position, or None if this restore lacks the partition or the position."""
+        index = self._logs[partition].index if partition in self._logs else None
+        row = next(index.positions.rows(context, position - 1, reverse=False), None) if index else None
+        return None if row is None else Entry.decode(self._store.entry(partition, row.index))
 
     def _take_ready(self, partition: int, entries: list[Entry]) -> list[Entry]:
         """Move a log's end over some entries, and return those that can be stored now."""

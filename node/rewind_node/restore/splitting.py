@@ -8,24 +8,30 @@ indexes, terms, timestamps, positions and digests, but only its own streams and 
 |-------------------------------|---------------------------------------------------------------------------------|
 | events, deletions, marks      | those of its slots. All of an ordered context goes to one child                 |
 | consumer group operations     | all, because they name positions. See `partition.groups.group_pruning`          |
+| reasons of parked events      | those of its events, because a sibling would not remove one with its event      |
 | sessions and refusals         | none, because no client of the old cluster can go on in the new one             |
 | snapshots                     | the state that these records give, so that they still pass a replica's check    |
 | watermarks, gaps, other kinds | unchanged                                                                       |
 
 A snapshot is logged as several consecutive entries, its *parts*. A child's entry depends only on the parent's entry, or
-on all parts of a snapshot. So a restore can resume anywhere, and all seeds get equal logs.
+on all parts of a snapshot, and on the child's earlier entries. So a restore can resume anywhere, and all seeds get
+equal logs.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
 from rewind_cluster.columns import Events, pack_events, starts, unpack_events
+from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.deletion.records import unpack_deletion
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.group_records import unpack_operation
+from rewind_cluster.group_records import Settle, pack_operation, unpack_operation
 from rewind_cluster.lineage import children
 from rewind_cluster.names import CONTROL, SLOTS, slot
 from rewind_cluster.records import (
@@ -42,7 +48,7 @@ from rewind_cluster.records import (
     unpack_run,
 )
 from rewind_node.partition.applied.applying import unpack_control
-from rewind_node.partition.applied.group_state import GroupState
+from rewind_node.partition.applied.group_state import VANISHED, GroupState
 from rewind_node.partition.applied.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
 from rewind_node.partition.deletion.entry_compaction import pack_stretches
 from rewind_node.storage.layout import GroupRow
@@ -51,6 +57,34 @@ from rewind_node.storage.layout import GroupRow
 _SIBLING_DELETION = pack_record(RecordKind.SIBLING_DELETION, ())
 _OF_SESSIONS = (RecordKind.SESSION, RecordKind.REFUSAL)
 _FOR_ALL = (RecordKind.WATERMARK, RecordKind.GONE, RecordKind.SIBLING_DELETION)
+# Applying makes these reasons without a record that has them, so a child's snapshot must keep them too.
+_REPLICAS_REASON = re.compile(rf"{VANISHED}(; \d+ attempts in all| \d+ times in its replay)")
+
+# Returns the stored entry of a partition that has a position of a context, if there is one.
+EntryAt = Callable[[int, int, int], Entry | None]
+
+
+class _Reasons:
+    """The reasons of parked events that a parent's children may keep. A reason may quote its event."""
+
+    def __init__(self, partitions: Sequence[int], stored: EntryAt) -> None:
+        self._partitions = partitions
+        self._stored = stored
+        # The entries that are split and not stored yet, by context. Each row has one entry's versions, by child.
+        self._rows: defaultdict[int, list[Sequence[Entry]]] = defaultdict(list)
+
+    def add(self, row: Sequence[Entry]) -> None:
+        """Record the children's versions of the next entry."""
+        if row[0].event_count:
+            self._rows[row[0].context].append(row)
+
+    def kept(self, child: int, context: int, position: int, reason: str) -> str:
+        """Return the reason if the child's log has the event, or else the text that replaces it."""
+        rows = self._rows[context]
+        number = bisect_right(rows, position, key=lambda row: row[0].first_position)
+        entry = rows[number - 1][child] if number else self._stored(self._partitions[child], context, position)
+        is_own = entry is not None and _has_event(entry, position)
+        return reason if is_own or _REPLICAS_REASON.fullmatch(reason) else ERASED_REASON
 
 
 @dataclass(slots=True)
@@ -65,12 +99,15 @@ class Splitter:
     """The split of a cluster into `partitions`, of which each parent has `split`. Methods raise `DamagedError`.
 
     `control_log` has the entries of partition 0 that are restored already. Later ones must be split before the entries
-    of the contexts that they create.
+    of the contexts that they create. `stored` finds the children's entries that earlier calls of `split` have returned.
     """
 
-    def __init__(self, partitions: int, split: int, control_log: Iterable[Entry]) -> None:
+    def __init__(
+        self, partitions: int, split: int, control_log: Iterable[Entry], stored: EntryAt = lambda *_: None
+    ) -> None:
         self._partitions = partitions
         self._split = split
+        self._stored = stored
         records = (record for entry in control_log for record in unpack_control(entry))
         # A context's record is (number, name, partition). Only an ordered context has a partition.
         self._ordered = {payload[0] for kind, payload in records if kind == RecordKind.CONTEXT and payload[2]}
@@ -81,6 +118,7 @@ class Splitter:
             return {CONTROL: list(map(self._move_ordered_contexts, entries))}
         rows: list[Sequence[Entry]] = []  # Each row has one entry's versions, by child.
         parts: list[tuple[Entry, Record]] = []
+        reasons = _Reasons(children(parent, self._split), self._stored)
         for entry in entries:
             part = _snapshot_part(entry)
             first, is_last = (0, False) if part is None else unpack_part(part.payload)
@@ -89,11 +127,12 @@ class Splitter:
                 rows += self._abandon(parts)
                 parts = []
             if part is None:
-                rows.append(self._split_entry(entry))
+                rows.append(self._split_entry(entry, reasons))
+                reasons.add(rows[-1])
                 continue
             parts.append((entry, part))
             if is_last:
-                rows += self._split_snapshot(parts) if parts[0][0].index == first else self._abandon(parts)
+                rows += self._split_snapshot(parts, reasons) if parts[0][0].index == first else self._abandon(parts)
                 parts = []
         assert not parts
         # The rows, one per entry, are transposed into one list of entries per child.
@@ -124,7 +163,7 @@ class Splitter:
 
     # Entries of data partitions.
 
-    def _split_entry(self, entry: Entry) -> Sequence[Entry]:
+    def _split_entry(self, entry: Entry, reasons: _Reasons) -> Sequence[Entry]:
         records = list(iterate_body(entry.body)) if entry.kind is RECORDS else []
         if not entry.event_count and all(record.kind in _FOR_ALL for record in records):
             return [entry] * self._split
@@ -134,7 +173,7 @@ class Splitter:
             if record.kind == RUN:
                 self._split_run(entry, record, event_offsets, bodies)
             else:
-                for child, packed in self._split_record(entry, record):
+                for child, packed in self._split_record(entry, record, reasons):
                     bodies[child].records.append(packed)
         # Only a compacted entry has a horizon. Its children stay compacted entries.
         if entry.horizon:
@@ -165,7 +204,7 @@ class Splitter:
                 body.records.append(_pack_parts(run, parts, events.select(numbers), len(body.offsets)))
                 body.offsets += [in_entry[number] for number in numbers]
 
-    def _split_record(self, entry: Entry, record: Record) -> Iterator[tuple[int, bytes]]:
+    def _split_record(self, entry: Entry, record: Record, reasons: _Reasons) -> Iterator[tuple[int, bytes]]:
         """Yield the children that get something of a record without events, each with its record."""
         packed, everyone = _bytes_of(entry, record), range(self._split)
         if record.kind == RecordKind.DELETION:
@@ -178,7 +217,15 @@ class Splitter:
             for child, marks in by_child.items():
                 yield child, pack_record(RecordKind.MARK, Marking(NO_SESSION, 0, 0, marks))
         elif record.kind == RecordKind.GROUP:
-            yield from ((child, packed) for child in self._group_owners(unpack_operation(record.payload).context))
+            operation = unpack_operation(record.payload)
+            for child in self._group_owners(operation.context):
+                if isinstance(operation, Settle) and operation.parks:
+                    parks = [
+                        replace(park, reason=reasons.kept(child, operation.context, park.position, park.reason))
+                        for park in operation.parks
+                    ]
+                    packed = pack_operation(operation._replace(parks=parks))
+                yield child, packed
         elif record.kind in _FOR_ALL:
             yield from ((child, packed) for child in everyone)
         elif record.kind not in _OF_SESSIONS:
@@ -188,15 +235,16 @@ class Splitter:
 
     # Snapshots.
 
-    def _split_snapshot(self, parts: Sequence[tuple[Entry, Record]]) -> list[Sequence[Entry]]:
+    def _split_snapshot(self, parts: Sequence[tuple[Entry, Record]], reasons: _Reasons) -> list[Sequence[Entry]]:
         first = parts[0][0].index
         snapshot = decode_snapshot(b"".join(record.events for _, record in parts), f"at {parts[-1][0].index}")
-        by_child = [pack_snapshot(self._reduce(snapshot, child), first, len(parts)) for child in range(self._split)]
+        shares = (self._reduce(snapshot, child, reasons) for child in range(self._split))
+        by_child = [pack_snapshot(share, first, len(parts)) for share in shares]
         return [[entry.as_split(body) for body in bodies] for (entry, _), *bodies in zip(parts, *by_child, strict=True)]
 
-    def _reduce(self, snapshot: Snapshot, child: int) -> Snapshot:
+    def _reduce(self, snapshot: Snapshot, child: int, reasons: _Reasons) -> Snapshot:
         """Return a child's share of a snapshot: its groups and marks, and no sessions."""
-        groups = [_unpruned(row) for row in snapshot.groups if child in self._group_owners(row.context)]
+        groups = [_unpruned(row, child, reasons) for row in snapshot.groups if child in self._group_owners(row.context)]
         marks = [row for row in snapshot.marks if self._owner(row.context, row.name) == child]
         return replace(snapshot, sessions=[], owners={}, groups=groups, marks=marks)
 
@@ -228,8 +276,17 @@ def _pack_parts(run: RecordBatch, parts: Sequence[int], events: Events, offset: 
     return pack_run(RecordBatch(NO_SESSION, 0, 0, offset, streams, versions, counts, None), pack_events(events))
 
 
-def _unpruned(row: GroupRow) -> GroupRow:
+def _has_event(entry: Entry, position: int) -> bool:
+    """Return whether an entry's records have the event at a position, whether or not it is deleted."""
+    offsets = entry.event_offsets
+    runs = (unpack_run(record.payload) for record in iterate_body(entry.body) if record.kind == RUN)
+    return any(position - entry.first_position in offsets[run.offset : run.offset + run.event_count] for run in runs)
+
+
+def _unpruned(row: GroupRow, child: int, reasons: _Reasons) -> GroupRow:
     """Return a group's row, flagged so that the child's leader removes the events of its siblings from it."""
     state = GroupState.unpack(row.state)
     state.needs_pruning = True
+    for position, parked in state.parked.items():
+        state.parked[position] = parked._replace(reason=reasons.kept(child, row.context, position, parked.reason))
     return row._replace(state=state.pack())

@@ -1,6 +1,7 @@
 """Simulated clusters that are restored with `--split`: applications see what they saw before."""
 
 import os
+from collections import Counter
 
 import pytest
 from node_storage.corruption import flip
@@ -10,9 +11,12 @@ from simulator.run import python_readers
 
 from rewind.core.base.rows import Filter
 from rewind_cluster import feature_levels
-from rewind_cluster.entry import Entry
+from rewind_cluster.deletion.erasure import ERASED_REASON
+from rewind_cluster.entry import RECORDS, Entry
+from rewind_cluster.group_records import unpack_operation
 from rewind_cluster.protocol.client_messages import Code, Failed
 from rewind_cluster.protocol.ranges import ReadAll
+from rewind_cluster.records import RecordKind, iterate_body
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.partition.deletion import entry_compaction
 from rewind_node.partition.groups.group_pruning import GroupPruner
@@ -87,6 +91,32 @@ def test_a_cluster_that_works_and_is_split_twice_keeps_all_it_has(make_cluster, 
         before = site.contents(exact=True)
         assert before == expected
         assert all(vars(before).values())
+
+
+def logged_reasons(site, split):
+    """Return each parked event's reason in the logs of a restore, once for each copy, with its entry's digest."""
+    host = site.successor(split).hosts[0]
+    site.restore(host, split)
+    entries = [Entry.decode(data) for log in stored_logs(host.engine).values() for data in log]
+    records = [(entry, record) for entry in entries if entry.kind is RECORDS for record in iterate_body(entry.body)]
+    operations = [(entry, unpack_operation(each.payload)) for entry, each in records if each.kind == RecordKind.GROUP]
+    return Counter(
+        (entry.digest, park.reason)
+        for entry, operation in operations
+        for park in getattr(operation, "parks", ())
+        if park.reason != ERASED_REASON
+    )
+
+
+@pytest.mark.slow
+def test_the_reason_of_a_parked_event_goes_only_to_the_child_that_has_the_event(make_cluster):
+    site = Site.create(make_cluster, seed=7)
+    site.work(60, site.new_chain())
+
+    reasons = logged_reasons(site, 3)
+
+    assert reasons
+    assert reasons == logged_reasons(site, 1)
 
 
 BUGS = {

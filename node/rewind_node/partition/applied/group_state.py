@@ -42,6 +42,8 @@ from rewind_cluster.protocol.group_messages import (
 )
 from rewind_cluster.wire import ENCODER, Range
 
+VANISHED = "its consumer vanished"  # The reasons that applying gives begin like this, and quote no event.
+
 
 class RefusedError(ClusterError):
     """An operation is refused and has no effect. `code` and the text are the answer to the client."""
@@ -185,7 +187,7 @@ class GroupState:
             return
         attempts = min(ATTEMPTS_MAX, self.failed.get(position, Failures(0, False)).attempts + 1)
         if attempts >= self.max_attempts and len(self.parked) < PARKED_MAX:
-            self._park(Park(position, attempts, f"its consumer vanished; {attempts} attempts in all"))
+            self._park(Park(position, attempts, f"{VANISHED}; {attempts} attempts in all"))
             self._settle([(position, position)])
         else:
             self.failed[position] = Failures(attempts, False)
@@ -218,7 +220,7 @@ class GroupState:
             return
         parked = self.parked[position]
         if parked.replay >= self.max_attempts:
-            reason = f"its consumer vanished {parked.replay} times in its replay"
+            reason = f"{VANISHED} {parked.replay} times in its replay"
             self.parked[position] = Parked(parked.attempts, reason, 0)
         else:
             self.parked[position] = parked._replace(replay=parked.replay + 1)

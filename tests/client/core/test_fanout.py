@@ -185,7 +185,7 @@ def test_the_past_of_a_stream_is_read_by_its_index(lab: Any) -> None:
     assert [(each.partition, each.after, each.prefix) for each in heard(lab, Subscribe)] == [
         (live.partition, 54, "{x}a")
     ]
-    assert (sorted(each.after for each in heard(lab, ReadStream)), heard(lab, ReadAll)) == ([1, 2], [])
+    assert (sorted(each.after for each in heard(lab, ReadStream)), heard(lab, ReadAll)) == ([2, 2], [])
     assert has_reached(watcher.buffer.checkpoint, live.token)
 
 

@@ -88,6 +88,18 @@ def test_the_first_checkpoint_after_a_truncated_version_is_not_before_it(store, 
     assert version_after(store, checkpoint) == 5
 
 
+def test_the_first_checkpoint_after_the_last_expired_version_skips_truncated_ones(store, context, first_checkpoint):
+    store.append("s", THREE)
+    store.append("s", THREE)
+    store.set_retention(context, max_events=3)
+    while next(iter(store.read("s", after=None))).version < 4:
+        time.sleep(PAUSE_S)
+    store.set_retention(context, max_events=100)
+    store.truncate_stream("s", before=6)
+
+    assert version_after(store, first_checkpoint(3)) == 6
+
+
 @pytest.mark.parametrize(("after", "warnings"), [(2, 1), (0, 0), (None, 0), (rewind.NOW, 0)], ids=str)
 def test_a_version_draws_a_warning_in_a_context_with_retention(
     store, context, first_checkpoint, caplog, after, warnings

@@ -239,7 +239,7 @@ PLANTS = (
                 Subscriber.__init__,
                 """
                 - self.version = subscription.version
-                + self.version = 0
+                + self.version = self.start = 0
                 """,
             ),
         ),

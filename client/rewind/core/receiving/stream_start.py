@@ -78,10 +78,10 @@ class StreamStartPosition(StartPosition):
             self._stream,
             FRESH,
             timeout_us,
-            after=max(0, self._version - 1),  # If that version is gone, the reply has the first event that is left.
+            after=self._version,
             count_max=1,
             bytes_max=1,
-            reverse=not self._version,
+            reverse=not self._version,  # Version 0 needs no event.
         )
         return [(self._partition, lookup)]
 
@@ -106,12 +106,10 @@ class StreamStartPosition(StartPosition):
         assert self._version is not None
         if self._version == chunk.version or (self._version > chunk.version and not chunk.expired):
             return chunk.position
-        for event in chunk.events:
-            if event.version == self._version:
-                return event.position
         is_left = self._version < chunk.version and chunk.first_version <= max(self._version + 1, chunk.truncated)
-        if is_left and chunk.events:
-            return chunk.events[0].position - 1
+        first_wanted = next((event for event in chunk.events if event.version > self._version), None)
+        if is_left and first_wanted is not None:
+            return first_wanted.position - 1
         return chunk.expired if is_left or self._starts_at_oldest else 0
 
     def failed(self, error: RewindError) -> None:

@@ -8,7 +8,7 @@ A *ceiling* is the partition's commit index when a consumer saw something. No la
   it has expired and the subscription got `EventsDeleted` or skips expired events. It gets that error only then.
 * That includes a subscription to one stream that resumes from a checkpoint or a version. But if the stream has begun
   again and has reached that version, the version names the new event, and the subscription continues after that.
-  Its first checkpoint has the version's position, unless that event was deleted or may have expired.
+  Its first checkpoint is not before the version's position, unless that event was deleted or may have expired.
 * An ordered subscription gets the events of all partitions in the order of their timestamps.
 * Pages of `read_all` are checked as one subscription.
 * A group gets a stream's event only after it has settled the earlier ones. Its checkpoint passes no unsettled event.

@@ -72,6 +72,9 @@ class _Reasons:
         self._stored = stored
         # The entries that are split and not stored yet, by context. Each row has one entry's versions, by child.
         self._rows: defaultdict[int, list[Sequence[Entry]]] = defaultdict(list)
+        # Parked events are often neighbours. So this keeps the child, context and positions of the last entry that was
+        # searched, and those of the positions that have an event there.
+        self._searched: tuple[int, int, range, set[int]] = 0, 0, range(0), set()
 
     def add(self, row: Sequence[Entry]) -> None:
         """Record the children's versions of the next entry."""
@@ -80,11 +83,19 @@ class _Reasons:
 
     def kept(self, child: int, context: int, position: int, reason: str) -> str:
         """Return the reason if the child's log has the event, or else the text that replaces it."""
-        rows = self._rows[context]
-        number = bisect_right(rows, position, key=lambda row: row[0].first_position)
-        entry = rows[number - 1][child] if number else self._stored(self._partitions[child], context, position)
-        is_own = entry is not None and _has_event(entry, position)
-        return reason if is_own or _REPLICAS_REASON.fullmatch(reason) else ERASED_REASON
+        is_kept = reason == ERASED_REASON or _REPLICAS_REASON.fullmatch(reason) or self._has(child, context, position)
+        return reason if is_kept else ERASED_REASON
+
+    def _has(self, child: int, context: int, position: int) -> bool:
+        if self._searched[:2] != (child, context) or position not in self._searched[2]:
+            rows = self._rows[context]
+            number = bisect_right(rows, position, key=lambda row: row[0].first_position)
+            entry = rows[number - 1][child] if number else self._stored(self._partitions[child], context, position)
+            if entry is None:
+                return False
+            positions = range(entry.first_position, entry.first_position + entry.event_count)
+            self._searched = child, context, positions, _event_positions(entry)
+        return position in self._searched[3]
 
 
 @dataclass(slots=True)
@@ -276,11 +287,11 @@ def _pack_parts(run: RecordBatch, parts: Sequence[int], events: Events, offset: 
     return pack_run(RecordBatch(NO_SESSION, 0, 0, offset, streams, versions, counts, None), pack_events(events))
 
 
-def _has_event(entry: Entry, position: int) -> bool:
-    """Return whether an entry's records have the event at a position, whether or not it is deleted."""
+def _event_positions(entry: Entry) -> set[int]:
+    """Return the positions of the events in an entry's records, whether or not they are deleted."""
     offsets = entry.event_offsets
     runs = (unpack_run(record.payload) for record in iterate_body(entry.body) if record.kind == RUN)
-    return any(position - entry.first_position in offsets[run.offset : run.offset + run.event_count] for run in runs)
+    return {entry.first_position + each for run in runs for each in offsets[run.offset : run.offset + run.event_count]}
 
 
 def _unpruned(row: GroupRow, child: int, reasons: _Reasons) -> GroupRow:

@@ -8,6 +8,8 @@ its clients without credentials.
 from collections.abc import Iterator
 from typing import Any
 
+from msgspec.structs import replace
+
 from rewind_cluster import feature_levels
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.access.grants import EVERYTHING, Permission
@@ -56,7 +58,9 @@ def handshake_failure_lines(state: State) -> list[str]:
 
 def current_reports(state: State) -> dict[str, AccessReport]:
     """Return the access report of each live node, by ID, ignoring reports from before a restart."""
-    reports = {state.me.id: state.key_usage.own} if state.key_usage.own else {}
+    keyring, reports = state.keyring, {}
+    if own := state.key_usage.own:  # The key file may have been read again since this report was made.
+        reports[state.me.id] = replace(own, in_file=keyring.in_file, new=keyring.new, revision=keyring.revision)
     for node, received in state.key_usage.received.items():
         link = state.peers.link_to(node)
         if link is not None and link.nonce == received.nonce:

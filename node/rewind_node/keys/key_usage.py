@@ -80,7 +80,7 @@ class KeyUsage:
         self.own = AccessReport(
             index=keyring.access.index if keyring.access else 0,
             listening=keyring.listening.clients_port.public if keyring.listening else "",
-            in_file=tuple(key.clients_port.public for key in keyring.keys),
+            in_file=keyring.in_file,
             file_error=keyring.file_error,
             locked=keyring.locks_clients,
             clients=len(keys),

@@ -80,6 +80,11 @@ class Keyring:
         return (*self.keys, self.listening)
 
     @property
+    def in_file(self) -> tuple[str, ...]:
+        """The public keys of the secrets that are now in the key file."""
+        return tuple(key.clients_port.public for key in self.keys)
+
+    @property
     def public(self) -> tuple[str, ...]:
         """The keys that a client's file needs."""
         return tuple(key.clients_port.public for key in self.known)

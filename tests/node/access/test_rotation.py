@@ -188,3 +188,13 @@ def test_only_members_that_refuse_need_attention_and_their_key_is_not_recommende
 
     (line,) = handshake_failure_lines(state)
     assert line.endswith("if n3 still runs there, give both nodes this cluster's current key file")
+
+
+def test_a_node_that_has_just_read_a_new_secret_asks_to_copy_it_and_not_yet_to_renew(three, tmp_path):
+    rotation = rotation_of(three, tmp_path)
+    three.user("shop")
+    assert rotation.output() == (None, [])
+
+    rotation.step(key_file.add, three.host)
+
+    assert security_lines(three.host.state) == ["the key file differs: copy the newer one from n1 to n2, n3"]

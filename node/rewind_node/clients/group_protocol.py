@@ -76,7 +76,7 @@ class GroupProtocol:
             text = f"partition {message.partition} has no part in it, or does not coordinate group {message.group}"
             self._fail(client, message.request, Code.WRONG_PARTITION, text, message.partition)
         else:
-            state.touch(replica)
+            state.wake(replica)
             handler.observe(state.cluster_map.level, state.clocks.agreed_us(state.now_us))
             self._dispatch(client, message, replica, handler)
 

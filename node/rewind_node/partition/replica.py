@@ -98,7 +98,7 @@ class Replica(ABC):
         self._reads_left = False  # more reads are ready, and will be served in the next turn
         self._has_new_round = False  # a read-index round has succeeded in this turn
         self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
-        self._apply_blocked = False  # the last `_apply` has stopped at an entry that needs pages from the disk
+        self._apply_blocked = False  # the last `_apply` has stopped for pages from the disk, or for a checkpoint
         self.logged_bytes = 0  # counted since this replica was loaded
         self.reads_accepted = 0  # counted since this replica was loaded
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied

@@ -10,7 +10,7 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import V0_4, V0_5
 from rewind_cluster.protocol.client_messages import AppendsDone, Code, SetRetention
-from rewind_cluster.protocol.group_messages import SettledIs
+from rewind_cluster.protocol.group_messages import SETTLE_TICK_US, SettledIs, SettleGroup
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
 from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_cluster.raft.messages import (
@@ -116,6 +116,25 @@ def test_appends_stay_steady_while_a_subscription_gets_them_and_a_group_settles_
         assert isinstance(member.settle((position, position)), SettledIs)
 
     assert leader.state.metrics.steady_events == 5
+
+
+@pytest.mark.parametrize("may_wait", [False, True], ids=["logged at once", "held until the tick"])
+def test_an_append_stays_steady_in_the_turn_that_logs_a_settlement(start, named, may_wait):
+    cluster = start()
+    client, leader, member = cluster.client(), cluster.leader(1), Member(cluster.client("member"), 1)
+    assert client.append(STREAM, named("event"))[0] == Code.OK
+    member.await_claim()
+    after_heartbeat(cluster)
+    before = leader.state.metrics.steady_events
+
+    fields = member.group, member.epoch, [(1, 1)], [], [], [], False, client.deadline_us, None, may_wait
+    member.client.send(leader, SettleGroup(1000, 1, 1, *fields))
+    for _ in range(SETTLE_TICK_US // 1000 + 1):
+        send_append(client, named("event"))
+        cluster.turns(1)
+
+    assert member.client.await_message(lambda message: isinstance(message, SettledIs))[0].checkpoint == 1
+    assert leader.state.metrics.steady_events - before == SETTLE_TICK_US // 1000 + 1
 
 
 def test_conditions_are_checked_in_the_steady_state(start):

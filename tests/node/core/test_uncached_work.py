@@ -291,3 +291,23 @@ def test_every_node_s_status_notes_a_node_that_waits_much_for_its_disk_until_tha
     ]
     assert not [note for note in status(lab.leader.state)["notes"] if "disk" in note]
     assert lab.follower.state.metrics.snapshot()["counters"]["rewind_disk_wait_seconds_total"] == 35
+
+
+def test_a_leader_that_pauses_applying_for_its_checkpoint_writes_a_slice_in_each_turn(lab, monkeypatch):
+    monkeypatch.setattr("rewind_node.partition.applied.applying.SLICE_ROWS", 1)
+    replica = lab.replica(lab.leader)
+    index = replica.index
+    sent = [lab.send(f"{stream}-{number}", b"") for number in range(5) for stream in STREAMS]
+    lab.client.answer(replica.partition, sent[-1])
+    lab.cluster.turns(3)
+    index.begin_checkpoint()
+    index.streams.has_waited, index.streams.added, index._rows_due = True, 0, 5
+    for stream in STREAMS[:10]:
+        lab.send(stream, b"")
+    lab.cluster.until(lambda: index.streams.row_count >= 10)
+    lab.send("one more", b"")
+    lab.cluster.until(lambda: replica.is_apply_blocked)
+
+    lab.cluster.turns(20)
+
+    assert not replica.is_apply_blocked

@@ -180,7 +180,8 @@ def _ratios(results: Results, measures: Sequence[Measure]) -> Table:
 
     others = [store for store in results.rounds if store != OURS]
     rows = [[each.title, *(text(store, each) for store in others)] for each in _measured(results, measures)]
-    return [["Rewind divided by", *(results.facts[store].title for store in others)], *rows]
+    compared = [row for row in rows if set(row[1:]) != {"-"}]
+    return [["Rewind divided by", *(results.facts[store].title for store in others)], *compared]
 
 
 def draw(results: Results, path: Path) -> None:

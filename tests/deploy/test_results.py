@@ -58,7 +58,7 @@ def test_a_store_that_does_not_keep_a_rate_has_no_latency_there_or_above() -> No
 
     assert [row[2] for row in tables["latency"][1:]] == ["**1** (1 to 1)", FALLS_BEHIND]
     assert [row[-1] for row in tables["summary"][1:]] == ["2", FALLS_BEHIND]
-    assert [row[1] for row in tables["ratios"][1:]] == ["**2** (2 to 2)", "-", "-"]
+    assert [row[1] for row in tables["ratios"][1:]] == ["**2** (2 to 2)"]
 
 
 def test_only_the_marked_tables_of_a_page_are_replaced(tmp_path: Path) -> None:

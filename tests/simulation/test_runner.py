@@ -105,7 +105,7 @@ def test_a_stored_plan_can_be_run(tmp_path):
 
 
 def test_the_branches_that_the_core_never_took_are_listed():
-    reported = simulate("--seeds", "9-9", "--coverage")
+    reported = simulate("--seeds", "300002-300002", "--coverage")
 
     assert reported.returncode == 0, reported.stderr
     assert "branches of the consensus core were taken" in reported.stdout

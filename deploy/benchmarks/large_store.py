@@ -30,7 +30,7 @@ from rewind.bench.machine import sample_machine_load
 from rewind.bench.report import format_figure
 
 SUBJECTS: dict[str, type[Rewind | Postgresql]] = {"rewind": Rewind, "postgresql": Postgresql}
-STORED_EVENT_BYTES = 1170  # An event takes about this much in either store.
+STORED_EVENT_BYTES = 1170  # An event takes at least this much in either store.
 IMAGE_SPARE_BYTES = 16 << 30  # for PostgreSQL's WAL and a node's disk reserve; unused space takes no room
 REPLAYED_SHARE = 8  # A replay reads an eighth of the store, which is more than fits into memory.
 

@@ -19,7 +19,7 @@ from stores.rewind_servers import NODES, PARTITIONS
 
 EVENT_BYTES = 1024
 HISTORY = 20  # the events of each stream
-FILL_IN_FLIGHT = 256
+FILL_IN_FLIGHT = 32  # as many as `compare.py` has connections, so a log entry holds only a few events
 FILL_TIMEOUT_S = 300.0
 POSTGRESQL_PORTS = range(10, 13)  # offsets from the first port, between those of Rewind's nodes
 FILL = (

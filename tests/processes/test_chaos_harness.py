@@ -1,6 +1,7 @@
 """The chaos harness itself: each fault has its stated effect, and a planted bug is found."""
 
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -209,7 +210,7 @@ def until(condition: Callable[[], bool], complaint: Callable[[], str]) -> None:
 
 def left_of(pid: int, temporary: Path) -> list[str]:
     """Return what is left of a run."""
-    interfaces = [path.name for path in Path("/sys/class/net").glob(f"rwc{pid}*")]
+    interfaces = [name for _, name in socket.if_nameindex() if name.startswith(f"rwc{pid}")]
     spaces = [path.name for path in Path("/run/netns").glob(f"rwc{pid}*")]
     mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if f" {temporary}" in line]
     return [*interfaces, *spaces, *mounts, *(path.name for path in temporary.glob("rewind-chaos-*"))]

@@ -8,6 +8,8 @@ Names contain the ID of the creating process and a letter. Each new network remo
 """
 
 import os
+import re
+import socket
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import count
@@ -174,13 +176,13 @@ class Network:
 
 
 def remove_leftovers() -> None:
-    """Remove the namespaces and bridges of runs whose process has exited."""
+    """Remove the namespaces and interfaces of runs whose process has exited."""
     for path in NAMESPACES.glob(f"{PREFIX}*-*"):
         if is_dead(path.name.removeprefix(PREFIX).split("-")[0].rstrip(ascii_lowercase)):
             try_all(["ip", "netns", "del", path.name])
-    for path in Path("/sys/class/net").glob(f"{PREFIX}*br"):
-        if is_dead(path.name.removeprefix(PREFIX).rstrip(ascii_lowercase)):
-            try_all(["ip", "link", "del", path.name])
+    for _, name in socket.if_nameindex():  # `/sys/class/net` would not show those of a pytest worker's own network.
+        if (found := re.fullmatch(rf"{PREFIX}(\d+)[a-z]\w+", name)) and is_dead(found[1]):
+            try_all(["ip", "link", "del", name])
 
 
 def is_dead(pid: str) -> bool:

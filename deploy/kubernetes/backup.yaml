@@ -54,7 +54,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: backup
-              image: registry.example/rewind:0.5.0
+              image: registry.example/rewind:0.6.0
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               resources:
@@ -114,7 +114,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: verify
-              image: registry.example/rewind:0.5.0
+              image: registry.example/rewind:0.6.0
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               resources:

@@ -65,7 +65,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: rewind-gateway}
       containers:
         - name: gateway
-          image: registry.example/rewind:0.5.0
+          image: registry.example/rewind:0.6.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:

@@ -18,6 +18,7 @@ from rewind.engine.clock import now_ns
 from rewind_cluster.fast import PAIRS, Pair
 
 READERS = {"add_entries", "read_parts"}  # These need a store; see `test_native_readers`.
+APPLYING = {"apply_records"}  # See `test_native_applying`.
 ON_SOCKETS = {"has_message", "receive_messages", "send_message"}  # See `test_multipart`.
 
 
@@ -48,7 +49,7 @@ def corrupted(value: Any) -> Iterator[Any]:
 
 
 def test_each_native_function_is_tested() -> None:
-    assert CALLS.keys() == USUAL.keys() == PAIRS.keys() - READERS - ON_SOCKETS
+    assert CALLS.keys() == USUAL.keys() == PAIRS.keys() - READERS - APPLYING - ON_SOCKETS
 
 
 @pytest.mark.parametrize("name", CALLS)

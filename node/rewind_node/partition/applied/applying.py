@@ -26,8 +26,11 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.deletion.records import Deletion, LowWatermark, unpack_deletion, unpack_watermark
 from rewind_cluster.entry import FLAGS_AT, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import native_fast_path
+from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import (
     RUN,
+    VERSION_MAX,
     Record,
     RecordBatch,
     RecordKind,
@@ -55,6 +58,7 @@ from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.layout import SnapshotRow
 from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
+from rewind_node.storage.stream_blocks import ROW
 
 # This many rows in memory, over all partitions of a node, trigger early checkpoints. They take about 50 MB, and twice
 # that while they are written. The more rows a checkpoint has, the more of them share a page.
@@ -213,22 +217,26 @@ class EventIndex:
         if entry.horizon:
             self._apply_compacted(entry, applied)
         elif entry.kind is RECORDS:
-            event_offset = 0
-            for record in iterate_body(entry.body) if records is None else records:
-                if record.kind == RUN:
-                    event_offset = self._apply_run(entry, record, event_offset, applied)
-                else:
-                    self._apply_other(entry, record, applied)
-            if entry.is_split:
-                event_offset = self._count_split_positions(entry, event_offset)
-            if event_offset != entry.event_count:
-                raise self._mismatch(entry, f"it holds {event_offset} events, its header says {entry.event_count}")
-            if event_offset:
-                self.positions.add(entry.context, PositionRow(entry.first_position, event_offset, entry.index))
+            _apply_records(self, entry, records, applied)
         if entry.data[FLAGS_AT] or entry.context in self.tags.starts:  # `has_tags`, without the call
             self.tags.add(entry)
         self.applied = entry.index
         return applied
+
+    def apply_records(self, entry: Entry, records: Iterable[Record] | None, applied: Applied) -> None:
+        """Do the part of `apply` that is for an entry of records that is not compacted."""
+        event_offset = 0
+        for record in iterate_body(entry.body) if records is None else records:
+            if record.kind == RUN:
+                event_offset = self._apply_run(entry, record, event_offset, applied)
+            else:
+                self._apply_other(entry, record, applied)
+        if entry.is_split:
+            event_offset = self._count_split_positions(entry, event_offset)
+        if event_offset != entry.event_count:
+            raise self._mismatch(entry, f"it holds {event_offset} events, its header says {entry.event_count}")
+        if event_offset:
+            self.positions.add(entry.context, PositionRow(entry.first_position, event_offset, entry.index))
 
     def _apply_run(self, entry: Entry, record: Record, event_offset: int, applied: Applied) -> int:
         """Apply a run of appends at event offset `event_offset` of its entry, and return the offset after it."""
@@ -445,6 +453,12 @@ class EventIndex:
         if checkpoint.marks:
             self._store.put_marks(self.partition, checkpoint.marks)
         self.streams.finish_checkpoint(checkpoint.index, checkpoint.expired)
+
+
+# The native version repeats the usual cases of `StreamIndex.add`, `SessionTable.settle` and `PositionIndex.add`.
+_apply_records = native_fast_path(RecordBatch, SessionRun, PositionRow, ROW.pack, STREAM_BYTES_MAX, VERSION_MAX)(
+    EventIndex.apply_records
+)
 
 
 def unpack_control(entry: Entry) -> list[tuple[int, Sequence[Any]]]:

@@ -58,7 +58,7 @@ _DECODER = msgspec.msgpack.Decoder(_Head)
 
 # The head of one append to one stream, which is the most common batch. All that fits this type has a valid shape.
 _ONE = msgspec.Meta(min_length=1, max_length=1)
-_SINGLE_DECODER = msgspec.msgpack.Decoder(
+decode_single_head = msgspec.msgpack.Decoder(
     tuple[
         Annotated[int, msgspec.Meta(ge=1, le=1 << 62)],
         Annotated[bytes, msgspec.Meta(max_length=1)],
@@ -67,8 +67,8 @@ _SINGLE_DECODER = msgspec.msgpack.Decoder(
         Annotated[list[Annotated[int, msgspec.Meta(ge=1, le=BATCH_EVENTS_MAX)]], _ONE] | None,
         None,
     ]
-)
-_SINGLE_HEAD_BYTES_MAX = 300  # A stream's name takes up to 255 bytes of it.
+).decode
+SINGLE_HEAD_BYTES_MAX = 300  # A stream's name takes up to 255 bytes of it.
 
 
 class AppendRun(msgspec.Struct):
@@ -148,9 +148,9 @@ def pack_runs(runs: Sequence[AppendRun]) -> list[Frame]:
 
 def unpack_runs(frames: Sequence[Frame]) -> list[AppendRun]:
     """Return a batch's runs, their shape verified but not their events, or raise `ProtocolError`."""
-    if len(frames) == FRAMES_PER_RUN and len(frames[0]) < _SINGLE_HEAD_BYTES_MAX and len(frames[1]) < APPEND_BYTES_MAX:
+    if len(frames) == FRAMES_PER_RUN and len(frames[0]) < SINGLE_HEAD_BYTES_MAX and len(frames[1]) < APPEND_BYTES_MAX:
         try:
-            return [AppendRun(*_SINGLE_DECODER.decode(frames[0]), frames[1])]
+            return [AppendRun(*decode_single_head(frames[0]), frames[1])]
         except (msgspec.MsgspecError, UnicodeDecodeError):
             pass  # It is another kind of run, or an invalid one.
     if not frames or len(frames) % FRAMES_PER_RUN:

@@ -139,7 +139,6 @@ class Entry(msgspec.Struct, frozen=True):
     def build(
         cls,
         kind: EntryKind,
-        *,
         term: int,
         index: int,
         timestamp: int,

@@ -186,7 +186,8 @@ def pack_session(client_id: str) -> bytes:
 
 def pack_run(run: RecordBatch, events: bytes) -> bytes:
     """Return the bytes of a record of appends. `events` are packed."""
-    return pack_record(RUN, run, events)
+    packed = _pack(run)
+    return _pack((RUN, xxh3_64_intdigest(events, xxh3_64_intdigest(packed)), packed, events))
 
 
 def pack_refusal(refusal: Refusal) -> bytes:

@@ -267,31 +267,10 @@ class Elector:
         )
         self._append(EntryKind.NOOP, timestamp=self.log.last_timestamp + 1)
 
-    def _append(
-        self,
-        kind: EntryKind,
-        *,
-        timestamp: int,
-        body: bytes = b"",
-        context: int = 0,
-        first_position: int = 0,
-        event_count: int = 0,
-        has_tags: bool = False,
-    ) -> Entry:
+    def _append(self, kind: EntryKind, *, timestamp: int, body: bytes = b"") -> Entry:
         log = self.log
         assert timestamp > log.last_timestamp
-        entry = Entry.build(
-            kind,
-            term=self.term,
-            index=log.last_index + 1,
-            timestamp=timestamp,
-            previous_digest=log.last_digest,
-            body=body,
-            context=context,
-            first_position=first_position,
-            event_count=event_count,
-            has_tags=has_tags,
-        )
+        entry = Entry.build(kind, self.term, log.last_index + 1, timestamp, log.last_digest, body)
         append_entries(log, self.memberships, (entry,))
         self.has_output = True
         return entry

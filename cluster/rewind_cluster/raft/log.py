@@ -145,7 +145,7 @@ class RaftLog:
         self.appended_bytes += size
         self.last_index = entry.index
         self.last_digest = entry.digest
-        self.last_timestamp = entry.last_timestamp
+        self.last_timestamp = entry.timestamp + (entry.event_count or 1) - 1
 
     def truncate(self, first: int) -> None:
         """Drop the entries from `first` on, or raise `DamagedError` if any of them is committed."""

@@ -44,6 +44,7 @@ from rewind_cluster.raft.progress import Progress
 Handler: TypeAlias = Callable[[ReplicaId, Any], None]
 
 
+_build = Entry.build
 _NOTHING = Output()  # The shared output of an idle replica. It must never be changed.
 
 
@@ -170,26 +171,18 @@ class Raft(Elector):
             self._leadership.connected(replica)
 
     def propose(
-        self,
-        *,
-        context: int,
-        first_position: int,
-        event_count: int,
-        timestamp: int,
-        body: bytes,
-        has_tags: bool = False,
+        self, context: int, first_position: int, event_count: int, timestamp: int, body: bytes, has_tags: bool = False
     ) -> Entry:
         """Append an entry of records and return it, or raise `NotLeaderError`, also during a transfer."""
         self._require_leadership()
-        return self._append(
-            RECORDS,
-            timestamp=timestamp,
-            body=body,
-            context=context,
-            first_position=first_position,
-            event_count=event_count,
-            has_tags=has_tags,
+        log = self.log
+        index, previous = log.last_index + 1, log.last_digest
+        entry = _build(
+            RECORDS, self.term, index, timestamp, previous, body, context, first_position, event_count, has_tags
         )
+        log.append(entry)
+        self.has_output = True
+        return entry
 
     def propose_membership(self, change: Membership) -> Entry:
         """Append a change of membership and return its entry.

@@ -95,6 +95,10 @@ class SteadyRaft(Raft):
 
     # A leader's steps.
 
+    def takes_events(self) -> bool:
+        """Return whether we lead, without a transfer, and with disk space on all voters."""
+        return self._leadership is not None and not self.storage_full and self._leadership.is_unhindered()
+
     def step_leader(self, sender: ReplicaId, message: InlineMessage, now_us: int) -> bool:
         """Handle a follower's reply of our term; return False to leave it to `step`.
 

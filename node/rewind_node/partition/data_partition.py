@@ -19,6 +19,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import V0_4
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import (
     AppendBatch,
@@ -49,6 +50,7 @@ from rewind_node.base.metrics import Metrics
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.appends.appender import Appender
 from rewind_node.partition.appends.conditions import Conditions
+from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.applied.pending_deletions import Gone, pack_gone
 from rewind_node.partition.applied.snapshots import INCOMPLETE, PART_BYTES, pack_snapshot
@@ -62,7 +64,7 @@ from rewind_node.partition.reads.large_parts import trim_chunk
 from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import Chunk, StreamReader
-from rewind_node.partition.replica import PendingRead, Replica
+from rewind_node.partition.replica import CHECKPOINT_STEP_BYTES, PendingRead, Replica
 from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.page_cache import WAITING
 from rewind_node.storage.store import Store
@@ -123,7 +125,7 @@ class DataPartition(Replica):
         self._map = cluster_map
         self._clock = clock
         self._outbox = outbox
-        self._appender: Appender | None = None
+        self._appender: SteadyAppender | None = None
         self._group_handler: GroupRequestHandler | None = None
         self._pruner: GroupPruner | None = None  # While this is set, the leader serves no consumer group.
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions), stream_cache)
@@ -190,6 +192,11 @@ class DataPartition(Replica):
         self._appender.open_session(client, message.request)
         return True
 
+    def append_single(self, client: Client, batch: AppendBatch, head: bytes, events: bytes) -> bool:
+        """Try the short form of `append`, and return whether it has accepted the batch."""
+        appender = self._appender
+        return appender is not None and self._map.level >= V0_4 and appender.append_single(client, batch, head, events)
+
     def append(
         self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], leader: tuple[int, str]
     ) -> Sequence[AppendRun]:
@@ -231,9 +238,35 @@ class DataPartition(Replica):
         if applied.groups and self._group_handler is not None:
             self._group_handler.applied(entry.index, applied.groups)
 
+    def apply_steady(self) -> None:
+        """Apply and answer committed single appends, unless the checkpoint has to advance with them."""
+        if self._appender is not None and self.logged_bytes - self._checkpoint_step_bytes < CHECKPOINT_STEP_BYTES:
+            try:
+                self._metrics.events_appended += self._appender.apply_singles()
+            except DamagedError as error:
+                self.quarantine(str(error))
+            self.applied = self.index.applied
+
+    def is_idle(self) -> bool:
+        """Return whether a steady leader has nothing to send, propose, apply or serve."""
+        appender, handler = self._appender, self._group_handler
+        return not (
+            appender is None
+            or handler is None
+            or self.raft.has_output
+            or self.applied < self.raft.commit
+            or self._reads
+            or self._state_changed
+            or self._snapshot_requested
+            or self._pruner
+            or appender.has_proposals
+            or appender.conflicts.pending
+            or handler.unproposed
+        )
+
     def lead(self) -> None:
         """Start accepting appends."""
-        self._appender = Appender(
+        self._appender = SteadyAppender(
             self.raft,
             self.index,
             self.reader,

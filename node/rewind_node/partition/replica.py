@@ -269,6 +269,13 @@ class Replica(ABC):
         self._reads_left = bool(self._reads) and self._serve_reads(now_us)
         return must_commit
 
+    def apply_steady(self) -> None:  # noqa: B027 - for subclasses
+        """Apply, as a steady leader, the committed entries that have a short form. `advance_steady` does the others."""
+
+    def is_idle(self) -> bool:
+        """Return whether a steady leader has nothing to do before its next message, or Raft's deadline."""
+        return False
+
     def advance_steady(self, now_us: int) -> None:
         """Apply committed entries and serve reads, as `persist` does, once a steady replica's entries are written.
 

@@ -95,6 +95,11 @@ class StreamSegments:
         offsets = {offset for _, offset in suspects(filters, [crc32(stream.encode()) for stream in streams])}
         return [streams[offset] for offset in sorted(offsets)]
 
+    def rules_out(self, context: int, checksum: int) -> bool:
+        """Return whether the filters alone show that a stream has no row. `checksum` is the CRC-32 of its name."""
+        segments = self._catalogue.segments.get(context)
+        return not segments or not suspects(map(_FILTER, segments), (checksum,))
+
     def _row_in(self, segment: Segment, name: bytes, version: int) -> StreamRow | None:
         _, block = self._blocks(segment).holding(row_key(name, version))
         return block.row_at(name, version)

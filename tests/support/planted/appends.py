@@ -6,6 +6,7 @@ from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.repetitions import fingerprint
 from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.reads.stream_reader import StreamReader
@@ -95,6 +96,7 @@ PLANTS = (
                 + if False:
                 """,
             ),
+            Change(SteadyAppender._has_obstacle, "- or client.refused.get(self._partition, -1) >= batch.epoch"),
         ),
     ),
     Plant(

@@ -118,6 +118,7 @@ PLANTS = (
                   replica.raft.persisted_steady(entries[-1].term, entries[-1].index)
                 + if replica.raft.led_term:
                 +     replica.raft._advance_commit(replica.raft._leadership)
+                +     self._deadlines[replica.partition] = 0
                 """,
             ),
         ),
@@ -292,6 +293,7 @@ PLANTS += (
           replica.raft.persisted_steady(entries[-1].term, entries[-1].index)
         + if replica.led_term:
         +     replica.raft._commit_to(entries[-1].index)
+        +     self._deadlines[replica.partition] = 0
         """,
     ),
     _plant(

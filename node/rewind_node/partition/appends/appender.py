@@ -14,7 +14,7 @@ A client numbers the appends of its session, and may use `SESSION_WINDOW` number
 sends them in order to one leader during a *send epoch*. `refuse` ends the epoch, so that no append overtakes the
 refused one, and the client resends them all. The code `OPEN` means that an append may or may not take effect.
 
-No state here outlives the term.
+`rewind_node.partition.appends.steady` has short forms for single appends. No state here outlives the term.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -29,7 +29,7 @@ from rewind_cluster.deletion.records import LowWatermark, pack_watermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
 from rewind_cluster.protocol.client_messages import SESSION_WINDOW, AppendBatch, Code, SessionIs
-from rewind_cluster.raft.raft import Raft
+from rewind_cluster.raft.steady import SteadyRaft
 from rewind_cluster.records import (
     NO_SESSION,
     RUN,
@@ -49,6 +49,7 @@ from rewind_node.partition.appends.append_validation import (
 )
 from rewind_node.partition.appends.conditions import Conditions, Repetition
 from rewind_node.partition.appends.uncommitted_state import (
+    EVICTED,
     Draft,
     Pending,
     Resolved,
@@ -79,7 +80,7 @@ class Appender:
 
     def __init__(
         self,
-        raft: Raft,
+        raft: SteadyRaft,
         index: EventIndex,
         reader: StreamReader,
         cluster_map: ClusterMap,
@@ -201,14 +202,17 @@ class Appender:
         """
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
-        uncommitted = self._uncommitted.tail_bytes
-        if self.has_proposals:
-            uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
-        if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.pending) > CONFLICTS_MAX:
+        if self._is_overloaded():
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
         if (self._raft.storage_full or self._raft.quorum_full()) if may_use_reserve else not self._has_space():
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
         return None
+
+    def _is_overloaded(self) -> bool:
+        uncommitted = self._uncommitted.tail_bytes
+        if self.has_proposals:
+            uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
+        return uncommitted > TAIL_BYTES_MAX or len(self.conflicts.pending) > CONFLICTS_MAX
 
     def refuse(self, send_epoch: SendEpoch, runs: Sequence[AppendRun], code: Code, text: str) -> None:
         """Refuse the rest of a batch because of routing or load, and the rest of its send epoch to keep the order."""
@@ -458,13 +462,9 @@ class Appender:
 
     def _propose(self, draft: Draft, body: bytes, wall_us: int) -> Entry:
         timestamp = max(self._clock.read(wall_us), self._raft.log.last_timestamp + 1)
+        count = draft.event_count
         entry = self._raft.propose(
-            context=draft.context,
-            first_position=draft.first_position if draft.event_count else 0,
-            event_count=draft.event_count,
-            timestamp=timestamp,
-            body=body,
-            has_tags=draft.tag_count > 0,
+            draft.context, count and draft.first_position, count, timestamp, body, draft.tag_count > 0
         )
         self._clock.observe(self._raft.log.last_timestamp)
         return entry
@@ -494,7 +494,7 @@ class Appender:
                 self._outbox.answer(send_epoch, answer_of(settled, first, last))
                 continue
             for sequence in range(first, last + 1):
-                self._outbox.answer(send_epoch, [sequence, Code.OPEN, "the session was evicted"])
+                self._outbox.answer(send_epoch, [sequence, *EVICTED])
 
     def reads_ready(self, number: int) -> None:
         """Record that read-index rounds up to `number` have succeeded."""

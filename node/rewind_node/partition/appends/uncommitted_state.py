@@ -20,6 +20,7 @@ import msgspec
 from rewind_cluster.deletion.records import Deletion, LowWatermark, pack_deletion, unpack_watermark
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.fast import native_implementation
+from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.records import (
     NO_SESSION,
     RUN,
@@ -32,12 +33,14 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
-from rewind_node.connections.clients import Client, SendEpoch
+from rewind_node.connections.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.applied.applying import Applied, EventIndex
 from rewind_node.partition.applied.sessions import SESSIONS_MAX, SequenceRanges, appended_outcome
 from rewind_node.storage.store import SessionRun
 
 TAG_BYTES = 256
+SINGLE_EVENTS_MAX = 256  # `apply_singles` stops after so many, which take a few milliseconds.
+EVICTED = Code.OPEN, "the session was evicted"  # the answer to an append whose outcome is not kept
 
 Waiter = tuple[SendEpoch, int, int]  # appends that await an answer: send epoch, first and last sequence number
 Resolved = tuple[Waiter, SessionRun | None]  # a waiter and its outcome, or None if its session was evicted
@@ -59,6 +62,7 @@ class Waiters(msgspec.Struct, eq=False):
     sessions: list[tuple[Client, int]] = []  # the client and request of each session to open
     records: list[Record] = []  # the entry's records, if this leader proposed it
     tag_bytes: int = 0  # what its tags have added to `tail_bytes`
+    singles: int = 0  # so many of its records are from `SteadyAppender.append_single`
 
 
 class TailSession:
@@ -246,6 +250,33 @@ class UncommittedState:
         if len(self._sessions) > SESSIONS_MAX:
             self._sessions = {number: tail for number, tail in self._sessions.items() if tail.pending}
         return resolved, waiters.sessions
+
+    def apply_singles(self, commit: int, outbox: Outbox) -> int:
+        """Apply and answer the next committed entries while they have only single appends; return how many events.
+
+        It is the short form of `Appender.apply` and of `applied`, for a leader without overlays.
+        """
+        index, events = self._index, 0
+        while index.applied < commit and (tracked := self._waiters.get(index.applied + 1)):
+            waiters, entry = tracked
+            if not 0 < waiters.singles == len(waiters.pending) or len(self._sessions) > SESSIONS_MAX:
+                break
+            if events >= SINGLE_EVENTS_MAX or (self.watermarks and self._has_expired(entry)):
+                break
+            applied, heads = index.apply(entry, waiters.records), self.heads[entry.context]
+            del self._waiters[entry.index]
+            self.tail_bytes -= len(entry.data) + waiters.tag_bytes
+            events += entry.event_count
+            for number, pending in enumerate(waiters.pending):
+                _, sequence, _, _, (stream,), (version,), counts, _ = applied.runs[number]
+                if heads.get(stream) == (version if counts is None else version + counts[0] - 1):
+                    del heads[stream]
+                if (tail := self._sessions.get(pending.session)) is not None:
+                    tail.pending.remove(pending)
+                settled = applied.settled[number]
+                for send_epoch, _, _ in pending.waiters:
+                    outbox.answer(send_epoch, [sequence, *(EVICTED if settled is None else settled.answer)])
+        return events
 
     def resign(self) -> list[Waiters]:
         """Return all waiters, because this replica no longer leads."""

@@ -9,10 +9,11 @@ low-water marks and answers, regardless of its clock. It is kept in memory and, 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
 """
 
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from itertools import islice
+from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
 from rewind_cluster.entry import Entry
@@ -24,6 +25,7 @@ from rewind_node.storage.store import SessionRun
 SESSIONS_MAX = 4096  # per partition; that is some 100 MB if all windows are full, and usually a few MB
 SessionKey = tuple[int, int]  # session, first sequence number of a run
 _OK = int(Code.OK)
+_FIRST = attrgetter("first_sequence")
 
 
 class SequenceRange(Protocol):
@@ -49,36 +51,38 @@ class SequenceRanges(Generic[R]):
     `last` is the highest number ever added.
     """
 
-    __slots__ = ("_by_first", "_firsts", "last")
+    __slots__ = ("_runs", "last")
 
     def __init__(self, last: int = 0) -> None:
         self.last = last
-        self._firsts: list[int] = []
-        self._by_first: dict[int, R] = {}
+        self._runs: list[R] = []  # in the order of their numbers
 
     def __bool__(self) -> bool:
-        return bool(self._firsts)
+        return bool(self._runs)
 
     def add(self, run: R) -> None:
-        """Add a run, which nearly always follows all others."""
-        first, last = run.first_sequence, run.last_sequence
-        if first not in self._by_first:
-            insort(self._firsts, first)
-        self._by_first[first] = run
-        if last > self.last:
-            self.last = last
+        """Add a run, which nearly always follows all others. It replaces one with the same first number."""
+        if run.first_sequence > self.last:
+            self._runs.append(run)
+            self.last = run.last_sequence
+            return
+        runs, first = self._runs, run.first_sequence
+        runs[bisect_left(runs, first, key=_FIRST) : bisect_right(runs, first, key=_FIRST)] = [run]
+        self.last = max(self.last, run.last_sequence)
 
     def find(self, sequence: int) -> R | None:
         """Return the run that holds a number, or None."""
-        above = bisect_right(self._firsts, sequence)
-        run = self._by_first[self._firsts[above - 1]] if above else None
+        above = bisect_right(self._runs, sequence, key=_FIRST)
+        run = self._runs[above - 1] if above else None
         return run if run is not None and sequence <= run.last_sequence else None
 
     def remove(self, run: R) -> None:
-        """Forget a run, unless another one has taken its place."""
-        if self._by_first.get(run.first_sequence) is run:
-            del self._by_first[run.first_sequence]
-            del self._firsts[bisect_left(self._firsts, run.first_sequence)]
+        """Forget a run, which is nearly always the first, unless another one has taken its place."""
+        runs = self._runs
+        if runs and runs[0] is run:
+            del runs[0]
+        elif self.find(run.first_sequence) is run:
+            del runs[bisect_left(runs, run.first_sequence, key=_FIRST)]
 
 
 class Session:

@@ -254,6 +254,13 @@ class StreamIndex:
         row = self.segments.row_at(context, stream, VERSION_MAX)
         return 0 if row is None else row.last_version
 
+    def known_head(self, context: int, stream: str, checksum: int) -> int | None:
+        """Like `head` in a context without a watermark, but return None if that needs the store."""
+        rows = self._fresh.get(context, _EMPTY).get(stream) or self._frozen.get(context, _EMPTY).get(stream)
+        if rows is not None:
+            return _last_version(rows if isinstance(rows, bytes) else rows[-1])
+        return 0 if self.segments.rules_out(context, checksum) else None
+
     def head_after(self, context: int, stream: str, expired_index: int) -> int:
         """Return the version that a stream has if the entries up to `expired_index` have expired."""
         row = self._row_at(context, stream, VERSION_MAX)

@@ -16,12 +16,14 @@ index agree on everything up to it (Raft paper, section 5.3), so that is enough 
 from bisect import bisect_right
 from typing import Protocol
 
-from rewind_cluster.entry import NO_DIGEST, Entry
+from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.raft.messages import TIMESTAMP_MAX
 
 # The cache holds several loop iterations of a busy leader, so that followers that keep up never cause a disk read.
 CACHE_BYTES_MAX = 4 * 1024 * 1024
 EVICTED_PARTS = 128  # A full cache frees one of this many parts at once, so that not every append has to evict.
+_decode = Entry.decode
 
 
 class LogStore(Protocol):
@@ -146,6 +148,36 @@ class RaftLog:
         self.last_index = entry.index
         self.last_digest = entry.digest
         self.last_timestamp = entry.timestamp + (entry.event_count or 1) - 1
+
+    def extend(self, frames: list[bytes]) -> list[Entry] | None:
+        """Append and take ordinary entries of the last entry's term. At any other, change nothing and return None.
+
+        It is the short form of `append` and `take_unwritten`, for a follower whose driver has taken all earlier ones.
+        """
+        index, digest, timestamp = self.last_index, self.last_digest, self.last_timestamp
+        entries, size = [], 0
+        for frame in frames:
+            try:
+                entry = _decode(frame)
+            except DamagedError:
+                return None
+            index += 1
+            if entry.index != index or entry.previous_digest != digest or entry.timestamp <= timestamp:
+                return None
+            if entry.kind is not RECORDS or entry.horizon or entry.term != self.last_term:
+                return None
+            digest, timestamp = entry.digest, entry.timestamp + (entry.event_count or 1) - 1
+            size += len(frame)
+            entries.append(entry)
+        if timestamp >= TIMESTAMP_MAX or self.unwritten:
+            return None
+        for entry in entries:
+            self._cache[entry.index] = entry
+        self._cache_bytes += size
+        self.appended_bytes += size
+        self.last_index = self._last_taken = index
+        self.last_digest, self.last_timestamp = digest, timestamp
+        return entries
 
     def truncate(self, first: int) -> None:
         """Drop the entries from `first` on, or raise `DamagedError` if any of them is committed."""

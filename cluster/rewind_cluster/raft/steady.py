@@ -2,25 +2,22 @@
 
 Each method checks its own precondition on the replica's current state. If that does not hold, it says so, and the
 driver calls the general method in its place. So there is no state to enter or to leave, and no other way for elections,
-probes, conflicts and changes of membership. The short forms return their messages instead of queuing them, and leave
-the decisions to the general code:
+probes, conflicts and changes of membership. The short forms return their messages instead of queuing them. For speed
+they repeat these rules of the general code:
 
-- `RaftLog.append` checks that an entry continues the log.
-- `Raft._learn_commit` limits a follower's commit index.
-- `Raft._advance_commit` counts the voters and checks the entry's term.
-- `Raft._advance_rounds` begins and confirms ReadIndex rounds.
+- `RaftLog.extend` checks that entries continue the log, as `RaftLog.append` does.
+- `step_append` limits a follower's commit index to the entries that it has, as `Raft._learn_commit` does.
+- A leader's *partner* is its only streaming follower, if the two are a majority. Its reply decides without a count.
 
 The driver may use them only while all outputs of `take` are durable.
 """
 
 from typing import TypeAlias
 
-from rewind_cluster.entry import RECORDS, Entry
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.entry import Entry
 from rewind_cluster.raft.leadership import Streamed
 from rewind_cluster.raft.messages import (
     NOBODY,
-    TIMESTAMP_MAX,
     AppendReply,
     Envelope,
     Heartbeat,
@@ -55,28 +52,22 @@ class SteadyRaft(Raft):
             return None
         if append.prev_index != log.last_index or not append.prev_term == log.last_term == term:
             return None
-        if self.storage_full or not append.entries or not self._extend_log(append.entries):
-            self.has_output = True  # Some entries may have been appended. `step` will skip them.
+        if self.storage_full or not (entries := log.extend(append.entries)):
             return None
-        reply, self._now_us = AppendReply(term, log.last_index, False, 0, 0, False), now_us
-        self._hear_leader(sender)
-        self._learn_commit(append.commit, reply)
-        self.has_output = False
-        return log.take_unwritten(), reply
+        self._hear_commit(min(append.commit, log.last_index), now_us)
+        self._leader_heard_us = now_us
+        if append.commit > self._leader_commit:
+            self._leader_commit = append.commit
+        return entries, AppendReply(term, log.last_index, False, 0, 0, False)
 
-    def _extend_log(self, frames: list[bytes]) -> bool:
-        """Append ordinary entries of this term, and return False at any other."""
-        try:
-            for frame in frames:
-                entry = Entry.decode(frame)
-                if entry.kind is not RECORDS or entry.horizon or entry.term != self.term:
-                    return False
-                if entry.timestamp + entry.event_count > TIMESTAMP_MAX:
-                    return False
-                self.log.append(entry)
-        except DamagedError:
-            return False  # The general way finds out whether the message or the log is at fault.
-        return True
+    def _hear_commit(self, commit: int, now_us: int) -> None:
+        """Do what `_hear_leader` and `_commit_to` do. Our log matches the leader's up to `commit`."""
+        self._now_us, self._awaits_commit_index = now_us, False
+        if self.leader not in self._disconnected:
+            self._timer.leader_heard(now_us)
+        if commit > self.commit:
+            self.commit = commit
+            self.log.mark_committed(commit)
 
     def step_heartbeat(self, sender: ReplicaId, heartbeat: Heartbeat, now_us: int) -> HeartbeatReply | None:
         """Handle a heartbeat of our leader and return the reply, or return None to leave the message to `step`.
@@ -87,11 +78,10 @@ class SteadyRaft(Raft):
             return None
         if heartbeat.commit > self.log.last_index:
             return None
-        self._now_us = now_us
-        self._hear_leader(sender)
-        self._learn_heartbeat(heartbeat)
-        self.has_output = False
-        return HeartbeatReply(self.term, heartbeat.round, self.listens(now_us))
+        self._hear_commit(heartbeat.commit, now_us)
+        if self._leader_heard_us:  # Only an append shows how far a restarted follower lags.
+            self._leader_heard_us = now_us
+        return HeartbeatReply(self.term, heartbeat.round, now_us < self._listen_until_us)
 
     # A leader's steps.
 
@@ -111,6 +101,10 @@ class SteadyRaft(Raft):
             return False
         self._now_us = now_us
         if type(message) is AppendReply:
+            if leadership.partner_acknowledged(sender, message, now_us):
+                self.commit = message.index
+                self.log.mark_committed(message.index)
+                return True
             had_output = self.has_output
             if leadership.append_answered(sender, message, now_us):
                 self._advance_commit(leadership)
@@ -139,7 +133,8 @@ class SteadyRaft(Raft):
         if leadership.transferee != NOBODY or not self._outbox.is_empty:
             return None
         self._now_us = now_us
-        reads = self._advance_rounds(leadership)
+        rounds = leadership.rounds
+        reads = self._advance_rounds(leadership) if rounds.requested or rounds.pending else []
         streamed = leadership.stream(self.commit, now_us)
         early: list[Envelope] = []
         if streamed is None:

@@ -297,9 +297,8 @@ class Replica(ABC):
         """Whether committed entries cannot be applied until the disk has delivered a page."""
         return self._apply_blocked and self.applied < self.raft.commit
 
-    @property
     def has_batch_to_apply(self) -> bool:
-        """Whether a follower has deferred so many entries that it should apply them now."""
+        """Return whether a follower has deferred so many entries that it should apply them now."""
         return (
             self.raft.commit - self.applied >= APPLY_ENTRIES_MIN
             or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
@@ -311,7 +310,7 @@ class Replica(ABC):
         A small batch is deferred until it grows, or until a turn has nothing to acknowledge. Returns when this replica
         next needs a turn even if nothing arrives: the clock's time in microseconds, or 0 for at once.
         """
-        if self._apply_deferred and not self.awaiting_sync and self.has_batch_to_apply:
+        if self._apply_deferred and not self.awaiting_sync and self.has_batch_to_apply():
             self._apply_deferred = False
             self._advance(now_us)
             if self._state_changed:

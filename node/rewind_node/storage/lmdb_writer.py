@@ -47,8 +47,11 @@ class LmdbWriter(LmdbReader):
 
     def _append(self, table: str, items: Sequence[Pair]) -> int:
         # A single pair needs no cursor: LMDB itself refuses a key that is out of order, which is then reported below.
-        if len(items) == 1 and self._transaction.put(*items[0], append=True, db=self._tables[table]):
-            return 1
+        if len(items) == 1:
+            ((key, value),) = items
+            # The flags are `dupdata`, `overwrite` and `append`. The binding is slow with keywords.
+            if self._transaction.put(key, value, True, True, True, self._tables[table]):
+                return 1
         cursor = self._transaction.cursor(self._tables[table])
         check_append(table, cursor.key() if cursor.last() else b"", items)
         _, added = cursor.putmulti(items, append=True)

@@ -116,6 +116,15 @@ class SteadyRaft(Raft):
             return True
         return False
 
+    def step_round(self, sender: ReplicaId, reply: HeartbeatReply, now_us: int) -> list[tuple[int, int]] | None:
+        """Return the `reads` of `Output` if the partner's reply confirms a round, or leave it to `step_leader`."""
+        leadership = self._leadership
+        if leadership is None or reply.term != self.term:
+            return None
+        return (
+            [(reply.round, self.commit)] if leadership.partner_confirmed(sender, reply, self.commit, now_us) else None
+        )
+
     def take(self) -> Output:
         """Return what is to be sent and written since the last call."""
         self._taken_term = self.led_term if len(self.memberships.newest.voters) > 1 else 0
@@ -133,8 +142,11 @@ class SteadyRaft(Raft):
         if leadership.transferee != NOBODY or not self._outbox.is_empty:
             return None
         self._now_us = now_us
-        rounds = leadership.rounds
-        reads = self._advance_rounds(leadership) if rounds.requested or rounds.pending else []
+        rounds, reads = leadership.rounds, []
+        if rounds.pending:
+            reads = self._advance_rounds(leadership)
+        elif rounds.requested:
+            rounds.begin()  # There is nothing to count yet, because a majority needs a follower.
         streamed = leadership.stream(self.commit, now_us)
         early: list[Envelope] = []
         if streamed is None:

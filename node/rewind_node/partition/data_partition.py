@@ -59,7 +59,7 @@ from rewind_node.partition.deletion.expiry import due_position
 from rewind_node.partition.groups.group_pruning import GroupPruner
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.partition.groups.parked_reasons import ParkedReasons
-from rewind_node.partition.indexes.stream_cache import StreamCache
+from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX, StreamCache
 from rewind_node.partition.reads.large_parts import trim_chunk
 from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.reads.selection import Selection
@@ -247,6 +247,10 @@ class DataPartition(Replica):
                 self.quarantine(str(error))
             self.applied = self.index.applied
 
+    def serve_steady(self, now_us: int) -> None:
+        """Serve the reads that are ready."""
+        self._reads_left = self._serve_reads(now_us)
+
     def is_idle(self) -> bool:
         """Return whether a steady leader has nothing to send, propose, apply or serve."""
         appender, handler = self._appender, self._group_handler
@@ -255,7 +259,7 @@ class DataPartition(Replica):
             or handler is None
             or self.raft.has_output
             or self.applied < self.raft.commit
-            or self._reads
+            or (self._reads and self._has_due_reads)
             or self._state_changed
             or self._snapshot_requested
             or self._pruner
@@ -483,7 +487,7 @@ class DataPartition(Replica):
             if not self.is_complete:
                 fail(INCOMPLETE)
                 return
-            if at_least > self.index.position(message.context):
+            if at_least and at_least > self.index.position(message.context):
                 text = f"position {at_least} is beyond the newest event of partition {self.partition}"
                 self._outbox.fail(client, message.request, Code.BEYOND_HEAD, text)
             else:
@@ -497,6 +501,7 @@ class DataPartition(Replica):
         if not fresh:
             self.listen()
         read = PendingRead(0, message.deadline_us, ready, serve, fail)
+        read.from_memory = partial(self._serve_cached_stream, client, message) if type(message) is ReadStream else None
         read.is_sequential = type(message) is ListStreams or (type(message) is ReadAll and message.query is None)
         is_congested = client.route in self._outbox.congested
         if not self.add_read(read, fresh=fresh, is_congested=is_congested):
@@ -552,6 +557,21 @@ class DataPartition(Replica):
             due = due_position(self.index, self._ranges, retention, self.retention_time_us)
             self._outbox.charge(ENTRY_COST_BYTES * position.bit_length() if retention.max_age_us else 0)
         self._outbox.send(client, PositionIs(message.request, position, self._clock.latest, expired, due))
+
+    def _serve_cached_stream(self, client: Client, message: ReadStream) -> bool:
+        position = self.index.positions.known_heads.get(message.context, -1)
+        if message.reverse or message.bytes_max <= CACHED_STREAM_BYTES_MAX or message.at_least > position:
+            return False
+        if client.route in self._outbox.congested or not self.index.snapshots.is_complete:
+            return False
+        count_max = min(message.count_max, CHUNK_EVENTS_MAX)
+        cached = self.reader.cached_chunk(message.context, message.stream, message.after or 0, count_max, self.raft.log)
+        if cached is None:
+            return False
+        rows, version, opened_bytes = cached
+        self._outbox.send(client, StreamIs(message.request, version, position, False, self._clock.latest), rows)
+        self._outbox.bytes += opened_bytes
+        return True
 
     def _serve_stream(self, client: Client, message: ReadStream) -> None:
         chunk = self.reader.chunk(

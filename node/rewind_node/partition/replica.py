@@ -11,8 +11,9 @@ reason most turns are shorter still: `rewind_node.core.steady` calls `put_entrie
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import ParamSpec
+
+import msgspec
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
@@ -44,8 +45,7 @@ SENDERS_MAX = MEMBERS_MAX  # senders that the local membership does not list yet
 P = ParamSpec("P")
 
 
-@dataclass(slots=True, eq=False)
-class PendingRead:
+class PendingRead(msgspec.Struct, eq=False):
     """A queued read.
 
     It waits for read-index round `round` (0 for none), then until that round's `index` is applied, and then until
@@ -61,6 +61,7 @@ class PendingRead:
     index: int | None = None
     is_sequential: bool = False
     writes: bool = False
+    from_memory: Callable[[], bool] | None = None  # a short form of `try_serve`, which needs no attempt
 
     def try_serve(self) -> bool:
         """Serve it if it is ready, and return whether it was."""
@@ -96,6 +97,7 @@ class Replica(ABC):
         self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
         self._reads_left = False  # more reads are ready, and will be served in the next turn
+        self._has_due_reads = False  # a queued read may be past its read-index round, or need none
         self._has_new_round = False  # a read-index round has succeeded in this turn
         self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
         self._apply_blocked = False  # the last `_apply` has stopped for pages from the disk, or for a checkpoint
@@ -271,6 +273,9 @@ class Replica(ABC):
 
     def apply_steady(self) -> None:  # noqa: B027 - for subclasses
         """Apply, as a steady leader, the committed entries that have a short form. `advance_steady` does the others."""
+
+    def serve_steady(self, now_us: int) -> None:  # noqa: B027 - for subclasses
+        """Serve, as a steady leader, reads whose round has just succeeded. `advance_steady` does those left."""
 
     def is_idle(self) -> bool:
         """Return whether a steady leader has nothing to do before its next message, or Raft's deadline."""
@@ -493,7 +498,7 @@ class Replica(ABC):
         if fresh:
             read.round = self.raft.read()
         else:
-            read.index = 0
+            read.index, self._has_due_reads = 0, True
         self._reads.append(read)
         self.reads_accepted += 1
         return True
@@ -515,7 +520,7 @@ class Replica(ABC):
             self.reads_ready(number)
             for read in self._reads:
                 if read.index is None and read.round <= number:
-                    read.index = index
+                    read.index, self._has_due_reads = index, True
 
     def _serve_reads(self, now_us: int) -> bool:
         """Serve the ready reads that fit into this turn, and return whether some are left for the next."""
@@ -535,11 +540,14 @@ class Replica(ABC):
                 self._reads += reads[number:]
                 self.quarantine(str(error))
                 return False
+        self._has_due_reads = bool(self._reads) and any(read.index is not None for read in self._reads)
         return False
 
     def _serve_read(self, read: PendingRead, now_us: int) -> bool:
         """Serve a read or fail it, and return whether it is finished."""
         if read.index is not None and read.index <= self.applied:
+            if read.from_memory is not None and read.from_memory():
+                return True
             attempt = self.store.engine.cache.attempt
             outcome = read.try_serve() if read.writes else attempt(read, read.try_serve, sequential=read.is_sequential)
             if outcome is True:

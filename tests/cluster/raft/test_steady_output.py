@@ -175,3 +175,14 @@ def test_a_new_leader_commits_no_entry_of_an_older_term_by_counting(group):
     assert leader.step_leader(3, AppendReply(leader.term, old, False, 0, 0, False), group.now_us)
 
     assert leader.commit == old - 1
+
+
+def test_the_partner_confirms_only_the_round_that_it_has_answered_in_this_term(group):
+    leader = group.raft(1)
+    for _ in range(2):
+        number = leader.read()
+        leader.take_steady(group.now_us)
+
+    assert leader.step_round(2, HeartbeatReply(1, number - 1, False), group.now_us) is None
+    assert leader.step_round(2, HeartbeatReply(0, number, False), group.now_us) is None
+    assert leader.step_round(2, HeartbeatReply(1, number, False), group.now_us) == [(number, leader.commit)]

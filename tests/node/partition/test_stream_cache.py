@@ -13,6 +13,7 @@ from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ChunkRow
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX, StreamCache
+from rewind_node.storage.layout import log_table
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 
@@ -99,17 +100,17 @@ def client(cluster):
     return client
 
 
-def test_a_read_takes_only_the_new_events_from_the_store(cluster, client, monkeypatch):
+@pytest.mark.parametrize("new", [["e5"], ["e5", "e6"]], ids=["one", "two"])
+def test_a_read_takes_only_the_new_events_from_the_store(cluster, client, new, monkeypatch):
     assert client.read("cart") == NAMES
-    client.append("cart", events_named("e5"))
-    streams = cluster.leader(partition := cluster.partition_of("cart")).state.replicas[partition].index.streams
-    rows, found = streams.rows, []
-    monkeypatch.setattr(
-        streams, "rows", lambda *where, **how: (found.append(row) or row for row in rows(*where, **how))
-    )
+    for name in new:
+        client.append("cart", events_named(name))
+    engine = cluster.leader(partition := cluster.partition_of("cart")).engine
+    get, tables = engine.get, []
+    monkeypatch.setattr(engine, "get", lambda table, key: tables.append(table) or get(table, key))
 
-    assert client.read("cart") == client.read("cart") == [*NAMES, "e5"]
-    assert [row.first_version for row in found] == [5]
+    assert client.read("cart") == client.read("cart") == NAMES + new
+    assert tables.count(log_table(partition)) == (0 if len(new) == 1 else len(new))  # One comes from the log's cache.
 
 
 @pytest.mark.parametrize("how", ["removed", "repaired"])

@@ -172,12 +172,21 @@ def chunk_call(version: int, position: int, timestamp: int, columns: Events) -> 
     return 3, "a", pack_chunk([ChunkRow(version, position, timestamp, pack_events(columns))]), True
 
 
+def chunk_rows(*versions: int) -> list[ChunkRow]:
+    return [ChunkRow(version, 1000 * version, 1 << 60, b"e") for version in versions]
+
+
 CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "are_plain_names": st.tuples(some(NAMES, 2)),
     "checksums_of": st.tuples(some(NAMES | st.text())),
     "are_in_slots": st.tuples(some(st.integers(0, 4).map(lambda slot: 7 * SLOTS + slot)), *[st.integers(0, 5)] * 2),
     "iterate_body": st.tuples(some(st.builds(pack_record, NUMBERS, st.tuples(NAMES), DATAS), 2).map(b"".join)),
     "unpack_run": st.tuples(runs()),
+    "advance_chunk": st.tuples(
+        st.sets(st.integers(1, 300), max_size=20).map(lambda versions: pack_chunk(chunk_rows(*sorted(versions)))),
+        st.integers(0, 300),
+        st.sampled_from([[], chunk_rows(301), chunk_rows(301, 302)]),
+    ),
     "check_events": st.integers(0, 2).flatmap(lambda n: st.tuples(events(n, DATAS).map(pack_events), st.just(n))),
     "tags_in": st.tuples(
         st.none() | st.builds(join_tags, some(st.text(), 20), st.sampled_from([b"\x80", b"\x81\xa0\0"]))
@@ -226,6 +235,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "are_in_slots": ([SLOTS + 5], 5, 6),
     "iterate_body": (pack_record(1, tuple(_RUN), b"events") + pack_record(2, ()),),
     "unpack_run": (_RUN,),
+    "advance_chunk": (pack_chunk(chunk_rows(*range(1, 40, 2))), 3, chunk_rows(41)),
     "check_events": (pack_events(_EVENTS), 2),
     "tags_in": (join_tags(["é", "x" * 40], b"\x80"),),
     "_set_bits": (array("Q", [0, 0, 0]), [b"a", b"b"]),

@@ -82,7 +82,7 @@ PLANTS = (
             Change(
                 DataPartition.read,
                 """
-                - if at_least > self.index.position(message.context):
+                - if at_least and at_least > self.index.position(message.context):
                 + if message.fresh and at_least > self.index.position(message.context):
                 ...
                 - return fresh or at_least <= self.index.position(message.context) or not self.is_complete

@@ -19,6 +19,7 @@ from operator import attrgetter
 
 import msgspec
 
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.protocol.client_messages import ChunkRow, pack_chunk, unpack_chunk
 
 CACHE_BYTES_MAX = 64 * 1024 * 1024  # about 10,000 streams of twenty typical events
@@ -44,6 +45,16 @@ class CachedStream(msgspec.Struct, frozen=True, gc=False):
         """Return the rows from the one that holds the event after `version`."""
         rows = unpack_chunk(self.rows)
         return rows[bisect_right(rows, version + 1, key=_first_version) - 1 :]
+
+
+@native_fast_path()
+def advance_chunk(packed: bytes, version: int, newer: list[ChunkRow]) -> tuple[int, int, bytes]:
+    """Return packed rows from the one that holds the event after `version`, followed by `newer`.
+
+    The version and the position of their first event come first.
+    """
+    rows = CachedStream(0, 0, 0, packed).rows_after(version) + newer
+    return rows[0].first_version, rows[0].position, bytes(memoryview(pack_chunk(rows)))
 
 
 class StreamCache:
@@ -81,6 +92,19 @@ class StreamCache:
         self.size += len(packed) + OVERHEAD_BYTES
         while self.size > self.bytes_max:
             self.drop(next(iter(self.streams)))
+
+    def advance(self, key: Key, after: int, newer: list[ChunkRow], last_version: int) -> bytes:
+        """Do a `get` that hits and, with `newer` rows, the `put` that follows it; return the rows, still packed."""
+        before = self.streams[key].rows
+        first_version, first_position, packed = advance_chunk(before, after, newer)
+        self.hits += 1
+        self.streams.move_to_end(key)
+        if newer:
+            self.streams[key] = CachedStream(first_version, last_version, first_position, packed)
+            self.size += len(packed) - len(before)
+            while self.size > self.bytes_max:
+                self.drop(next(iter(self.streams)))
+        return packed
 
     def drop(self, key: Key) -> None:
         """Drop a stream, if it is cached."""

@@ -261,6 +261,13 @@ class StreamIndex:
             return _last_version(rows if isinstance(rows, bytes) else rows[-1])
         return 0 if self.segments.rules_out(context, checksum) else None
 
+    def last_row(self, context: int, stream: str) -> tuple[int, ...] | None:
+        """Return the fields of a stream's newest `StreamRow` if that is in memory, whether or not it has expired."""
+        rows = self._fresh.get(context, _EMPTY).get(stream) or self._frozen.get(context, _EMPTY).get(stream)
+        if rows is None:
+            return None
+        return ROW.unpack(rows if isinstance(rows, bytes) else rows[-1])
+
     def head_after(self, context: int, stream: str, expired_index: int) -> int:
         """Return the version that a stream has if the entries up to `expired_index` have expired."""
         row = self._row_at(context, stream, VERSION_MAX)

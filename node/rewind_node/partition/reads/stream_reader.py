@@ -16,6 +16,7 @@ from uuid import UUID
 
 from rewind_cluster.columns import ID_BYTES, pack_events, unpack_events
 from rewind_cluster.entry import (
+    ENTRY_FORMAT,
     HEADER_BYTES,
     SPLIT_FORMAT,
     Entry,
@@ -27,6 +28,7 @@ from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.fast import native_fast_path, native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ChunkRow, Code
+from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprints, first_difference
 from rewind_node.partition.applied.applying import EventIndex
@@ -40,6 +42,7 @@ from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
 _SPLIT = bytes([SPLIT_FORMAT])  # An entry's second byte is its format.
+_ORDINARY = bytes([ENTRY_FORMAT])
 
 
 class Chunk(NamedTuple):
@@ -285,6 +288,36 @@ class StreamReader:
             cache.put(key, cached + appends, head)
         truncated = 1 if deletions is None else deletions.first_version
         return Chunk(cached + appends, head, remaining > 0, runs.opened_bytes, first, truncated)
+
+    def cached_chunk(
+        self, context: int, stream: str, after: int, count_max: int, log: RaftLog
+    ) -> tuple[bytes, int, int] | None:
+        """Return a forward `chunk`'s packed appends, `version` and `opened_bytes`, or None to leave the read to it.
+
+        This is its short form for a command: the cache has all of the rest of the stream but the last append, and the
+        context has no deletions. It uses only memory. The read must allow more than `CACHED_STREAM_BYTES_MAX`.
+        """
+        index, key = self._index, (self._partition, context, stream)
+        found = index.cache.streams.get(key)
+        if found is None or not found.first_version <= after + 1 <= found.last_version:
+            return None
+        if context in index.deletions.contexts or (row := index.streams.last_row(context, stream)) is None:
+            return None
+        first_version, event_count, entry_index, offset, length = row
+        head = first_version + event_count - 1
+        if not index.cache.events_min <= head - after <= count_max:
+            return None
+        if head == found.last_version:
+            return index.cache.advance(key, after, [], head), head, 0
+        if (
+            first_version != found.last_version + 1
+            or len(found.rows) + length > CACHED_STREAM_BYTES_MAX
+            or entry_index < log.first_cached
+            or (data := log.entry(entry_index).data)[1:2] != _ORDINARY
+        ):
+            return None
+        part = read_part(data, offset, length, stream, first_version, event_count)
+        return index.cache.advance(key, after, [part], head), head, length
 
     def _remaining(self, context: int, stream: str, head: int) -> tuple[int, StreamDeletions | None]:
         """Return the first version of a stream that is neither deleted nor expired, and the stream's deletions."""

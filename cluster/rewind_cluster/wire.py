@@ -58,6 +58,7 @@ class Codec:
 
     def __init__(self) -> None:
         self.classes: dict[int, type[Any]] = {}
+        self.encode: Callable[[object], Frame] = ENCODER.encode  # It returns the header frame of a message.
         self._decoder: msgspec.msgpack.Decoder[Any] | None = None
 
     def register(self, code: int, struct_type: type[Any]) -> None:
@@ -65,10 +66,6 @@ class Codec:
         assert code not in self.classes
         self.classes[code] = struct_type
         self._decoder = None
-
-    def encode(self, message: object) -> Frame:
-        """Return the header frame of a message."""
-        return ENCODER.encode(message)
 
     def decode(self, frame: Frame, bytes_max: int = MESSAGE_BYTES_MAX) -> Any:
         """Return the message in a header frame of at most `bytes_max`, or raise `ProtocolError`."""

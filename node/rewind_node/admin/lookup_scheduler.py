@@ -19,6 +19,7 @@ from rewind_node.storage.page_cache import WAITING
 PAUSE_FACTOR = 19  # The pause is this many times as long as the work before it.
 PAUSE_US_MAX = 2_000_000  # A longer pause would be due to a stopped process or a stalled disk, not to work.
 POLL_INTERVAL_US = 10_000  # Polls are spaced out, because each is a system call.
+IDLE_POLL_INTERVAL_US = 50_000  # This applies without a recent lookup. An idle node polls less often still.
 RETRY_US = 1000  # A lookup that waits for the disk is repeated after this long at the earliest.
 # After a lookup, the loop keeps waking to poll for this long, because a page needs several in a row.
 ACTIVE_POLLING_US = 1_000_000
@@ -70,7 +71,7 @@ class LookupScheduler:
             else:
                 peers.lookups.append((None, packed))
         if not peers.lookups and not peers.lookup_answers:
-            self._due_us = began_us + POLL_INTERVAL_US
+            self._due_us = began_us + (POLL_INTERVAL_US if began_us < self._polling_until_us else IDLE_POLL_INTERVAL_US)
             return
         while peers.lookup_answers:
             self._channel.send(peers.lookup_answers.popleft())

@@ -112,8 +112,8 @@ class Outbox:
 
     def __init__(self, refusals: dict[str, int]) -> None:
         self._refusals = refusals
-        self._messages: list[tuple[bytes, Frames]] = []
-        self._answered: list[SendEpoch] = []
+        self.messages: list[tuple[bytes, Frames]] = []
+        self.answered: list[SendEpoch] = []
         # This counts the queued payload frames, and the bytes read to build them. Partitions stop serving reads in a
         # turn when it reaches a limit.
         self.bytes = 0
@@ -127,7 +127,7 @@ class Outbox:
         if isinstance(message, Failed):
             self._refusals[Code(message.code).name.lower()] += 1
         self.bytes += sum(map(len, frames))
-        self._messages.append((client.route, [CLIENT_CODEC.encode(message), *frames]))
+        self.messages.append((client.route, [CLIENT_CODEC.encode(message), *frames]))
 
     def fail(self, client: Client, request: int, code: Code, text: str) -> None:
         """Queue the error reply to a request, without a hint at the leader."""
@@ -139,7 +139,7 @@ class Outbox:
 
     def send_to_route(self, route: bytes, message: object) -> None:
         """Queue one message to a connection without a state."""
-        self._messages.append((route, [CLIENT_CODEC.encode(message)]))
+        self.messages.append((route, [CLIENT_CODEC.encode(message)]))
 
     def answer(self, send_epoch: SendEpoch, answer: Answer) -> None:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
@@ -149,7 +149,7 @@ class Outbox:
             if answer[1] == Code.EVENTS_DELETED and not send_epoch.client.knows_deletions:
                 answer = [answer[0], Code.INVALID, upgrade_for_deletions("an earlier attempt may have been written")]
         if not send_epoch.answers:
-            self._answered.append(send_epoch)
+            self.answered.append(send_epoch)
         send_epoch.answers.append(answer)
 
     def refuse(
@@ -165,11 +165,11 @@ class Outbox:
         """Remove and return all queued messages, as (routing ID, frames)."""
         if self.check_costs:
             self.check_costs.clear()
-        if not self._messages and not self._answered:
+        if not self.messages and not self.answered:
             return []
         self.bytes = 0
-        messages, self._messages = self._messages, []
-        answered, self._answered = self._answered, []
+        messages, self.messages = self.messages, []
+        answered, self.answered = self.answered, []
         for send_epoch in answered:
             message = AppendsDone(send_epoch.partition, send_epoch.session, send_epoch.epoch, send_epoch.answers, clock)
             messages.append((send_epoch.client.route, [CLIENT_CODEC.encode(message)]))

@@ -76,6 +76,14 @@ class Replica(ABC):
     `pick(a, b)` returns a random integer in [a, b], for Raft's election timeouts.
     """
 
+    # With these in its dictionary too, a subclass would have over 30 attributes. That slows all lookups in CPython.
+    __slots__ = (
+        "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_due_reads",
+        "_has_new_round", "_has_transferred", "_must_commit", "_reads", "_reads_left", "_state_changed",
+        "_stored_applied", "applied", "awaiting_sync", "compacted", "damage", "freed_bytes", "last_transfer",
+        "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "senders", "store",
+    )  # fmt: skip
+
     def __init__(
         self, partition: int, store: Store, options: RaftOptions, pick: Callable[[int, int], int], now_us: int
     ) -> None:

@@ -55,10 +55,14 @@ class Links:
         self._by_address: dict[str, Link] = {}
         self._sockets: set[object] = set()  # the sockets and monitors of all links
         self._connected: set[Link] = set()  # The links whose handshake has succeeded.
+        self._dialled: set[str] = set()  # the addresses of the last `dial`
         self._undiallable: set[str] = set()  # ZeroMQ has rejected these addresses, so they are not tried again.
 
     def dial(self, wanted: set[str]) -> None:
         """Connect to these addresses and to no others."""
+        if wanted == self._dialled and len(self._connected) == len(wanted):
+            return  # The loop calls this in each iteration, and usually all links are up.
+        self._dialled = set(wanted)
         self._undiallable &= wanted
         # Some links are still connecting, and may have to be replaced.
         if len(self._by_address) > len(self._connected):

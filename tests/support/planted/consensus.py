@@ -7,6 +7,7 @@ from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
 from rewind_cluster.raft.steady import SteadyRaft
 from rewind_cluster.raft.voter_set import VoterSet
+from rewind_node.core.node import Node
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.steady import SteadyReplicas
 
@@ -247,12 +248,12 @@ PLANTS += (
         "if it crashes then, what was acknowledged stands on fewer replicas than a majority",
         1,
         ("crashes", "disks"),
-        SteadyReplicas.flush,
+        Node.flush,
         """
-        + for partition, (raft, node, leader, reply) in self._acknowledgements.items():
+        + for partition, (raft, node, leader, reply) in self._steady._acknowledgements.items():
         +     if link := state.peers.link_to(node):
-        +         self.batches[link].append((partition, raft.replica, leader, reply))
-          return envelopes
+        +         self._steady.batches[link].append((partition, raft.replica, leader, reply))
+          if envelopes or self._steady.batches:
         """,
     ),
     _plant(
@@ -354,7 +355,7 @@ PLANTS += (
         ("calm",),
         PeerProtocol._pack,
         """
-        - if peer is not None and peer.level >= V0_5 and state.cluster_map.level >= V0_5:
+        - if peer is not None and peer.level >= V0_5 and state.map is not None and state.map.level >= V0_5:
         + if state.cluster_map.level >= V0_5:
         """,
     ),

@@ -69,7 +69,7 @@ PLANTS = (
         "after a crash the followers elect a leader that stamps below the cut",
         Node.flush,
         """
-        - if self.state.stored_clock.required > self.state.stored_clock.durable:
+        - if state.stored_clock.required > state.stored_clock.durable:
         + if False:
         """,
     ),

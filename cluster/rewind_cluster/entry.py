@@ -317,3 +317,19 @@ def _unpack_header(data: bytes | memoryview) -> tuple[Any, ...]:
 
 
 _KINDS = {int(kind): kind for kind in EntryKind}
+
+
+@native_fast_path(RECORDS, Entry)
+def build_entry(
+    term: int,
+    index: int,
+    timestamp: int,
+    previous: bytes,
+    body: bytes,
+    context: int,
+    position: int,
+    count: int,
+    has_tags: bool,
+) -> Entry:
+    """Return a new entry of records, as `Entry.build` does."""
+    return Entry.build(RECORDS, term, index, timestamp, previous, body, context, position, count, has_tags)

@@ -64,9 +64,8 @@ class Outbox:
         self._acknowledgement: AppendReply | None = None
         self._rejection: AppendReply | None = None
 
-    @property
     def is_empty(self) -> bool:
-        """Whether a leader has no queued messages. It never has replies to a leader."""
+        """Return whether a leader has no queued messages. It never has replies to a leader."""
         return not self._early and not self._late
 
     def send_early(self, to: ReplicaId, message: Message) -> None:

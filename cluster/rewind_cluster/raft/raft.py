@@ -17,7 +17,7 @@ the I/O.
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from rewind_cluster.entry import RECORDS, Entry, EntryKind
+from rewind_cluster.entry import Entry, EntryKind, build_entry
 from rewind_cluster.errors import ChangeRefusedError, DamagedError, NotLeaderError
 from rewind_cluster.raft.acceptance import accept
 from rewind_cluster.raft.election_timer import Pick
@@ -44,7 +44,6 @@ from rewind_cluster.raft.progress import Progress
 Handler: TypeAlias = Callable[[ReplicaId, Any], None]
 
 
-_build = Entry.build
 _NOTHING = Output()  # The shared output of an idle replica. It must never be changed.
 
 
@@ -127,7 +126,7 @@ class Raft(Elector):
             if now_us >= self._timer.deadline_us:
                 self.has_output = True
                 self._pre_campaign()
-        elif now_us >= leadership.deadline_us:
+        elif now_us >= leadership.deadline_us():
             self.has_output = True
             leadership.tick(now_us)
             if not leadership.has_quorum(now_us):
@@ -136,7 +135,7 @@ class Raft(Elector):
     @property
     def deadline_us(self) -> int:
         """The time at which `tick` must next be called."""
-        return self._timer.deadline_us if self._leadership is None else self._leadership.deadline_us
+        return self._timer.deadline_us if self._leadership is None else self._leadership.deadline_us()
 
     def peer_dropped(self, replica: ReplicaId, now_us: int) -> None:
         """Handle the loss of our connection to another replica."""
@@ -177,9 +176,7 @@ class Raft(Elector):
         self._require_leadership()
         log = self.log
         index, previous = log.last_index + 1, log.last_digest
-        entry = _build(
-            RECORDS, self.term, index, timestamp, previous, body, context, first_position, event_count, has_tags
-        )
+        entry = build_entry(self.term, index, timestamp, previous, body, context, first_position, event_count, has_tags)
         log.append(entry)
         self.has_output = True
         return entry

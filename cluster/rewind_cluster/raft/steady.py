@@ -14,7 +14,7 @@ The driver may use them only while all outputs of `take` are durable.
 
 from typing import TypeAlias
 
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import Entry, build_entry
 from rewind_cluster.raft.leadership import Streamed
 from rewind_cluster.raft.messages import (
     NOBODY,
@@ -89,6 +89,19 @@ class SteadyRaft(Raft):
         """Return whether we lead, without a transfer, and with disk space on all voters."""
         return self._leadership is not None and not self.storage_full and self._leadership.is_unhindered()
 
+    def propose_steady(
+        self, context: int, position: int, count: int, timestamp: int, body: bytes, has_tags: bool
+    ) -> Entry | None:
+        """Like `propose`, but return None in place of an error."""
+        leadership, log = self._leadership, self.log
+        if leadership is None or leadership.transferee or timestamp <= log.last_timestamp:
+            return None
+        index = log.last_index + 1
+        entry = build_entry(self.term, index, timestamp, log.last_digest, body, context, position, count, has_tags)
+        log.append(entry)
+        self.has_output = True
+        return entry
+
     def step_leader(self, sender: ReplicaId, message: InlineMessage, now_us: int) -> bool:
         """Handle a follower's reply of our term; return False to leave it to `step`.
 
@@ -139,7 +152,7 @@ class SteadyRaft(Raft):
         leadership = self._leadership
         if leadership is None or self.term != self._taken_term or self.memberships.changed:
             return None
-        if leadership.transferee != NOBODY or not self._outbox.is_empty:
+        if leadership.transferee != NOBODY or not self._outbox.is_empty():
             return None
         self._now_us = now_us
         rounds, reads = leadership.rounds, []
@@ -155,6 +168,10 @@ class SteadyRaft(Raft):
             streamed, early = [], self._outbox.drain()[0]
         self.has_output = False
         return streamed, early, self.log.take_unwritten(), reads
+
+    def quiet_until_us(self) -> int:
+        """Return a leader's `deadline_us`, or 0 if it has output or does not lead."""
+        return 0 if self.has_output or self._leadership is None else self._leadership.deadline_us()
 
     # Both roles.
 

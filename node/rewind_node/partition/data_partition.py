@@ -324,7 +324,7 @@ class DataPartition(Replica):
             self._snapshot_requested = False
             if not self.guard(self._log_snapshot, appender, wall_us) or self._snapshot_requested:
                 return
-        if appender.has_proposals or appender.conflicts.new_in_turn:
+        if (appender.has_proposals and not appender.propose_draft(wall_us)) or appender.conflicts.new_in_turn:
             appender.close_turn(wall_us)
         if handler.unproposed and handler.due_us <= self._now() and not self.raft.transferring:
             cache = self.store.engine.cache

@@ -28,6 +28,7 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
+from rewind_cluster.fast import native_fast_path
 from rewind_node.storage.errors import RESTORE, StorageFailedError, disk_failure
 
 JOURNAL_FILE = "journal"
@@ -188,6 +189,7 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
     return payloads
 
 
+@native_fast_path(TAGS, crc32)
 def pack_record(generation: int, number: int, payload: bytes) -> bytearray:
     """Return a record as it is written."""
     sectors = _sectors_of(len(payload))

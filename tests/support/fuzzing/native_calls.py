@@ -191,6 +191,14 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "tags_in": st.tuples(
         st.none() | st.builds(join_tags, some(st.text(), 20), st.sampled_from([b"\x80", b"\x81\xa0\0"]))
     ),
+    "build_entry": st.tuples(
+        *[st.integers(-1, 1 << 64)] * 3,
+        st.binary(min_size=15, max_size=16),
+        st.binary(),
+        *[CHECKSUMS] * 3,
+        st.booleans(),
+    ),
+    "pack_record": st.tuples(st.integers(0, 1 << 60), CHECKSUMS, st.integers(0, 1600).map(lambda n: (b"abc" * n)[:n])),
     "_set_bits": st.tuples(WORDS, some(st.binary())),
     "suspects": st.tuples(some(st.builds(Filter, WORDS)), some(CHECKSUMS, 20)),
     "_put_first_rows": st.builds(lambda a, b, c: (a, b, *c), TABLES, TABLES, with_one_each(some(PLAIN, 9), KEYS)),
@@ -238,6 +246,8 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "advance_chunk": (pack_chunk(chunk_rows(*range(1, 40, 2))), 3, chunk_rows(41)),
     "check_events": (pack_events(_EVENTS), 2),
     "tags_in": (join_tags(["é", "x" * 40], b"\x80"),),
+    "build_entry": (2, 3, 1 << 63, bytes(range(240, 256)), b"body", 4, 5, 6, True),
+    "pack_record": (1 << 55, 3, b"payload"),
     "_set_bits": (array("Q", [0, 0, 0]), [b"a", b"b"]),
     "suspects": ([Filter(array("Q", [0, (1 << 64) - 1]))], [1, 2, 3, 4]),
     "_put_first_rows": ({"a": b"1"}, {"b": b"2"}, ["a", "b", "c", "c"], [b"3", b"4", b"5", b"6"]),

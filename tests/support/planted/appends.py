@@ -209,6 +209,7 @@ PLANTS = (
                 + timestamp = wall_us << 12
                 """,
             ),
+            Change(SteadyAppender.propose_draft, "- if timestamp <= clock.latest:\n+ if False:"),
             Change(
                 Elector._append,
                 """

@@ -10,6 +10,7 @@ from zlib import crc32
 from msgspec import MsgspecError
 
 from rewind_cluster.batches import SINGLE_HEAD_BYTES_MAX, decode_single_head
+from rewind_cluster.clock import CLOCK_MAX, COUNTER_BITS
 from rewind_cluster.cluster_map import ContextInfo
 from rewind_cluster.columns import check_events
 from rewind_cluster.errors import ClusterError
@@ -112,6 +113,26 @@ class SteadyAppender(Appender):
             return known
         version = self._cache.attempt(send_epoch, self._uncommitted.applied_head, context.number, stream, urgent=True)
         return None if version is WAITING else version
+
+    def propose_draft(self, wall_us: int) -> bool:
+        """Do `close_turn` if it only has to propose one draft of events, and return whether that is so."""
+        if len(self._drafts) != 1 or self._closed or self._watermarks_to_log or self._sessions_to_open:
+            return False
+        (draft,), raft, clock = self._drafts.values(), self._raft, self._clock
+        count, timestamp = draft.event_count, wall_us << COUNTER_BITS
+        if timestamp <= clock.latest:
+            timestamp = clock.latest + 1
+        if not count or self.conflicts.new_in_turn or timestamp + count > CLOCK_MAX:
+            return False
+        body = b"".join(draft.records)
+        entry = raft.propose_steady(draft.context, draft.first_position, count, timestamp, body, draft.tag_count > 0)
+        if entry is None:
+            return False
+        clock.latest, self.has_proposals = timestamp + count - 1, False
+        self._drafts.clear()
+        self._uncommitted.positions[draft.context] = draft.first_position + count - 1
+        self._uncommitted.track(entry, draft.waiters)
+        return True
 
     def apply_singles(self) -> int:
         """Apply and answer committed single appends, unless other work depends on them; return how many events."""

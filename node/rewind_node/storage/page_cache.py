@@ -30,6 +30,7 @@ BUDGET_S = 0.02  # An append needs three turns, and an election timeout has room
 STALLS_MAX = 2  # After so many attempts without progress an owner may block, each further one twice as long.
 HISTORY_S = 2.0  # An owner that has not come back so long after its wait is forgotten.
 REQUEST_TIMEOUT_S = 1.0
+REPEAT_S = 0.02  # Requests are repeated this often. The kernel reads no page twice that is on its way.
 SUSPENSION_GROWTH = 4  # While requests have no effect, the time without predictions grows by this factor.
 EXTENT_BYTES = 128 * 1024  # Sequential work fetches this much around a missing page. No request is larger.
 # The requests in flight are limited, because syncs share the disk's queue. Each takes a slot for every `SLOT_BYTES`.
@@ -122,6 +123,7 @@ class PageCache:
         self._is_open = False  # the gate, as of the last sample
         self._open_until = self._sampled_at = self._arrived_at = self._suspended_until = 0.0
         self._suspension_s = REQUEST_TIMEOUT_S
+        self._repeated_at = 0.0
         self._requests_work = False  # whether a page has ever come that no fault of this thread can have read
         self._polled_blocked_s = 0.0  # `blocked_s` at the last poll
         # The current attempt:
@@ -307,17 +309,23 @@ class PageCache:
         return max(1, len(extent) * self.pages.page_bytes // SLOT_BYTES)
 
     def _collect_arrivals(self, now: float) -> None:
-        """Drop the requests that have been served or have timed out.
+        """Drop the requests that have been served or have timed out, and repeat those that are late.
+
+        When memory is short, the kernel may drop a request, or evict its page before this has seen it.
 
         If no page comes at all, predictions are suspended. Then either the file system ignores requests, or the disk
         hangs, and a leader should block on it so that it is replaced.
         """
+        if repeats := now - self._repeated_at >= REPEAT_S:
+            self._repeated_at = now
         for extent, (page, began_at, faults) in list(self._in_flight.items()):
             if self.pages.is_cached(page):
                 self._requests_work = self._requests_work or faults == self.pages.major_faults()
                 if self._requests_work:
                     self._arrived_at, self._suspension_s = now, REQUEST_TIMEOUT_S
             elif now - began_at < REQUEST_TIMEOUT_S:
+                if repeats and now - began_at >= REPEAT_S:
+                    self.pages.request(range(page, extent.stop))
                 continue
             elif self.waits and self._arrived_at <= began_at:
                 self._suspension_s *= SUSPENSION_GROWTH

@@ -84,6 +84,16 @@ def test_an_attempt_waits_for_its_page_without_a_fault(disk):
     assert (disk.cache.attempt("owner", disk.get, 7), disk.faults, disk.cache.waits) == (7, 1, {})
 
 
+def test_a_request_that_the_kernel_has_dropped_is_repeated_long_before_its_timeout(disk):
+    began = disk.time
+    disk.cache.attempt("owner", disk.get, 7)
+    disk.arrivals.clear()
+
+    assert disk.finish(disk.get, 7) == (7, 0)
+    assert disk.time - began < 2 * page_cache.REPEAT_S + 2 * READ_S
+    assert (len(disk.requested), disk.cache.predicts) == (2, True)
+
+
 def test_attempts_block_in_a_blocking_section_even_if_their_owner_waits(disk):
     disk.cache.attempt("owner", disk.get, 7)
 

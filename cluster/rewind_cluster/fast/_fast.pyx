@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=True, nonecheck=True, initializedcheck=True, infer_types=True, auto_pickle=False
 """Native implementations of Python functions; see `rewind_cluster.fast`. Each is documented at its Python reference.
 
-This code follows no pointers but libzmq's, and uses no manual allocation and no unchecked casts of objects. Cython
-checks each index and each type, so corrupt or hostile input ends in an exception.
+This code follows no pointers but libzmq's and those in `slices.pxi`, and uses no manual allocation and no unchecked
+casts of objects. Each index and each type is checked, so corrupt or hostile input ends in an exception.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -18,6 +18,7 @@ def built_from():
     return SOURCES_CHECKSUM
 
 
+include "slices.pxi"
 include "names.pxi"
 include "index.pxi"
 include "records.pxi"

@@ -36,22 +36,14 @@ cdef uint64_t OFFSET_MAX = 0xFFFFFFFF
 cdef uint64_t BASE_MAX = 0xFFFF000000000000  # Offsets can be added to a number up to this without an overflow.
 
 
-cdef inline bint has_at(bytes data, Py_ssize_t start, bytes part, Py_ssize_t size) except -1:
-    """Return whether the first `size` bytes of `part` are in `data` at `start`."""
-    cdef Py_ssize_t place
-    for place in range(size):
-        if <uint8_t>data[start + place] != <uint8_t>part[place]:
-            return False
-    return True
-
-
 cdef int verify_header(bytes data) except -1:
     expect(len(data) >= BODY_AT and data[0] == RECORDS_KIND)
     return expect(number_at(data, HEADER_CHECKSUM_AT, 4) == crc32_of_slice(data, 0, HEADER_CHECKSUM_AT, 0))
 
 
 cdef int verify_body(bytes data) except -1:
-    cdef bytes digest = body_digest(data[BODY_AT:] if len(data) <= COPIED_BYTES_MAX else memoryview(data)[BODY_AT:])
+    body = cut(data, BODY_AT, len(data)) if len(data) <= COPIED_BYTES_MAX else memoryview(data)[BODY_AT:]
+    cdef bytes digest = body_digest(body)
     expect(number_at(data, BODY_BYTES_AT, 4) == <uint64_t>(len(data) - BODY_AT))
     return expect(has_at(data, BODY_DIGEST_AT, digest, 16) and has_at(data, BODY_CHECKSUM_AT, digest, 4))
 
@@ -172,7 +164,7 @@ cdef class EventCursor:
         return 0
 
     cdef inline bytes id(self):
-        return self.types.data[self.id_end - ID_BYTES : self.id_end]
+        return cut(self.types.data, self.id_end - ID_BYTES, self.id_end)
 
     cdef inline str type(self):
         return self.types.data[self.types.place - self.type_size : self.types.place].decode("utf-8")
@@ -189,6 +181,9 @@ cdef class EventCursor:
 
 cdef bytes pack_fields(list events):
     """Return packed events, given the `fields` of each."""
+    if len(events) == 1:
+        event_id, kind, data, metadata = events[0]
+        return pack((event_id, (kind,), (data,), (metadata,) if metadata else None))
     ids, types, datas, metadatas = zip(*events)
     return pack((b"".join(ids), types, datas, metadatas if any(metadatas) else None))
 
@@ -283,4 +278,4 @@ cdef class EntryCursor:
         return self.events
 
     cdef inline bytes packed_events(self):
-        return self.data[self.events_at : self.walk.place]
+        return cut(self.data, self.events_at, self.walk.place)

@@ -90,7 +90,7 @@ cdef int64_t find_part(PartCursor parts, bytes name, uint64_t first_version, uin
 cdef tuple cut_part(EntryCursor entry, bytes name, uint64_t first_version, uint64_t event_count):
     """Verify the current run. Return how many of the entry's events precede a part of it, and the part's events."""
     cdef bytes packed = entry.packed_events()
-    cdef uint64_t checksum = record_digest(packed, record_digest(entry.data[entry.payload_at : entry.payload_end]))
+    cdef uint64_t checksum = record_digest(packed, record_digest(cut(entry.data, entry.payload_at, entry.payload_end)))
     cdef int64_t number, start = find_part(entry.parts, name, first_version, event_count)
     expect(checksum == entry.checksum and start >= 0)
     events = entry.open_events()

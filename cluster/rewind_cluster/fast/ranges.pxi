@@ -286,8 +286,9 @@ cdef class RangeBuilder:
         cdef bytearray head = self.row_head
         size = put_number(head, put_number(head, 1, entry.position + start), entry.timestamp + start)
         head[0], head[size] = FIXED_ARRAY + 7, NIL
-        columns = entry.data[entry.columns_at : entry.columns_end]
-        return b"".join((head[: size + 1], columns, entry.data[entry.payload_end : entry.walk.place]))
+        return join_slices(
+            head, size + 1, entry.data, entry.columns_at, entry.columns_end, entry.payload_end, entry.walk.place
+        )
 
     cdef bytes build_row(self, uint64_t start, list offsets, set erased):
         """Return the `EventRow` of the run's matching events, with a stream and a version for each."""

@@ -29,14 +29,6 @@ cdef inline int expect(bint is_usual) except -1:
     return 0
 
 
-cdef inline uint64_t number_at(bytes data, Py_ssize_t start, int size):
-    cdef uint64_t value = 0
-    cdef Py_ssize_t place
-    for place in range(start, start + size):
-        value = value << 8 | <uint8_t>data[place]
-    return value
-
-
 @cython.final
 @cython.internal
 cdef class Walk:
@@ -63,7 +55,7 @@ cdef class Walk:
 
     cdef inline bytes last(self, Py_ssize_t size):
         """Return the bytes that were just skipped."""
-        return self.data[self.place - size : self.place]
+        return cut(self.data, self.place - size, self.place)
 
     cdef inline bint skip_nil(self) except -1:
         """Skip the next value if it is nil, and return whether it was."""
@@ -107,22 +99,15 @@ cdef class Walk:
         expect(FIXED_TEXT <= head < NIL or head == TEXT_8)
         return self.skip(self.byte() if head == TEXT_8 else head - FIXED_TEXT)
 
-    cdef inline bint was_printable(self, Py_ssize_t size) except -1:
-        cdef Py_ssize_t place
-        for place in range(self.place - size, self.place):
-            if not c' ' <= <uint8_t>self.data[place] <= c'~':
-                return False
-        return True
-
     cdef Py_ssize_t printable_length(self) except -1:
         size = self.text_length()
-        expect(self.was_printable(size))
+        expect(is_printable(self.data, self.place - size, self.place))
         return size
 
     cdef Py_ssize_t name_length(self) except -1:
         """Skip a text that is valid UTF-8 and has no NUL."""
         size = self.text_length()
-        expect(self.was_printable(size) or "\0" not in self.last(size).decode("utf-8"))
+        expect(is_printable(self.data, self.place - size, self.place) or "\0" not in self.last(size).decode("utf-8"))
         return size
 
 

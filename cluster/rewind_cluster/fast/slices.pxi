@@ -1,0 +1,85 @@
+# The only access to `bytes` that Cython does not check. Each function checks its whole slice once, in `slice_at`.
+#
+# Cython would check each byte, and create three objects for each slice. That is a third of the cost of a small entry.
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from libc.string cimport memcmp, memcpy
+
+cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's CRC-32, repeated so that a build needs no zlib headers.
+cdef uint32_t CRC_START = 0xFFFFFFFF
+# The tables of a slicing-by-8 CRC. Their bounds are not checked, so they are indexed only by `uint8_t`.
+cdef uint32_t[8][256] CRC_OF = [[shifted(byte, bits) for byte in range(256)] for bits in range(8, 72, 8)]
+
+
+cdef inline const uint8_t *slice_at(bytes data, Py_ssize_t start, Py_ssize_t stop) except NULL:
+    if not 0 <= start <= stop <= len(data):
+        raise IndexError
+    return <const uint8_t *>PyBytes_AS_STRING(data) + start
+
+
+cdef inline uint64_t number_at(bytes data, Py_ssize_t start, int size):
+    cdef const uint8_t *at = slice_at(data, start, start + size)
+    cdef uint64_t value = 0
+    cdef int place
+    for place in range(size):
+        value = value << 8 | at[place]
+    return value
+
+
+cdef inline bint has_at(bytes data, Py_ssize_t start, bytes part, Py_ssize_t size) except -1:
+    """Return whether the first `size` bytes of `part` are in `data` at `start`."""
+    return not memcmp(slice_at(data, start, start + size), slice_at(part, 0, size), size)
+
+
+cdef inline bint is_printable(bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
+    cdef const uint8_t *at = slice_at(data, start, stop)
+    cdef Py_ssize_t place
+    for place in range(stop - start):
+        if not c' ' <= at[place] <= c'~':
+            return False
+    return True
+
+
+cdef inline bytes cut(bytes data, Py_ssize_t start, Py_ssize_t stop):
+    return PyBytes_FromStringAndSize(<const char *>slice_at(data, start, stop), stop - start)
+
+
+cdef inline bytes join_slices(
+    bytearray head, Py_ssize_t size, bytes data, Py_ssize_t start, Py_ssize_t stop, Py_ssize_t resume, Py_ssize_t end
+):
+    """Return `head[:size] + data[start:stop] + data[resume:end]`."""
+    cdef const uint8_t *middle = slice_at(data, start, stop)
+    cdef const uint8_t *tail = slice_at(data, resume, end)
+    if not 0 <= size <= len(head):
+        raise IndexError
+    cdef bytes joined = PyBytes_FromStringAndSize(NULL, size + stop - start + end - resume)
+    memcpy(PyBytes_AS_STRING(joined), <const char *>head, size)
+    memcpy(PyBytes_AS_STRING(joined) + size, middle, stop - start)
+    memcpy(PyBytes_AS_STRING(joined) + size + stop - start, tail, end - resume)
+    return joined
+
+
+cdef uint32_t shifted(uint32_t crc, int bits) noexcept:
+    for _ in range(bits):
+        crc = crc >> 1 ^ (CRC_POLYNOMIAL if crc & 1 else 0)
+    return crc
+
+
+cdef uint32_t crc32(bytes data):
+    return crc32_of_slice(data, 0, len(data), 0)
+
+
+cdef uint32_t crc32_of_slice(bytes data, Py_ssize_t start, Py_ssize_t stop, uint32_t before):
+    """Return the checksum of a slice, continued from that of the bytes `before`."""
+    cdef const uint8_t *at = slice_at(data, start, stop)
+    cdef uint32_t crc = before ^ CRC_START
+    cdef Py_ssize_t place
+    cdef uint8_t a, b, c, d
+    for place in range(stop - start >> 3):
+        a, b, c, d = at[0] ^ crc, at[1] ^ crc >> 8, at[2] ^ crc >> 16, at[3] ^ crc >> 24
+        crc = CRC_OF[3][at[4]] ^ CRC_OF[2][at[5]] ^ CRC_OF[1][at[6]] ^ CRC_OF[0][at[7]]
+        crc ^= CRC_OF[7][a] ^ CRC_OF[6][b] ^ CRC_OF[5][c] ^ CRC_OF[4][d]
+        at += 8
+    for place in range(stop - start & 7):
+        crc = crc >> 8 ^ CRC_OF[0][<uint8_t>(at[place] ^ crc)]
+    return ~crc

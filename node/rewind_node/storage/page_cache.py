@@ -340,8 +340,8 @@ class PageCache:
         self._in_flight.clear()
         self._slots = 0
 
-    def poll(self) -> bool:
-        """Renew the time budget and end the waits that are over, and return whether there were any."""
+    def poll(self) -> list[Hashable]:
+        """Renew the time budget and end the waits that are over, and return their owners."""
         now = self.pages.now()
         self._polled_blocked_s = self.blocked_s
         self._collect_arrivals(now)
@@ -359,4 +359,4 @@ class PageCache:
             self._ended[owner] = wait = self.waits.pop(owner)
             wait.until = now
             self.waited_s += now - wait.began_at
-        return bool(over)
+        return over

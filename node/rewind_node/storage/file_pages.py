@@ -65,9 +65,11 @@ class FilePages(Pages):
     def request(self, pages: range) -> None:
         """Start to read pages into memory, and return at once."""
         assert self._descriptor is not None
-        with suppress(OSError):  # The request then times out.
-            size = self.page_bytes
+        size = self.page_bytes
+        try:
             os.posix_fadvise(self._descriptor, pages.start * size, len(pages) * size, os.POSIX_FADV_WILLNEED)
+        except OSError:
+            return  # The request then times out.
 
     def _map(self) -> Any:
         if NATIVE is not None and self._descriptor is not None:

@@ -60,6 +60,11 @@ def reassemble(reader: TablesReader, partition: int, index: int, stored: bytes) 
     return b"".join([stored, *[piece[: -KEY.size] for piece in pieces]])
 
 
+def piece_at(place: int, page_value_bytes: int) -> tuple[int, int]:
+    """Return the number of the piece with an entry's byte at or beyond `PIECE_BYTES`, and the byte's place in it."""
+    return divmod(place - PIECE_BYTES, max(PIECE_BYTES, page_value_bytes) - KEY.size)
+
+
 def put_pieces(engine: Tables, pieces: Iterable[Pair]) -> None:
     """Write pieces one by one, so that no corrupt key can misdirect one into the middle of another entry."""
     for key, value in pieces:

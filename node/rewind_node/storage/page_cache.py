@@ -5,7 +5,7 @@ missing, `check` requests it from the kernel and raises `NotCachedError`, which 
 then waits until `poll` finds the page, and makes another attempt.
 
 The checks only predict, and all data still comes from the engine. A wrong prediction costs a page fault or a needless
-wait, never a wrong answer. Between attempts only page numbers are kept, so repeated work sees the deletions meanwhile.
+wait, never a wrong answer. Between attempts only page numbers and keys are kept, so repeated work sees new deletions.
 
 * **The gate.** Predictions are made only for `GATE_S` after a major fault or a missing page.
 * **The time budget.** Once attempts have blocked for `BUDGET_S`, their lookups raise until the next `poll`. This alone
@@ -39,7 +39,9 @@ AHEAD_SLOTS = 64  # for pages that are needed later: 64 requests, or 2 MiB
 FIRST_SLOTS = 112  # for the page at which an attempt has stopped. Even urgent look-ahead leaves some of these.
 URGENT_SLOTS = 32  # Appends and catch-up have so many more of both kinds.
 AHEAD_ITEMS_MAX = 256  # This limits the processor time of a look-ahead whose items are mostly cached.
+AWAIT_ROWS_S = 0.25  # `await_rows` makes an owner wait so long at most. The cache may never hold all its rows at once.
 
+Lookup = tuple[str, bytes, int, bool]  # the arguments of `Pages.missing`
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -98,6 +100,8 @@ class _Wait:
     places: set[Hashable] = field(default_factory=set)  # the pages or keys at which attempts have stopped
     stalls: int = 0  # the attempts that have stopped at one of those again
     items_left: float = math.inf  # the fewest at which `read_each` has stopped
+    lookups: list[Lookup] = field(default_factory=list)  # those of `await_rows` that may still lack a page
+    lookups_until: float = 0.0
 
 
 class PageCache:
@@ -206,6 +210,21 @@ class PageCache:
                 with suppress(NotCachedError):
                     action(item)
 
+    def await_rows(self, lookups: Iterable[Lookup]) -> bool:
+        """After a `NotCachedError`, extend the wait until some rows are cached. Return whether it waits for any.
+
+        A row's pages become known one after another. `poll` requests them, which is far cheaper than further attempts.
+        """
+        wait, now = self._wait, self.pages.now()
+        if not self.is_attempt or wait is None or not wait.requests or wait.stalls:
+            return False
+        wait.lookups_until = wait.lookups_until or now + AWAIT_ROWS_S
+        if now < wait.lookups_until:
+            with suppress(NotCachedError):  # The iterator itself may lack a page.
+                wait.lookups.extend(islice(lookups, AHEAD_ITEMS_MAX))
+            self._fetch_rows(now, wait)
+        return bool(wait.lookups)
+
     def read_each(self, action: Callable[[T], object], pending: deque[T]) -> None:
         """Within an attempt, call an action for each item and remove it. The next attempt continues at the miss."""
         try:
@@ -252,7 +271,7 @@ class PageCache:
     def _stop_at(self, now: float, place: Hashable | None) -> _Wait:
         """Begin the current attempt's wait. `place` is None if others are the reason for it."""
         self._wait = wait = self._earlier or _Wait()
-        wait.began_at, wait.until, wait.requests, wait.slots_max = now, now, set(), 0
+        wait.began_at, wait.until, wait.requests, wait.slots_max, wait.lookups = now, now, set(), 0, []
         if place in wait.places:
             wait.stalls += 1
         elif place is not None:
@@ -273,8 +292,7 @@ class PageCache:
         """Request missing pages as far as there are slots, and add them to the current attempt's wait."""
         self._open_until = now + GATE_S
         urgent_slots = URGENT_SLOTS * self._is_urgent
-        slots_max, wait = AHEAD_SLOTS + urgent_slots, self._wait
-        extents = self._extents(missing)
+        wait, extents = self._wait, self._extents(missing, self._is_sequential)
         if wait is None:
             if not self.waits:  # Nobody has polled for the requests of attempts that returned what they had.
                 self._collect_arrivals(now)
@@ -282,26 +300,41 @@ class PageCache:
             has_slot = self._slots < slots_max or next(iter(extents)) in self._in_flight
             wait = self._stop_at(now, missing[0] if has_slot else None)
             wait.slots_max = 0 if has_slot else slots_max
+        self._request(now, wait, extents, urgent_slots)
+        return NotCachedError()
+
+    def _fetch_rows(self, now: float, wait: _Wait) -> None:
+        """Request the next pages of a wait's lookups as far as there are slots, and drop the lookups that lack none."""
+        lookups, wait.lookups = iter(wait.lookups), []
+        for lookup in lookups:
+            if missing := self.pages.missing(*lookup)[1]:
+                wait.lookups.append(lookup)
+                if not self._request(now, wait, self._extents(missing, is_sequential=False)):
+                    wait.lookups += lookups
+
+    def _request(self, now: float, wait: _Wait, extents: dict[range, int], urgent_slots: int = 0) -> bool:
+        """Add requests to a wait, and return whether there were slots for all."""
         for extent, page in extents.items():
             if extent not in self._in_flight:
-                if self._slots >= slots_max:
-                    break
+                if self._slots >= (AHEAD_SLOTS if wait.requests else FIRST_SLOTS) + urgent_slots:
+                    return False
                 self._in_flight[extent] = _Request(page, now, self._faults)
                 self._slots += self._slots_of(extent)
                 self.pages.request(extent)
                 if page != extent.start:  # The kernel cuts a request to the size of the disk's read-ahead.
                     self.pages.request(range(page, extent.stop))
             wait.requests.add(extent)
-            slots_max = AHEAD_SLOTS + urgent_slots
-        return NotCachedError()
+        return True
 
-    def _extents(self, missing: list[int]) -> dict[range, int]:
+    def _extents(self, missing: list[int], is_sequential: bool) -> dict[range, int]:
         """Return the requests for missing pages, each with the first of those pages."""
+        if len(missing) == 1 and not is_sequential:
+            return {range(missing[0], missing[0] + 1): missing[0]}
         size = max(1, EXTENT_BYTES // self.pages.page_bytes)
         blocks: dict[int, list[int]] = {}
         for page in missing:
             blocks.setdefault(page - page % size, []).append(page)
-        if self._is_sequential:
+        if is_sequential:
             return {range(start, start + size): pages[0] for start, pages in blocks.items()}
         return {range(min(pages), max(pages) + 1): pages[0] for pages in blocks.values()}
 
@@ -348,6 +381,9 @@ class PageCache:
         slots, in_flight, over = self._slots, self._in_flight.keys(), []
         for owner, wait in self.waits.items():
             if not wait.slots_max:
+                if wait.lookups and now < wait.lookups_until and in_flight.isdisjoint(wait.requests):
+                    wait.requests = set()
+                    self._fetch_rows(now, wait)
                 if wait.until <= now and in_flight.isdisjoint(wait.requests):
                     over.append(owner)
             elif slots < wait.slots_max:

@@ -24,6 +24,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.damaged_keys import delete_index_range
 from rewind_node.storage.layout import StreamRow
+from rewind_node.storage.page_cache import Lookup
 from rewind_node.storage.segment_catalogue import Catalogue
 from rewind_node.storage.segments import Blocks, Merge, Prune, Segment, SegmentWriter
 from rewind_node.storage.stream_blocks import LOWEST_STREAM, Block, row_key, suspects
@@ -140,6 +141,14 @@ class StreamSegments:
         by_block = self._rows_reversed if reverse else self._rows_forward
         ordered = reversed(segments) if reverse else segments
         return chain.from_iterable(rows for segment in ordered for rows in by_block(segment, name, after))
+
+    def lookups(self, context: int, stream: str, after: int) -> Iterator[Lookup]:
+        """Yield the lookups with which a forward read of `rows` begins in each segment."""
+        name = stream.encode()
+        for segment in self._candidates(context, name):
+            key = segment.key + row_key(name, after)
+            yield layout.STREAMS, key, 1, True
+            yield layout.STREAMS, key, 1, False  # LMDB reads the value at which a search ends.
 
     def _rows_forward(self, segment: Segment, name: bytes, after: int) -> Iterator[Iterable[StreamRow]]:
         blocks = self._blocks(segment)

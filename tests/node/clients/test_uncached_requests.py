@@ -316,6 +316,18 @@ def test_evicted_events_are_read_without_blocking(writer, leader, monkeypatch, r
 
 
 @pytest.mark.slow
+def test_a_short_stream_that_is_partly_cached_comes_in_one_reply(writer, leader):
+    eviction = Eviction(leader, layout.log_table(1))  # The first lookup blocks, and so brings the first event.
+
+    answer, _ = writer.client.ask(
+        leader, ReadStream, 1, 1, LONG, 0, 1000, 1 << 20, False, True, 0, writer.client.deadline_us
+    )
+
+    assert (answer.version, answer.more) == (COUNT, False)
+    assert_fetched(eviction)
+
+
+@pytest.mark.slow
 def test_uncached_streams_are_listed(writer, leader, eviction):
     answer, _ = writer.client.ask(leader, ListStreams, 1, 1, "", None, 1000, True, 0, writer.client.deadline_us)
 

@@ -119,6 +119,40 @@ def test_look_ahead_overlaps_reads(disk):
     assert disk.time - began < 3 * READ_S
 
 
+def awaiting(disk, rows, outcomes):
+    """Return an action that reads rows and awaits them after a miss. It adds what `await_rows` returns to a list."""
+
+    def read():
+        try:
+            return disk.get_all(rows)
+        except NotCachedError:
+            outcomes.append(disk.cache.await_rows(("t", b"%d" % row, 1, False) for row in rows))
+            raise
+
+    return read
+
+
+def test_awaited_rows_are_fetched_within_the_slots_and_without_further_attempts(disk):
+    read = awaiting(disk, range(200), outcomes := [])
+
+    disk.cache.attempt("owner", read)
+    assert len(disk.requested) == page_cache.AHEAD_SLOTS
+
+    assert (disk.finish(read)[0], outcomes, disk.faults) == (list(range(200)), [True], 1)
+
+
+def test_a_wait_for_rows_that_are_evicted_again_and_again_ends_and_is_not_renewed(disk):
+    disk.missing = lambda _, key, *__: (key, [len(disk.requested) * SPACING])
+    read, began = awaiting(disk, [1], outcomes := []), disk.time
+
+    while len(outcomes) < 2:
+        disk.cache.attempt("owner", read)
+        disk.turn()
+        assert disk.time - began < page_cache.AWAIT_ROWS_S + 2 * READ_S
+
+    assert outcomes == [True, False]
+
+
 def test_requests_in_flight_are_limited_and_appends_find_room(disk):
     for row in range(1000):
         disk.cache.attempt(row, disk.get, row)

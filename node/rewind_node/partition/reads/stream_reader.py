@@ -8,8 +8,8 @@ A forward read takes the parts that an earlier one has verified from `rewind_nod
 A *split* entry comes from a restore that has divided a partition, and has holes where events went to other partitions.
 """
 
-from collections.abc import Iterator, Sequence
-from itertools import accumulate, compress, islice, pairwise, takewhile
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, chain, compress, islice, pairwise, takewhile, tee
 from itertools import count as counter
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -38,9 +38,11 @@ from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.layout import U64, log_table
 from rewind_node.storage.log_pieces import PIECE_BYTES
+from rewind_node.storage.page_cache import Lookup
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
+SHORT_CHUNK_PARTS_MIN = 64  # With fewer parts before a miss of the page cache, a read prefers to wait for the rest.
 _SPLIT = bytes([SPLIT_FORMAT])  # An entry's second byte is its format.
 _ORDINARY = bytes([ENTRY_FORMAT])
 
@@ -248,7 +250,12 @@ class StreamReader:
         Missing events are skipped. In reverse they count as `more`, so that the reader asks for them and finds out.
         If it `may_be_short`, it ends before a miss of the page cache, which might never hold all of a long chunk.
         """
-        head = self._index.head(context, stream)
+        blocks = () if reverse else self._index.streams.segments.lookups(context, stream, after or 0)
+        try:
+            head = self._index.head(context, stream)
+        except NotCachedError:
+            self._store.engine.cache.await_rows(blocks)
+            raise
         start = after if after is not None else (head if reverse else 0)
         first, deletions = 1, None
         if context in self._index.deletions.contexts:
@@ -262,23 +269,10 @@ class StreamReader:
         cached: list[ChunkRow] = []
         if uses_cache and (found := cache.get(key, start)) is not None:
             cached, start, bytes_max = found.rows_after(start), found.last_version, bytes_max - len(found.rows)
-        runs = StoredRuns()
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
-        enough, taken = remaining - count_max, counter(1)
-        rows = compress(self._rows(context, stream, start, first, head, reverse=reverse), taken)  # It counts them.
-        try:
-            appends, beyond = read_parts(runs, self._store, self._partition, stream, rows, enough, bytes_max)
-        except NotCachedError:
-            read_count = next(taken) - 2  # The last row that was taken may be the one that has missed.
-            wanted = takewhile(lambda each: each[1] >= enough, rows)
-            self._store.fetch_entries(self._partition, (row.entry_index for row, _ in wanted))
-            if not may_be_short or read_count < 1:
-                raise
-            runs, again = (
-                StoredRuns(),
-                islice(self._rows(context, stream, start, first, head, reverse=reverse), read_count),
-            )
-            appends, beyond = read_parts(runs, self._store, self._partition, stream, again, enough, bytes_max)
+        rows = self._rows(context, stream, start, first, head, reverse=reverse)
+        enough = remaining - count_max
+        appends, beyond, opened_bytes = self._read_rows(stream, rows, blocks, enough, bytes_max, may_be_short)
         remaining = remaining if beyond is None else beyond
         if cached and (start > head or (appends and appends[0].first_version <= start)):
             raise _hole(stream, start)
@@ -287,7 +281,37 @@ class StreamReader:
         if uses_cache and appends and not remaining:
             cache.put(key, cached + appends, head)
         truncated = 1 if deletions is None else deletions.first_version
-        return Chunk(cached + appends, head, remaining > 0, runs.opened_bytes, first, truncated)
+        return Chunk(cached + appends, head, remaining > 0, opened_bytes, first, truncated)
+
+    def _read_rows(
+        self,
+        stream: str,
+        rows: Iterator[tuple[StreamRow, int]],
+        blocks: Iterable[Lookup],
+        enough: int,
+        bytes_max: int,
+        may_be_short: bool,
+    ) -> tuple[list[ChunkRow], int | None, int]:
+        """Return what `read_parts` does, and the bytes that it has opened.
+
+        After a miss of the page cache, request the remaining records, and the `blocks` of the index that has `rows`.
+        """
+        store, partition, runs, taken = self._store, self._partition, StoredRuns(), counter(1)
+        rows, again = tee(rows)
+        try:  # `compress` counts the rows.
+            parts, beyond = read_parts(runs, store, partition, stream, compress(rows, taken), enough, bytes_max)
+        except NotCachedError:
+            read = list(islice(again, max(0, next(taken) - 2)))  # The last row taken may be the one that has missed.
+            wanted, ahead = tee(row for row, _ in takewhile(lambda each: each[1] >= enough, again))
+            lookups = chain(blocks, store.record_lookups(partition, wanted, bytes_max))
+            if len(read) < SHORT_CHUNK_PARTS_MIN and store.engine.cache.await_rows(lookups):
+                raise
+            store.fetch_entries(partition, (row.entry_index for row in ahead))
+            if not may_be_short or not read:
+                raise
+            runs = StoredRuns()
+            parts, beyond = read_parts(runs, store, partition, stream, iter(read), enough, bytes_max)
+        return parts, beyond, runs.opened_bytes
 
     def cached_chunk(
         self, context: int, stream: str, after: int, count_max: int, log: RaftLog

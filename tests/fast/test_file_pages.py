@@ -15,6 +15,7 @@ ROWS = [(b"%06d" % (2 * number), bytes([number % 256]) * (9000 if number % 7 == 
 KEY, BETWEEN = ROWS[1400][0], b"%06d" % (2 * 1400 - 1)
 LOOKUPS = {
     "get": lambda engine: engine.get("t", KEY),
+    "getter": lambda engine: get_each(engine, ROWS[1000:1500:9]),
     "floor": lambda engine: engine.floor("t", BETWEEN),
     "last": lambda engine: engine.last("t"),
     "scan": lambda engine: list(engine.scan("t", BETWEEN, ROWS[1500][0])),
@@ -40,6 +41,11 @@ def engine(tmp_path, native, monkeypatch):
     engine.cache._open_until = float("inf")
     yield engine
     engine.close()
+
+
+def get_each(engine, rows):
+    with engine.getter("t") as get:
+        return [get(key) for key, _ in rows]
 
 
 def evict(path):

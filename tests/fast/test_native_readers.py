@@ -6,8 +6,10 @@
 import gc
 import os
 import random
+from contextlib import suppress
 from dataclasses import replace
-from unittest.mock import patch
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, patch
 from zlib import crc32
 
 import msgpack
@@ -28,6 +30,7 @@ from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeRea
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.storage import layout
+from rewind_node.storage.errors import NotCachedError
 
 SEEDS = range(int(os.environ.get("READER_SEEDS", "4")))
 MUCH = 1 << 40
@@ -184,6 +187,25 @@ def test_corrupt_entries_are_reported_and_wrong_ones_are_handled_identically(agr
 
                 assert data is not corrupt or "DamagedError" in found
         log.store.engine.put(layout.log_table(1), [(key, entry.data)])
+
+
+@pytest.mark.usefixtures("agreed")
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_miss_of_the_page_cache_at_any_lookup_leaves_a_range_with_the_entries_before_it(reverse):
+    log = StoredLog(3, 30)
+    after = log.index.position(1) if reverse else 0
+    whole, ends = read_range(log, 1, after, reverse=reverse), set()
+
+    for owner, name in (log.store.engine, "get"), (log.index.deletions, "look_up"):
+        for count in range(30):
+            effects = chain([DEFAULT] * count, repeat(NotCachedError))
+            with patch.object(owner, name, wraps=getattr(owner, name), side_effect=effects), suppress(NotCachedError):
+                short = read_range(log, 1, after, ALL, replace(UNLIMITED, may_be_short=True), reverse)
+                ends.add(short.through)
+
+                assert short.rows == whole.rows[: len(short.rows)]
+                assert len(decode_range(pack_rows(short.rows), short, ALL, reverse)[-1]) == short.events
+    assert len(ends) > 10
 
 
 def test_entries_are_decoded_identically(native):

@@ -48,7 +48,7 @@ cdef class PageTrees:
         """Return whether a page is in memory now."""
         return number >= self.file.shape[0] // self.page_bytes or is_resident(&self.file[number * self.page_bytes])
 
-    def missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse):
+    cpdef tuple missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse):
         """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages."""
         cdef double now = monotonic_s()
         if now >= self.forget_at:
@@ -131,16 +131,22 @@ cdef class PageTrees:
 
 @cython.final
 cdef class CheckedGet:
-    """`LmdbReader.get` for one table, which costs no Python call unless the page cache wants a check."""
+    """`LmdbReader.get` for one table. It costs a Python call only if a page is missing, or a sample is due."""
 
     cdef object lookup, cache, table
-    cdef double check_at
+    cdef double check_at, sample_at  # Until the latter, a check would pass if the row's pages are cached.
+    cdef PageTrees trees
+    cdef uint64_t root
 
     def __init__(self, lookup, cache, table):
         self.lookup, self.cache, self.table, self.check_at = lookup, cache, table, cache.check_at
 
     def get(self, key):
-        if monotonic_s() >= self.check_at:
-            self.cache.check(self.table, key)
-            self.check_at = self.cache.check_at
+        cdef double now = monotonic_s()
+        if now >= self.check_at:
+            if now >= self.sample_at or self.trees is None or self.trees.missing(self.root, key, 1, False)[1]:
+                self.cache.check(self.table, key)
+                self.check_at, self.sample_at = self.cache.check_at, self.cache.sample_at
+                if self.check_at < self.sample_at:
+                    self.trees, self.root = self.cache.pages.tree(self.table)
         return self.lookup(key)

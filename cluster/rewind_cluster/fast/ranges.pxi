@@ -32,21 +32,20 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
     cdef bytes data
     store, partition = read.store, read.index.partition
     with store.engine.getter(log_table(partition)) as get:
-        for row in rows:
-            index = row.index
-            data = get(log_key(index))
-            if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= builder.body_max):
-                data = store.entry(partition, index)
-                builder.cost += LOOKUP_COST
-            if not builder.try_add(data, index, row.first_position, row.count):
-                builder.save()
-                if not read.add_entry(row):
+        try:
+            for row in rows:
+                index = row.index
+                data = get(log_key(index))
+                if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= builder.body_max):
+                    data = store.entry(partition, index)
+                    builder.cost += LOOKUP_COST
+                if not builder.try_add(data, index, row.first_position, row.count):
+                    if not builder.add_by_reference(read, row):
+                        return False
+                elif builder.has_ended():
                     return False
-                builder.load()
-            elif builder.has_ended():
-                builder.save()
-                return False
-    builder.save()
+        finally:
+            builder.save()
     return True
 
 
@@ -127,6 +126,13 @@ cdef class RangeBuilder:
         found.through, found.last_timestamp, found.deleted = self.through, self.last_timestamp, self.deleted
         found.size, found.events, found.cost = self.size, self.events, self.cost
 
+    cdef bint add_by_reference(self, read, row) except -1:
+        self.save()
+        try:
+            return read.add_entry(row)
+        finally:
+            self.load()
+
     cdef bint has_ended(self) noexcept:
         return self.events >= self.count_max or self.cost >= self.cost_max or self.through <= self.expired
 
@@ -149,6 +155,9 @@ cdef class RangeBuilder:
         except (ValueError, TypeError):
             del self.rows[row_count:]
             return False
+        except BaseException:  # A lookup of deletions has missed the page cache.
+            del self.rows[row_count:]
+            raise
         if self.reverse and len(self.rows) > row_count + 1:
             self.rows[row_count:] = self.rows[row_count:][::-1]
         self.through = position - 1 if self.reverse else position + count - 1

@@ -58,6 +58,10 @@ class FilePages(Pages):
         found: tuple[bytes | None, list[int]] = trees.missing(root, key, count, reverse)
         return found
 
+    def tree(self, table: str) -> tuple[object, int]:
+        """Return the native object that answers `missing`, if there is one, and a table's root page in it."""
+        return (self._trees, self._roots[table]) if table in self._roots else (None, 0)
+
     def is_cached(self, page: int) -> bool:
         """Return whether a page is in memory, or True if that is unknown."""
         return (trees := self._trees or self._map()) is None or bool(trees.is_cached(page))

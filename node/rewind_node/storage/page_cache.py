@@ -73,6 +73,10 @@ class Pages:
         """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages."""
         return None, []
 
+    def tree(self, table: str) -> tuple[object, int]:  # noqa: ARG002 - for subclasses
+        """Return the native object that answers `missing`, if there is one, and a table's root page in it."""
+        return None, 0
+
     def is_cached(self, page: int) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether a page is in memory."""
         return True
@@ -207,8 +211,10 @@ class PageCache:
             for item in islice(items, AHEAD_ITEMS_MAX):
                 if self._slots >= AHEAD_SLOTS + URGENT_SLOTS * self._is_urgent:
                     return
-                with suppress(NotCachedError):
+                try:
                     action(item)
+                except NotCachedError:
+                    continue
 
     def await_rows(self, lookups: Iterable[Lookup]) -> bool:
         """After a `NotCachedError`, extend the wait until some rows are cached. Return whether it waits for any.

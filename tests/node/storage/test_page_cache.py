@@ -286,6 +286,7 @@ def test_an_engine_refuses_a_write_within_an_attempt(engine, write):
 def test_a_look_ahead_copies_each_cached_entry_once_and_few_large_ones(disk, entry_bytes, wanted):
     store, entry, copied = Store(MemoryEngine()), bytes(entry_bytes), []
     store.engine.cache = disk.cache
+    store.engine.get = lambda *_: None
     store.entry = lambda _, index: copied.append(index) or entry
 
     def read():

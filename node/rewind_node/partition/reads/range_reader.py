@@ -21,8 +21,7 @@ A *run* is a record batch, the consecutive appends of one session. A *gap* is an
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import compress, groupby, islice
-from itertools import count as counter
+from itertools import groupby, islice
 from operator import attrgetter
 
 from rewind_cluster.columns import size_of
@@ -163,7 +162,8 @@ class RangeRead:
 def add_entries(read: RangeRead, rows: Iterable[PositionRow]) -> bool:
     """Add the entries of consecutive index rows to a range, and return whether it may go on after the last.
 
-    The native version charges its own, lower cost, so its ranges are longer and take as much time.
+    The native version charges its own, lower cost, so its ranges are longer and take as much time. After a miss of the
+    page cache, the range has all entries before it.
     """
     return all(map(read.add_entry, rows))
 
@@ -199,26 +199,21 @@ class RangeReader:
                     shorter = replace(limits, count_max=found.events, may_be_short=False)
                     return self.read(index, context, after, selection, shorter, reverse=reverse)
             else:
-                found = self._scan(read, head)
+                self._scan(read, head)
             found.cost = max(found.cost, ENTRY_COST_BYTES)  # the least that a read and its message cost
         return found
 
-    def _scan(self, read: RangeRead, head: int) -> Range:
-        """Read consecutive entries, and return the range."""
-        index, context, reverse, after = read.index, read.context, read.reverse, read.found.after
-        taken = counter(1)
-        rows = compress(index.positions.rows(context, min(after, head), reverse=reverse), taken)  # It counts them.
+    def _scan(self, read: RangeRead, head: int) -> None:
+        """Read consecutive entries."""
+        index, context, found = read.index, read.context, read.found
+        rows = index.positions.rows(context, min(found.after, head), reverse=read.reverse)
         try:
-            if add_entries(read, rows) and read.next_position != (0 if reverse else head + 1):
+            if add_entries(read, rows) and read.next_position != (0 if read.reverse else head + 1):
                 raise _hole(index, context, read.next_position)
         except NotCachedError:
-            read_count = next(taken) - 2  # The last row that was taken may be the one that has missed.
             self._store.fetch_entries(index.partition, (row.index for row in islice(rows, read.limits.count_max - 1)))
-            if not read.limits.may_be_short or read_count < 1:
+            if not read.limits.may_be_short or found.through == found.after:
                 raise
-            read.found = Range(after, after, expired=read.found.expired)  # The native reader has left it half done.
-            add_entries(read, islice(index.positions.rows(context, min(after, head), reverse=reverse), read_count))
-        return read.found
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context

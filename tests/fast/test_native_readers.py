@@ -236,6 +236,23 @@ def test_each_lost_or_truncated_row_is_reported(agreed, table, reverse):
         log.store.engine.put(table, [(key, value)])
 
 
+@pytest.mark.usefixtures("agreed")
+def test_a_record_is_read_without_the_rest_of_its_entry_unless_the_pieces_have_another_size():
+    log = StoredLog(0, 40, sizes=(5, 1500, 5000), compacted=0)
+
+    def read_streams():
+        with patch.object(log.store, "entry", wraps=log.store.entry) as entry:
+            rows = [(name, row) for name in STREAMS for row in log.index.streams.rows(1, name, 0, reverse=False)]
+            parts = [StoredRuns().part(log.store, 1, *each) for each in rows]
+        return parts, any(not log.originals[call.args[1] - 1].is_split for call in entry.call_args_list)
+
+    parts, has_read_whole = read_streams()
+    log.store.engine.page_value_bytes *= 4
+
+    assert not has_read_whole
+    assert read_streams() == (parts, True)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_corrupt_replies_are_handled_identically(agreed, seed):
     log, reverse = StoredLog(seed, 30, sizes=(1,)), seed % 2 == 1

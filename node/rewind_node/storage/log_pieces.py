@@ -60,9 +60,23 @@ def reassemble(reader: TablesReader, partition: int, index: int, stored: bytes) 
     return b"".join([stored, *[piece[: -KEY.size] for piece in pieces]])
 
 
-def piece_at(place: int, page_value_bytes: int) -> tuple[int, int]:
-    """Return the number of the piece with an entry's byte at or beyond `PIECE_BYTES`, and the byte's place in it."""
-    return divmod(place - PIECE_BYTES, max(PIECE_BYTES, page_value_bytes) - KEY.size)
+def pieces_of(partition: int, index: int, start: int, stop: int, page_value_bytes: int) -> tuple[bytes, int, int]:
+    """Return the first key and the number of the further pieces that a slice of an entry needs, and its start there."""
+    size = max(PIECE_BYTES, page_value_bytes) - KEY.size
+    first, skipped = divmod(max(0, start - PIECE_BYTES), size)
+    return KEY.pack(partition, index, first), (stop - 1 - PIECE_BYTES) // size + 1 - first, skipped
+
+
+def read_slice(engine: Tables, partition: int, index: int, stored: bytes, start: int, stop: int) -> bytes:
+    """Return a slice of an entry, given its row in the log's table.
+
+    The bytes are wrong if a piece is missing, or was written for pages of another size. The caller must verify them.
+    """
+    if stop <= PIECE_BYTES:
+        return stored[start:stop]
+    key, count, skipped = pieces_of(partition, index, start, stop, engine.page_value_bytes)
+    joined = b"".join([stored[start:], *[piece[: -KEY.size] for piece in engine.values(PIECES, key, count)]])
+    return joined[skipped : skipped + stop - start]
 
 
 def put_pieces(engine: Tables, pieces: Iterable[Pair]) -> None:

@@ -144,7 +144,7 @@ class StoredRuns:
             return part if run.split_entry is None else _after_holes(part, run.split_entry)
         if self._partial is not None and self._partial[0] == index:
             return self._partial[1].part(stream, row)
-        data = store.entry(partition, index)
+        data, place = store.entry_or_record(partition, row)
         if is_compacted(data):
             self._partial = index, PartialEntry(data)
             self.opened_bytes += len(data)
@@ -153,7 +153,10 @@ class StoredRuns:
             del runs[next(iter(runs))]
         runs[key] = None
         self.opened_bytes += length
-        part = read_part(data, offset, length, stream, first_version, event_count)
+        try:
+            part = read_part(data, place, length, stream, first_version, event_count)
+        except DamagedError:  # Only the whole entry proves corruption; see `read_slice`.
+            part = read_part(store.entry(partition, index), offset, length, stream, first_version, event_count)
         return _after_holes(part, data) if data[1] == SPLIT_FORMAT else part
 
 

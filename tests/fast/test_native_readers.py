@@ -8,7 +8,7 @@ import os
 import random
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain, repeat
+from itertools import chain, pairwise, repeat
 from unittest.mock import DEFAULT, patch
 from zlib import crc32
 
@@ -25,6 +25,7 @@ from rewind_cluster.fast import PAIRS
 from rewind_cluster.protocol.client_messages import pack_chunk
 from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import MatchRow
+from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads import range_reader, stream_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeReader
 from rewind_node.partition.reads.selection import Selection
@@ -289,3 +290,24 @@ def test_a_native_read_ends_at_its_cost_limit_even_if_nothing_matches():
     found = read_range(log, 1, 0, Selection(None, "nothing"), Limits(MUCH, MUCH, 20_000))
 
     assert 0 < found.through < log.index.position(1) // 2
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_scan_that_follows_the_log_skips_no_damaged_entry_and_ends_at_the_applied_position(agreed, seed):
+    log, table = StoredLog(seed, 150, sizes=(1,), compacted=0, splits=(False,)), layout.log_table(1)
+    *entries, unapplied = [each for each in log.entries if each.context == 1]
+    log.index.deletions = EventIndex(1, log.store, 0).deletions
+    log.index.positions._fresh[1].pop()
+    head = log.index.positions.known_heads[1] = unapplied.first_position - 1
+
+    with patch.object(RangeRead, "rows_after", autospec=True, side_effect=RangeRead.rows_after) as rows_after:
+        assert agreed(read_range, log, 1, 0).through == head
+    assert rows_after.call_count > 2
+    for count in range(head // 2, head // 2 + 5):
+        agreed(read_range, log, 1, 0, ALL, Limits(count, MUCH, MUCH))
+    for entry, other in pairwise(entries[40::20]):
+        key, data = layout.U64.pack(entry.index), entry.data
+        for corrupt in (data[:7] + b"\2" + data[8:], data[:32] + bytes(4) + data[36:], data[:-1], other.data, b""):
+            log.store.engine.put(table, [(key, corrupt)])
+            assert "DamagedError" in agreed(read_range, log, 1, 0)
+        log.store.engine.put(table, [(key, data)])

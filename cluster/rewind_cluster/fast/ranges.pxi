@@ -4,8 +4,8 @@
 # inside which a range begins or ends, and those with a run that is partly deleted and not yet compacted.
 
 cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 600 for a microsecond.
-    ENTRY_COST = 700
-    RUN_COST = 450
+    ENTRY_COST = 400
+    RUN_COST = 250
     EVENT_COST = 250  # charged for each event of a run that cannot be copied as it is stored
     TAGS_COST = 100  # charged for matching an event's tags, and more for each byte of its metadata
     TAGS_BYTE_COST = 12
@@ -17,6 +17,8 @@ cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about
 cdef enum:
     BODY_BYTES_MAX = 16 * 1024  # Larger entries are worth keeping in the reference's cache, for other subscribers.
     PROPOSED_BYTES_MAX = 64 * 1024  # Readers by the tag index seldom share entries, so their limit is higher.
+    DENSE_ENTRIES_MIN = 32  # After so many entries that lie close together, a scan goes on without the index.
+    DENSE_DISTANCE_MAX = 3  # Passing more entries of other contexts would cost more than the index does.
 
 
 def unpack_position(reference, PositionRow, bytes key, bytes value):
@@ -30,10 +32,11 @@ def unpack_position(reference, PositionRow, bytes key, bytes value):
 def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_key, tuple erased, read, rows):
     cdef RangeBuilder builder = RangeBuilder(EntryCursor(stream_max, version_max), erased, read)
     cdef bytes data
-    store, partition = read.store, read.index.partition
+    cdef uint64_t dense_min = DENSE_ENTRIES_MIN
+    store, partition, rows = read.store, read.index.partition, iter(rows)
     with store.engine.getter(log_table(partition)) as get:
         try:
-            for row in rows:
+            while (row := next(rows, None)) is not None:
                 index = row.index
                 data = get(log_key(index))
                 if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= builder.body_max):
@@ -42,7 +45,12 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
                 if not builder.try_add(data, index, row.first_position, row.count):
                     if not builder.add_by_reference(read, row):
                         return False
-                elif builder.has_ended():
+                    continue
+                if builder.dense_count >= dense_min and not builder.reverse and not builder.skips:
+                    builder.follow_log(get, log_key, read.index.position(read.context))
+                    # The search in the index is slow, so it must become rare if this ends early again and again.
+                    rows, builder.dense_count, dense_min = read.rows_after(builder.through), 0, 2 * dense_min
+                if builder.has_ended():
                     return False
         finally:
             builder.save()
@@ -85,7 +93,7 @@ cdef class RangeBuilder:
     cdef bytes prefix
     cdef bytearray row_head
     cdef bint reverse, skips_missing
-    cdef uint64_t context, expired, last_deletion, last_index
+    cdef uint64_t context, expired, last_deletion, last_index, dense_count
     cdef int64_t count_max, bytes_max, first_bytes_max, cost_max
     cdef list filters
     cdef dict deletions  # This has the result of each lookup in the deletion table.
@@ -168,7 +176,27 @@ cdef class RangeBuilder:
         self.cost += ENTRY_COST + (len(data) + self.new_size) // 2
         distance, self.last_index = max(index, self.last_index) - min(index, self.last_index), index
         self.cost += SKIPPED_ENTRY_COST * min(distance - 1, <uint64_t>SKIPPED_ENTRIES_MAX)
+        self.dense_count = self.dense_count + 1 if distance <= DENSE_DISTANCE_MAX else 0
         return True
+
+    cdef int follow_log(self, get, log_key, uint64_t head) except -1:
+        """Add the plain entries that follow the last one in the log, up to the applied position `head`.
+
+        Each must begin at the next position. So one that is lost, or passed because it is corrupt, ends this.
+        """
+        cdef bytes data
+        cdef uint64_t count, index = self.last_index
+        while self.through < head and index - self.last_index < DENSE_DISTANCE_MAX and not self.has_ended():
+            index += 1
+            data = get(log_key(index))
+            if data is None or len(data) < BODY_AT or data[FORMAT_AT] != ENTRY_FORMAT:
+                break
+            count = number_at(data, COUNT_AT, 4)
+            if not count or number_at(data, CONTEXT_AT, 4) != self.context:
+                self.cost += ENTRY_COST
+            elif count > head - self.through or not self.try_add(data, index, self.through + 1, count):
+                break
+        return 0
 
     cdef int read_entry(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
         cdef EntryCursor entry = self.entry

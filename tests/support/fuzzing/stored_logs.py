@@ -28,8 +28,15 @@ METADATAS = (
 class StoredLog:
     """Partition 1 of a store, with the contexts 1 and 2. The later half of the position index is in memory."""
 
-    def __init__(self, seed: int, length: int, sizes: tuple[int, ...] = SIZES, compacted: float = 0.5) -> None:
-        self.chance, self._sizes = random.Random(seed), sizes
+    def __init__(
+        self,
+        seed: int,
+        length: int,
+        sizes: tuple[int, ...] = SIZES,
+        compacted: float = 0.5,
+        splits: tuple[bool, ...] = (False, False, True),
+    ) -> None:
+        self.chance, self._sizes, self._splits = random.Random(seed), sizes, splits
         self.store = Store(MemoryEngine())
         self.store.raise_format(layout.LEVEL_5_RECORDS)
         self.store.create_partition(1)
@@ -67,7 +74,7 @@ class StoredLog:
 
     def _index_new_entry(self, index: int) -> Entry:
         choice = self.chance.choice
-        context, is_split = choice([1, 1, 1, 2]), choice([False, False, True])
+        context, is_split = choice([1, 1, 1, 2]), choice(self._splits)
         holes = [0, 0, 1, 2] if is_split else [0]
         heads = {stream: self.index.head(context, stream) for stream in STREAMS}
         body, offsets, count = choice([b"", b"", b"", pack_session("c")]), [], 0

@@ -5,7 +5,8 @@ to the newest position, except where compaction or a split has removed events. A
 data is neither served nor skipped.
 
 `RangeRead.add_entry` is the reference for reading one entry. The native module reads most small entries in one loop,
-with the same checks and results, and passes all others to it. So only the reference reports corruption.
+with the same checks and results, and passes all others to it. So only the reference reports corruption. Where a
+context's entries lie close together, that loop follows the log without the index, by the positions in their headers.
 
 A read by tags or types goes in steps. `TagIndex.plan` proposes the entries and runs that may match, the same reader
 filters them, and the positions in between are skipped.
@@ -19,9 +20,9 @@ A *run* is a record batch, the consecutive appends of one session. A *gap* is an
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import attrgetter
 
 from rewind_cluster.columns import size_of
@@ -134,6 +135,12 @@ class RangeRead:
         """The position that the range must cover next."""
         return min(self.found.through, self.index.position(self.context)) if self.reverse else self.found.through + 1
 
+    def rows_after(self, position: int) -> Iterator[PositionRow]:
+        """Return the index rows of a range that begins at `position`. Nothing is looked up before one is taken."""
+        return chain.from_iterable(
+            self.index.positions.rows(self.context, at, reverse=self.reverse) for at in [position]
+        )
+
     def add_entry(self, row: PositionRow) -> bool:
         """Add the matching events of an index row's entry, and return whether the range may go on."""
         found, expected = self.found, self.next_position
@@ -206,12 +213,13 @@ class RangeReader:
     def _scan(self, read: RangeRead, head: int) -> None:
         """Read consecutive entries."""
         index, context, found = read.index, read.context, read.found
-        rows = index.positions.rows(context, min(found.after, head), reverse=read.reverse)
+        rows = read.rows_after(min(found.after, head))
         try:
             if add_entries(read, rows) and read.next_position != (0 if read.reverse else head + 1):
                 raise _hole(index, context, read.next_position)
         except NotCachedError:
-            self._store.fetch_entries(index.partition, (row.index for row in islice(rows, read.limits.count_max - 1)))
+            rows = islice(read.rows_after(min(found.through, head)), read.limits.count_max)
+            self._store.fetch_entries(index.partition, (row.index for row in rows))
             if not read.limits.may_be_short or found.through == found.after:
                 raise
 

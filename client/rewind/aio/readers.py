@@ -30,19 +30,20 @@ if TYPE_CHECKING:
 class AsyncEventReader(AsyncIterator[Event]):
     """An async iterator over events. It prefetches the next chunk while one is consumed."""
 
-    def __init__(self, engine: LoopEngine, read: StreamRead, old: OldTokens) -> None:
+    def __init__(self, engine: LoopEngine, read: StreamRead, old: OldTokens | None) -> None:
         self._old = old
         self._engine = engine
         self._read = read
         self._page = StreamPage(read)
         self._next: AsyncReply | None = None
-        if not old.needs_verification:
+        if old is None or not old.needs_verification:
             self._prefetch()
 
     @property
     def token(self) -> str:
         """A token for `at_least`: a read with it sees all that this one has seen."""
-        self._old.check_verified()
+        if self._old is not None:
+            self._old.check_verified()
         return self._read.token
 
     def _prefetch(self) -> None:
@@ -51,13 +52,15 @@ class AsyncEventReader(AsyncIterator[Event]):
 
     async def __anext__(self) -> Event:
         page, called_ns = self._page, now_ns()
-        if page.events and called_ns >= page.until_ns:
+        if page.events:
+            if called_ns < page.until_ns:
+                return page.events.popleft()
             page.put_back()
             self._next = None
         while not page.events:
-            if self._old.needs_verification:
+            if self._old is not None and self._old.needs_verification:
                 await run_steps_async(self._old.verify(), self._engine)
-            if self._next is None:
+            if self._next is None and not self._read.has_ended:
                 self._prefetch()
             if (reply := self._next) is None:
                 raise StopAsyncIteration
@@ -68,7 +71,8 @@ class AsyncEventReader(AsyncIterator[Event]):
             finally:
                 if reply.done:  # otherwise the caller was cancelled, and its next call gets this chunk
                     self._next = None
-            self._prefetch()
+            if not self._read.has_ended:
+                self._prefetch()
         return page.events.popleft()
 
 

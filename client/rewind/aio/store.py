@@ -397,17 +397,9 @@ class AsyncStore:
         2
         """
         self._engine.check_open()
-        old = self._calls.old_tokens(timeout)
-        read = self._calls.read(
-            stream,
-            after=after,
-            before=before,
-            limit=limit,
-            reverse=reverse,
-            consistency=consistency,
-            at_least=old.convert("token", at_least),
-            timeout=timeout,
-        )
+        old = None if at_least is None else self._calls.old_tokens(timeout)
+        token = None if old is None else old.convert("token", at_least)
+        read = self._calls.read(stream, after, limit, reverse, consistency, token, timeout, before)
         return self._ownership.share(AsyncEventReader(self._engine, read, old))
 
     def read_all(

@@ -45,11 +45,13 @@ class EventReader(Iterator[Event]):
 
     def __next__(self) -> Event:
         page, called_ns = self._page, now_ns()
-        if page.events and called_ns >= page.until_ns:
+        if page.events:
+            if called_ns < page.until_ns:
+                return page.events.popleft()
             page.put_back()
             self._next = None
         while not page.events:
-            if self._next is None:
+            if self._next is None and not self._read.has_ended:
                 self._prefetch()
             if (reply := self._next) is None:
                 raise StopIteration
@@ -59,7 +61,8 @@ class EventReader(Iterator[Event]):
             finally:
                 if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
                     self._next = None
-            self._prefetch()
+            if not self._read.has_ended:
+                self._prefetch()
         return page.events.popleft()
 
 

@@ -391,18 +391,10 @@ class Store:
         2
         """
         self._engine.check_open()
-        old = self._calls.old_tokens(timeout)
-        read = self._calls.read(
-            stream,
-            after=after,
-            before=before,
-            limit=limit,
-            reverse=reverse,
-            consistency=consistency,
-            at_least=old.convert("token", at_least),
-            timeout=timeout,
-        )
-        if old.needs_verification:
+        old = None if at_least is None else self._calls.old_tokens(timeout)
+        token = None if old is None else old.convert("token", at_least)
+        read = self._calls.read(stream, after, limit, reverse, consistency, token, timeout, before)
+        if old is not None and old.needs_verification:
             run_steps(old.verify(), self._engine)
         return self._ownership.share(EventReader(self._engine, read))
 

@@ -284,9 +284,9 @@ class Calls:
             self._read_consistency(partition, consistency, at_least),
             self.timeout(timeout),
             after=None if after is None else arguments.check_after(after),
-            limit=arguments.check_limit(limit),
-            reverse=arguments.check_flag("reverse", reverse),
-            before=arguments.check_before(before),
+            limit=None if limit is None else arguments.check_limit(limit),
+            reverse=reverse is not False and arguments.check_flag("reverse", reverse),
+            before=None if before is None else arguments.check_before(before),
         )
 
     def read_all(

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 from rewind.core.appends.append import Append
 from rewind.core.appends.append_steps import MultiStepAppends
-from rewind.core.appends.writers import Writers
+from rewind.core.appends.writers import APPENDS_MIN, Writers
 from rewind.core.base.connection import UNRESPONSIVE_US, Connection, Phase, Traffic
 from rewind.core.base.requests import Call, Request
 from rewind.core.base.retrying import Backoff
@@ -250,7 +250,8 @@ class Core:
         writers, multi_step = self._writers, self._multi_step
         if multi_step.queues:
             self._continue_steps(now_us)
-        writers.send(self._in_flight, self._work.completed, now_us)
+        if writers.dirty or writers.coalescer.due_us or self._in_flight >= APPENDS_MIN:
+            writers.send(self._in_flight, self._work.completed, now_us)
         has_consumers = self.subscriptions.active or self.groups.members
         # If new requests are the only change, sending them here avoids the slower `_process_others` below.
         if self._has_new_requests and not (self._dirty or writers.has_changes or has_consumers):
@@ -383,7 +384,7 @@ class Core:
 
     def _request_done(self, request: Request) -> None:
         """Pass a completed request to the component that made it, or to the shell if the application made it."""
-        if (
+        if request.future is None and (  # Only the shell gives a request a future.
             self._writers.session_opened(request, self._work.completed)
             or self.subscriptions.answered(request)
             or self.groups.answered(request)

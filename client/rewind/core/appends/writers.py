@@ -72,7 +72,7 @@ class Writers:
         self._opening: dict[Request, Writer] = {}
         self.stalled: dict[Writer, None] = {}  # writers with work that lack a leader or a session, or are backing off
         self._lingering: dict[Writer, int] = {}  # each lingering writer, and when it must send
-        self._coalescer = BatchCoalescer()
+        self.coalescer = BatchCoalescer()
         # All writers share one counter, because a node compares the epochs of all sessions of a client on one
         # partition.
         self._epochs = count(1)
@@ -94,7 +94,7 @@ class Writers:
 
     def missing(self) -> dict[tuple[int, int], int]:
         """Return how many appends each lingering writer waits for, by context and partition; none while coalescing."""
-        if self._coalescer.due_us or not self._lingering:
+        if self.coalescer.due_us or not self._lingering:
             return {}
         return {(writer.origin.context, writer.partition): writer.missing for writer in self._lingering}
 
@@ -107,7 +107,7 @@ class Writers:
 
     def send(self, in_flight: int, completed: list[Call], now_us: int) -> None:
         """Send the batches that are due. `in_flight`: the core's number of calls, those in `completed` included."""
-        if self._coalescer.update(now_us, in_flight, len(self.by_partition), some_completed=bool(completed)):
+        if self.coalescer.update(now_us, in_flight, len(self.by_partition), some_completed=bool(completed)):
             self.dirty.update(dict.fromkeys(self._lingering))
         while self.dirty:
             self._send_due(self.dirty.popitem()[0], completed, now_us)
@@ -125,9 +125,9 @@ class Writers:
         if target is None:
             return
         due_us = writer.due_us(now_us)
-        in_round, waiting = self._coalescer.applies_to(writer), len(writer.waiting)
+        in_round, waiting = self.coalescer.applies_to(writer), len(writer.waiting)
         if in_round:
-            due_us = self._coalescer.join(now_us)
+            due_us = self.coalescer.join(now_us)
         if target.level < feature_levels.V0_4 and writer.has_unsupported and not target.confirm_level(now_us):
             due_us = now_us + LEVEL_RECHECK_US
         if due_us > now_us:
@@ -137,7 +137,7 @@ class Writers:
         for frames in writer.batches(now_us, self._clock.latest, completed):
             target.send(now_us, *frames)
             if in_round:
-                self._coalescer.sent(writer, waiting)
+                self.coalescer.sent(writer, waiting)
 
     def _begin_epoch(self, writer: Writer, now_us: int) -> Connection | None:
         """Start a send epoch for a writer with work. Return the leader's connection, or None if it must wait."""
@@ -180,7 +180,7 @@ class Writers:
         writer = self._by_session.get((message.partition, message.session))
         if writer is None:
             return
-        self._coalescer.awaited.discard(writer)
+        self.coalescer.awaited.discard(writer)
         rejection = writer.answered(message.epoch, message.answers, completed)
         if rejection is not None:
             self._rejected(writer, rejection, now_us)
@@ -220,7 +220,7 @@ class Writers:
         for writer in self:
             if writer.target is connection:
                 writer.lose_target()
-                self._coalescer.awaited.discard(writer)
+                self.coalescer.awaited.discard(writer)
                 self.dirty[writer] = None
 
     def wake_stalled(self) -> None:

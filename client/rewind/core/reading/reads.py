@@ -19,6 +19,7 @@ points sort like their UTF-8 bytes.
 import heapq
 from collections import deque
 from collections.abc import Collection, Iterator
+from operator import itemgetter
 
 from rewind.core.base.expiry import check_overtaken, stream_forgotten
 from rewind.core.base.request_types import (
@@ -41,6 +42,8 @@ from rewind_cluster.wire import UINT_MAX
 
 CHUNK_EVENTS_MAX = 1000  # a reader holds two chunks at most: one being consumed and one prefetched
 CHUNK_BYTES_TARGET = 1024 * 1024
+
+_VERSION = itemgetter(Event._fields.index("version"))
 
 
 class StreamRead:
@@ -76,7 +79,7 @@ class StreamRead:
         self._last_version: int | None = None  # the version of the last event returned
         self._last_position = 0
         self._newest_version = 0  # the stream's version at the last chunk
-        self._ended = limit == 0 or self._is_empty_range
+        self.has_ended = limit == 0 or (before is not None and self._is_empty_range)
         self._seen_position = consistency.at_least
 
     @property
@@ -90,7 +93,7 @@ class StreamRead:
 
     def next_request(self) -> Request | None:
         """Return the request for the next chunk, or None at the end."""
-        if self._ended:
+        if self.has_ended:
             return None
         start: int | None
         if self._reverse:
@@ -118,19 +121,14 @@ class StreamRead:
             self._consistency = ReadConsistency(fresh=True, at_least=self._consistency.at_least)
             return []
         if (chunk.first_version > 1 or chunk.expired) and self._ends_at_missing_events(chunk):
-            self._ended = True
+            self.has_ended = True
             return []
-        low, high = self._after, self._highest or UINT_MAX  # the requested range is low < version <= high
-        if self._last_version is not None:
-            low, high = (low, self._last_version - 1) if self._reverse else (self._last_version, high)
-        events = [event for event in chunk.events if low < event.version <= high][: self._remaining]
-        if events:
-            self._check_order(events)
+        events = self._wanted(chunk.events)
         # Only a reverse read's first chunk may have no wanted event: the whole stream can be at or below `after`.
-        elif chunk.more and (self._last_version is not None or not self._reverse):
+        if not events and chunk.more and (self._last_version is not None or not self._reverse):
             raise ProtocolError(f"reading stream {self._stream!r}: a node said there is more and sent none; try again")
-        if self._last_version is None:
-            self._begin(chunk)
+        if self._last_version is None:  # A later replica that lags behind this position would end the read early.
+            self._consistency = self._consistency.from_here(chunk.position)
         if events:
             self._last_version, self._last_position = events[-1].version, events[-1].position
         if self._remaining is not None:
@@ -138,7 +136,19 @@ class StreamRead:
         self._seen_position = max(self._seen_position, chunk.position)
         self._newest_version = chunk.version
         final_version = self._after + 1 if self._reverse else self._highest
-        self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == final_version
+        self.has_ended = not chunk.more or not events or self._remaining == 0 or self._last_version == final_version
+        return events
+
+    def _wanted(self, events: list[Event]) -> list[Event]:
+        """Return those of a chunk's events that were requested, or raise `ProtocolError` if they have a gap."""
+        low, high = self._after, self._highest or UINT_MAX  # the requested range is low < version <= high
+        if self._last_version is not None:
+            low, high = (low, self._last_version - 1) if self._reverse else (self._last_version, high)
+        # Usually a chunk has just the next events, which built-ins find out much faster.
+        if not self._reverse and [*map(_VERSION, events)] == [*range(low + 1, min(low + len(events), high) + 1)]:
+            return events[: self._remaining]
+        if events := [event for event in events if low < event.version <= high][: self._remaining]:
+            self._check_order(events)
         return events
 
     def put_back(self, first: Event, count: int) -> None:
@@ -148,7 +158,7 @@ class StreamRead:
         """
         self._highest = min(self._highest or UINT_MAX, self._newest_version)
         self._last_version, self._last_position = first.version + (1 if self._reverse else -1), first.position
-        self._ended = False
+        self.has_ended = False
         if self._remaining is not None:
             self._remaining += count
 
@@ -176,10 +186,6 @@ class StreamRead:
                 chunk.first_version,
             )
         return is_missing
-
-    def _begin(self, chunk: StreamChunk) -> None:
-        """Require later replicas to have reached this position: one that lags would end the read early."""
-        self._consistency = self._consistency.from_here(chunk.position)
 
     def _check_order(self, events: list[Event]) -> None:
         step = -1 if self._reverse else 1

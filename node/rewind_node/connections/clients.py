@@ -114,8 +114,8 @@ class Outbox:
         self._refusals = refusals
         self.messages: list[tuple[bytes, Frames]] = []
         self.answered: list[SendEpoch] = []
-        # This counts the queued payload frames, and the bytes read to build them. Partitions stop serving reads in a
-        # turn when it reaches a limit.
+        # This counts the turn's payload frames, and the bytes read to build them. Partitions stop serving reads when it
+        # reaches a limit. `Node.begin_turn` resets it.
         self.bytes = 0
         self.check_costs: dict[Client, int] = {}  # Likewise, this counts the work on each client's append conditions.
         self.congested: set[bytes] = set()  # No events are read for these routes, because too much waits for them.
@@ -163,11 +163,6 @@ class Outbox:
 
     def drain(self, clock: int) -> list[tuple[bytes, Frames]]:
         """Remove and return all queued messages, as (routing ID, frames)."""
-        if self.check_costs:
-            self.check_costs.clear()
-        if not self.messages and not self.answered:
-            return []
-        self.bytes = 0
         messages, self.messages = self.messages, []
         answered, self.answered = self.answered, []
         for send_epoch in answered:

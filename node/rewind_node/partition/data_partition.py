@@ -247,10 +247,6 @@ class DataPartition(Replica):
                 self.quarantine(str(error))
             self.applied = self.index.applied
 
-    def serve_steady(self, now_us: int) -> None:
-        """Serve the reads that are ready."""
-        self._reads_left = self._serve_reads(now_us)
-
     def is_idle(self) -> bool:
         """Return whether a steady leader has nothing to send, propose, apply or serve."""
         appender, handler = self._appender, self._group_handler

@@ -282,8 +282,25 @@ class Replica(ABC):
     def apply_steady(self) -> None:  # noqa: B027 - for subclasses
         """Apply, as a steady leader, the committed entries that have a short form. `advance_steady` does the others."""
 
-    def serve_steady(self, now_us: int) -> None:  # noqa: B027 - for subclasses
-        """Serve, as a steady leader, reads whose round has just succeeded. `advance_steady` does those left."""
+    def serve_steady(self) -> None:
+        """Serve, as a steady leader, the reads whose round has just succeeded and that need only memory.
+
+        All partitions' replies and entries wait for this. So other reads, and any backlog, are left to `_serve_reads`.
+        """
+        if self._reads_left or self.damage is not None:
+            return
+        reads, self._reads, self._has_due_reads = self._reads, [], False
+        for number, read in enumerate(reads):
+            if read.index is not None:
+                try:
+                    if read.from_memory and read.index <= self.applied and not self.answers_full and read.from_memory():
+                        continue
+                except DamagedError as error:
+                    self._reads += reads[number:]
+                    self.quarantine(str(error))
+                    return
+                self._has_due_reads = True
+            self._reads.append(read)
 
     def is_idle(self) -> bool:
         """Return whether a steady leader has nothing to do before its next message, or Raft's deadline."""

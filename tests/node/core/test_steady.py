@@ -9,7 +9,7 @@ from raw_protocol.ranges import Subscriber
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import V0_4, V0_5
-from rewind_cluster.protocol.client_messages import AppendsDone, Code, SetRetention
+from rewind_cluster.protocol.client_messages import AppendsDone, Code, GetVersion, SetRetention
 from rewind_cluster.protocol.group_messages import SETTLE_TICK_US, SettledIs, SettleGroup
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
 from rewind_cluster.queries import ConditionRow, MatchRow
@@ -27,6 +27,7 @@ from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.core import retention
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
 from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
+from rewind_node.core.steady import SHORT_SYNC_US
 from rewind_node.storage.layout import LEVEL_7_REACHED
 
 STREAM = "order-1"
@@ -322,3 +323,23 @@ def test_a_follower_that_hears_of_a_newer_term_acknowledges_nothing_of_that_turn
 
     assert follower.state.store.known_state(1).term == term + 1
     assert [each for _, _, batch, _ in batches for each in envelopes_of(batch, AppendReply)] == []
+
+
+@pytest.mark.parametrize(("commit_us", "messages"), [(SHORT_SYNC_US + 1, [(1, 0), (0, 1)]), (SHORT_SYNC_US, [(1, 1)])])
+def test_a_heartbeat_reply_waits_for_the_sync_only_while_syncs_are_short(start, named, commit_us, messages):
+    cluster = start()
+    client, leader = cluster.client(), cluster.leader(1)
+    client.session(1)
+    after_heartbeat(cluster)
+    for _ in range(2):  # After these, the leader has chosen a follower to stream to.
+        client.append(STREAM, named("event"))
+    for host in cluster.hosts:
+        host.state.last_commit_us = commit_us
+    batches = record_batches(cluster)
+
+    send_append(client, named("event"))
+    client.ask(leader, GetVersion, 1, 1, STREAM, True, 0, client.deadline_us)
+
+    replies = [batch for _, to, batch, _ in batches if to is leader]
+    counts = [(len(envelopes_of(each, HeartbeatReply)), len(envelopes_of(each, AppendReply))) for each in replies]
+    assert counts == messages

@@ -1,0 +1,62 @@
+"""What a turn reads: its limit, and which reads a steady leader serves before it sends its entries."""
+
+import pytest
+from node_cores.cluster import DEFAULT
+
+from rewind_cluster.feature_levels import V0_5
+from rewind_cluster.protocol.client_messages import ReadStream, StreamIs
+from rewind_node.partition import data_partition
+from rewind_node.partition.indexes.stream_cache import CACHED_EVENTS_MIN
+
+
+@pytest.fixture
+def client(make_cluster, named):
+    """Return a client of a steady leader with two streams, one of them in its stream cache."""
+    cluster = make_cluster(3, partitions=1, level=V0_5).start()
+    cluster.until(lambda: all(host.state.map.level == V0_5 for host in cluster.hosts))
+    client = cluster.client()
+    client.append("uncached", named("event"))
+    for _ in range(CACHED_EVENTS_MIN):
+        client.append("cached", named("event"))
+    cluster.until(lambda: cluster.now_us % 200_000 == 10_000)
+    for _ in range(3):
+        client.read("cached")
+    client.received.clear()
+    return client
+
+
+def send_reads(client, *streams):
+    for number, stream in enumerate(streams):
+        read = ReadStream(number, 1, DEFAULT, stream, 0, 1000, 1_000_000, False, True, 0, client.deadline_us)
+        client.send(client.cluster.leader(1), read)
+
+
+def answered(client):
+    return [message.request for _, message, _ in client.received if isinstance(message, StreamIs)]
+
+
+@pytest.mark.parametrize("stream", ["cached", "uncached"])
+def test_a_turn_reads_no_more_than_its_limit(client, monkeypatch, stream):
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 1)
+    send_reads(client, stream, stream, stream)
+
+    assert client.cluster.until(lambda: answered(client)) == [0]
+    client.cluster.turns(1)
+    assert answered(client) == [0, 1]
+
+
+def test_only_reads_from_memory_are_served_before_the_turns_entries_are_sent(client, monkeypatch):
+    node, before_flush = client.cluster.leader(1).core, []
+    flush = node.flush
+    monkeypatch.setattr(node, "flush", lambda: (before_flush.extend(answered(client)), flush()))
+    send_reads(client, "uncached", "cached")
+
+    assert client.cluster.until(lambda: answered(client)) == [1, 0]
+    assert before_flush == [1]
+
+
+def test_reads_whose_replies_were_discarded_do_not_count_against_later_turns(client):
+    client.cluster.leader(1).state.outbox.charge(data_partition.TURN_ANSWER_BYTES_MAX)
+    send_reads(client, "uncached")
+
+    assert client.cluster.until(lambda: answered(client), turns=5) == [0]

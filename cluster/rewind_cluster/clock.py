@@ -24,6 +24,7 @@ class HybridClock:
     def __init__(self, latest: int = 0) -> None:
         self.latest = latest
 
+    # Short form: the node's `SteadyAppender.propose_draft`.
     def read(self, wall_us: int) -> int:
         """Return a timestamp greater than every one returned or observed before."""
         self.latest = max(self.latest + 1, wall_us << COUNTER_BITS)

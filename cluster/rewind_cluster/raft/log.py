@@ -123,6 +123,7 @@ class RaftLog:
         """Return the cached gap that an index lies inside. That is rare, so it takes a linear search."""
         return next(entry for entry in self._cache.values() if entry.index >= index)
 
+    # Short form: `extend`.
     def append(self, entry: Entry) -> None:
         """Add an entry to the end, or raise `DamagedError` if it does not continue the log."""
         first, size = entry.first_index, len(entry.data)

@@ -169,6 +169,7 @@ class Raft(Elector):
             self._leadership.dropped(replica)
             self._leadership.connected(replica)
 
+    # Short form: `SteadyRaft.propose_steady`.
     def propose(
         self, context: int, first_position: int, event_count: int, timestamp: int, body: bytes, has_tags: bool = False
     ) -> Entry:
@@ -325,6 +326,7 @@ class Raft(Elector):
         self._learn_commit(append.commit, reply)
         self._outbox.queue_append_reply(sender, reply)
 
+    # Short form: `SteadyRaft.step_append`.
     def _learn_commit(self, leader_commit: int, reply: AppendReply) -> None:
         """Adopt the commit index of an append, as far as our reply shows the logs to match."""
         self._leader_heard_us = self._now_us
@@ -342,6 +344,7 @@ class Raft(Elector):
         if heartbeat.round:
             self._answer_heartbeat(sender, heartbeat.round)
 
+    # Short form: `SteadyRaft.step_heartbeat`.
     def _learn_heartbeat(self, heartbeat: Heartbeat) -> None:
         self._commit_to(heartbeat.commit)
         if self._leader_heard_us:  # Only an append shows how far a restarted follower lags.
@@ -368,6 +371,7 @@ class Raft(Elector):
             self._become_follower(term)
         return self._leadership if term == self.term else None
 
+    # Short form: `SteadyRaft.take_steady` begins a round, and `Leadership.partner_confirmed` confirms it.
     def _advance_rounds(self, leadership: Leadership) -> list[tuple[int, int]]:
         """Begin a requested read-index round, and return the reads that can be served."""
         if leadership.rounds.requested:
@@ -384,6 +388,7 @@ class Raft(Elector):
             return False
         return True
 
+    # Short form: `Leadership.partner_acknowledged`.
     def _advance_commit(self, leadership: Leadership) -> None:
         """Commit what a majority has, if it is of our term (Raft paper, section 5.4.2)."""
         agreed = leadership.agreed()
@@ -402,6 +407,7 @@ class Raft(Elector):
             self._outbox.send_late(transfer_target, TimeoutNow(self.term))
         self._become_follower(self.term)
 
+    # Short form: `SteadyRaft._hear_commit` and `step_leader`.
     def _commit_to(self, index: int) -> None:
         self._awaits_commit_index = False
         if index > self.commit:

@@ -197,6 +197,7 @@ class DataPartition(Replica):
         appender = self._appender
         return appender is not None and self._map.level >= V0_4 and appender.append_single(client, batch, head, events)
 
+    # Short form: `SteadyAppender.append_single`.
     def append(
         self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], leader: tuple[int, str]
     ) -> Sequence[AppendRun]:
@@ -569,6 +570,7 @@ class DataPartition(Replica):
         self._outbox.bytes += opened_bytes
         return True
 
+    # Short form: `_serve_cached_stream`.
     def _serve_stream(self, client: Client, message: ReadStream) -> None:
         chunk = self.reader.chunk(
             message.context,

@@ -547,6 +547,7 @@ class Replica(ABC):
                 if read.index is None and read.round <= number:
                     read.index, self._has_due_reads = index, True
 
+    # Short form: `serve_steady`.
     def _serve_reads(self, now_us: int) -> bool:
         """Serve the ready reads that fit into this turn, and return whether some are left for the next."""
         if self.damage is not None:

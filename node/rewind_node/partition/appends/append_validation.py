@@ -130,6 +130,7 @@ class AppendValidator:
         stale = stale_mark(marks, self._uncommitted.marks(context.number))
         return msgspec.structs.replace(validated, mismatch=stale or validated.mismatch)
 
+    # Short form: `SteadyAppender.append_single`.
     def validate(self, context: ContextInfo, run: AppendRun) -> ValidatedRun:
         """Validate a run against the tail. Raises `ClusterError` if an append is invalid."""
         counts = run.counts

@@ -133,6 +133,7 @@ class Appender:
             self._sessions_to_open.append((client, request))
             self.has_proposals = True
 
+    # Short form: `SteadyAppender.append_single`.
     def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> Sequence[AppendRun]:
         """Validate a batch's appends in order: each is accepted, refused permanently, or refused with all after it.
 
@@ -195,6 +196,7 @@ class Appender:
             session.owner = session_owner(self._raft.log.entry(number)) if owner is None else owner
         return session.owner
 
+    # Short form: `SteadyAppender.append_single`.
     def blocker(self, *, may_use_reserve: bool = False) -> tuple[Code, str] | None:
         """Return why nothing can be logged now, or None. The text is empty if the client should ask another node.
 
@@ -434,6 +436,7 @@ class Appender:
             self._uncommitted.positions[draft.context] = draft.first_position + draft.event_count - 1
         self._closed.append(draft)
 
+    # Short form: `SteadyAppender.propose_draft`.
     def close_turn(self, wall_us: int) -> None:
         """Propose this turn's drafts, and start the read-index round that its refusals wait for."""
         if self._raft.transferring:
@@ -476,6 +479,7 @@ class Appender:
         if self._raft.commit > self._uncommitted.answered:
             self._answer(self._uncommitted.committed(self._raft.commit))
 
+    # Short form: `UncommittedState.apply_singles`.
     def apply(self, entry: Entry) -> Applied:
         """Apply a committed entry to the index, answer its remaining waiters, and return its contents."""
         applied = self._index.apply(entry, self._uncommitted.records(entry))

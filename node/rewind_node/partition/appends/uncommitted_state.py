@@ -223,6 +223,7 @@ class UncommittedState:
         self.answered = index
         return resolved
 
+    # Short form: `apply_singles`.
     def applied(self, entry: Entry, applied: Applied) -> tuple[list[Resolved], list[tuple[Client, int]]]:
         """Remove an applied entry's effects from the tail.
 

@@ -166,6 +166,7 @@ class SessionTable:
             stored = islice(evicted_session.runs, len(evicted_session.runs) - evicted_session.unstored)
             self._deleted += [(evicted, run.first_sequence) for run in stored]
 
+    # Short form: the native `apply_records`.
     def settle(self, run: SessionRun) -> SessionRun | None:
         """Record how a run of a session's appends ended and return it, or None if the session has been evicted.
 

@@ -78,6 +78,7 @@ class StreamCache:
         self.streams.move_to_end(key)
         return found
 
+    # Short form: `advance`.
     def put(self, key: Key, rows: list[ChunkRow], last_version: int) -> None:
         """Replace a stream's rows with consecutive ones that end at `last_version`, unless those are too large."""
         if sum(map(len, map(_events, rows))) > CACHED_STREAM_BYTES_MAX:

@@ -186,6 +186,7 @@ class StreamIndex:
         self._writing: list[_Writing] = []
         self._names: dict[tuple[int, int], list[str]] = {}  # sorted stream names for listings, by context and table
 
+    # Short form: the native `apply_records`.
     def add(self, context: int, run: RecordBatch, index: int, offset: int, length: int) -> None:
         """Add the rows of appends that are being applied; their record is at `offset` of entry `index`.
 
@@ -244,6 +245,7 @@ class StreamIndex:
     def _may_have_holes(self, context: int) -> bool:
         return self.allows_holes or context in self.deletions.contexts
 
+    # Short form: `known_head`.
     def head(self, context: int, stream: str) -> int:
         """Return the version of a stream's last applied event, 0 if it has none or is forgotten."""
         if context in self._watermarks:

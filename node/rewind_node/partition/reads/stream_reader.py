@@ -236,6 +236,7 @@ class StreamReader:
         self._index = index
         self._partition = index.partition
 
+    # Short form: `cached_chunk`.
     def chunk(
         self,
         context: int,

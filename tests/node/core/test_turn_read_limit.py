@@ -15,11 +15,11 @@ def client(make_cluster, named):
     cluster = make_cluster(3, partitions=1, level=V0_5).start()
     cluster.until(lambda: all(host.state.map.level == V0_5 for host in cluster.hosts))
     client = cluster.client()
-    client.append("uncached", named("event"))
     for _ in range(CACHED_EVENTS_MIN):
         client.append("cached", named("event"))
     cluster.until(lambda: cluster.now_us % 200_000 == 10_000)
-    for _ in range(3):
+    for _ in range(2):  # After these, the leader has chosen a follower to stream to.
+        client.append("uncached", named("event"))
         client.read("cached")
     client.received.clear()
     return client

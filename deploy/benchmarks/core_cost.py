@@ -1,6 +1,6 @@
 """Measures what one append costs in Python code, without sockets, disks or other processes.
 
-    python deploy/benchmarks/core_cost.py [--appends 8] [--events 1] [--read | --commands 256] [--profile]
+    python core_cost.py [--appends 8] [--events 1] [--read | --commands 256] [--profile] [--functions 20]
 
 Three node cores and one client core run in this process, on simulated time, with their stores in shared memory. The
 calls and bytecodes that it counts are the same in every run, so they show gains that a real cluster's noise hides. The
@@ -13,7 +13,7 @@ import pstats
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -47,10 +47,13 @@ WALL_US = 1_800_000_000_000_000
 TIMEOUT_US = 10_000_000
 START_STEPS = 3000  # for the bootstrap, the elections and the feature level
 WARM_ROUNDS = 100
-TRACED_APPENDS = 1000  # By default this spans one heartbeat interval. It is no more, because tracing is slow.
+TRACED_US = 200_000  # Calls are counted for one heartbeat interval, so that heartbeats have their true share.
+TRACED_APPENDS_MAX = 2000  # Tracing is slow.
 EVENT_BYTES = 256
 COMMAND_EVENTS = 20  # A command reads so many, as in `compare.py`.
 FILL_STREAMS = 500  # So many streams get their first events at once.
+
+Steps = defaultdict[tuple[str, str], Counter[str]]  # by side and by "call" or "opcode", the count for each function
 
 
 class Host:
@@ -64,6 +67,8 @@ class Host:
         self.answers: list[tuple[str, Frames]] = []
         self.from_peers: list[tuple[bytes, Frames]] = []
         self.from_client: list[Frames] = []
+        # The counts repeat only if the page cache sees neither the real clock nor real page faults.
+        vars(store.engine.cache.pages).update(now=float, major_faults=int)
         self.node = Node(
             NodeInfo(name * 16, name, f"{name}:1", f"{name}:2", f"{name}:3", level=feature_levels.PROGRAM),
             Plan(tuple(f"{each}:2" for each in NAMES), partitions, len(NAMES)),
@@ -125,7 +130,7 @@ class Cluster:
         self.hosts = {name: Host(self, name, store, partitions) for name, store in zip(NAMES, stores, strict=True)}
         self.to_client: list[tuple[str, Frames]] = []
         self.enter: Callable[[str], object] = str
-        self._now_us = 0
+        self.now_us = 0
         self._streams = count()
         self._versions: list[int] = []  # of the commands' streams, by number
         self._core = Core([f"{NAMES[0]}:1"], "core_cost", "client", self.random.random)
@@ -143,11 +148,11 @@ class Cluster:
         streams = [f"stream-{next(self._streams)}" for _ in range(appends)]
         if read:
             for stream in streams:
-                self._core.request(self._calls.version(stream, "linearizable", None, None), self._now_us)
+                self._core.request(self._calls.version(stream, "linearizable", None, None), self.now_us)
             self._wait(appends)
         for stream in streams:
             given = [NewEvent("Happened", bytes(EVENT_BYTES)) for _ in range(events)]
-            self._core.append(self._calls.append(stream, given, 0, None), self._now_us)
+            self._core.append(self._calls.append(stream, given, 0, None), self.now_us)
         self._wait(appends)
 
     def prepare_commands(self, streams: int) -> None:
@@ -166,7 +171,7 @@ class Cluster:
             read = self._calls.read(f"entity-{number}", after, None, False, "linearizable", None, None)
             request = read.next_request()
             assert request is not None
-            self._core.request(request, self._now_us)
+            self._core.request(request, self.now_us)
             requests.append((read, request))
         self._wait(appends)
         for read, request in requests:
@@ -176,7 +181,7 @@ class Cluster:
     def _append_to(self, numbers: Sequence[int], events: int) -> None:
         for number in numbers:
             given = [NewEvent("Happened", bytes(EVENT_BYTES)) for _ in range(events)]
-            self._core.append(self._calls.append(f"entity-{number}", given, self._versions[number], None), self._now_us)
+            self._core.append(self._calls.append(f"entity-{number}", given, self._versions[number], None), self.now_us)
             self._versions[number] += events
         self._wait(len(numbers))
 
@@ -186,7 +191,7 @@ class Cluster:
 
     def _step(self) -> int:
         """Let the nodes and then the client run once; return how many calls have completed."""
-        now_us = self._now_us = self._now_us + STEP_US
+        now_us = self.now_us = self.now_us + STEP_US
         self.enter("nodes")
         for host in self.hosts.values():
             host.run(now_us)
@@ -230,25 +235,28 @@ def cpu_us(cluster: Cluster, work: Callable[[], None]) -> Counter[str]:
     return spent
 
 
-def steps(cluster: Cluster, work: Callable[[], None]) -> Counter[tuple[str, str]]:
-    """Return the calls of Python functions and the bytecodes that `work` executes, by side and kind of step."""
-    counted: Counter[tuple[str, str]] = Counter()
+def steps(cluster: Cluster, one_round: Callable[[], None], rounds_max: int) -> tuple[int, Steps]:
+    """Trace rounds for `TRACED_US`. Return how many, and their calls of Python functions and their bytecodes."""
+    counted: Steps = defaultdict(Counter)
     sides = ["client"]
 
     def trace(frame: FrameType, event: str, _argument: object) -> Any:
         if frame.f_code.co_filename == __file__:
             return None
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
-        counted[sides[-1], event] += 1
+        counted[sides[-1], event][frame.f_code.co_qualname] += 1
         return trace
 
     cluster.enter, tracer = sides.append, sys.gettrace()
+    rounds, end_us = 0, cluster.now_us + TRACED_US
     sys.settrace(trace)
     try:
-        work()
+        while cluster.now_us < end_us and rounds < rounds_max:
+            one_round()
+            rounds += 1
     finally:
         sys.settrace(tracer)
-    return counted
+    return rounds, counted
 
 
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))
@@ -259,8 +267,17 @@ def steps(cluster: Cluster, work: Callable[[], None]) -> Counter[tuple[str, str]
 @click.option("--commands", "streams", type=click.IntRange(min=1), help="Run commands on so many streams.")
 @click.option("--rounds", type=click.IntRange(min=1), default=500, show_default=True, help="To measure the time of.")
 @click.option("--profile", is_flag=True, help="Also print the functions that take most time.")
+@click.option("--functions", type=click.IntRange(min=0), default=0, help="List so many with the most bytecodes.")
 def main(
-    *, appends: int, events: int, partitions: int, read: bool, streams: int | None, rounds: int, profile: bool
+    *,
+    appends: int,
+    events: int,
+    partitions: int,
+    read: bool,
+    streams: int | None,
+    rounds: int,
+    profile: bool,
+    functions: int,
 ) -> None:
     """Print the cost of an append for the three nodes together, and for the client."""
     with running(partitions) as cluster:
@@ -279,13 +296,15 @@ def main(
         repeated(min(rounds, WARM_ROUNDS))()
         gc.freeze()  # as a node does
         spent = cpu_us(cluster, repeated(rounds))
-        traced = min(rounds, max(1, TRACED_APPENDS // appends))
-        counted = steps(cluster, repeated(traced))
+        traced, counted = steps(cluster, one_round, min(rounds, max(1, TRACED_APPENDS_MAX // appends)))
+        done = traced * appends
         gc.unfreeze()
         for side in ("nodes", "client"):
-            calls, bytecodes = (counted[side, event] / (traced * appends) for event in ("call", "opcode"))
+            calls, bytecodes = (counted[side, event].total() / done for event in ("call", "opcode"))
             each_us = spent[side] / (rounds * appends)
             click.echo(f"{side}: {each_us:.1f} µs, {calls:.1f} calls, {bytecodes:.0f} bytecodes an append")
+            for name, executed in counted[side, "opcode"].most_common(functions):
+                click.echo(f"{counted[side, 'call'][name] / done:8.1f} calls {executed / done:6.0f} bytecodes  {name}")
         if profile:
             with cProfile.Profile() as profiler:
                 repeated(rounds)()

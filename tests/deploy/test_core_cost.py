@@ -3,6 +3,7 @@
 import re
 
 import core_cost
+import pytest
 from click.testing import CliRunner
 
 
@@ -23,3 +24,9 @@ def test_appends_that_share_an_entry_share_its_calls() -> None:
 
 def test_a_command_costs_more_than_its_append() -> None:
     assert calls_of_nodes("--appends", "2", "--commands", "4") > calls_of_nodes("--appends", "2")
+
+
+@pytest.mark.slow  # The figures are those of the native module.
+@pytest.mark.parametrize(("options", "calls"), [([], 103), (["--commands", "8"], 256)], ids=["append", "command"])
+def test_the_calls_of_the_nodes_have_not_grown_by_a_tenth(options, calls):
+    assert calls_of_nodes("--partitions", "4", "--appends", "4", "--rounds", "10", *options) <= 1.1 * calls

@@ -177,12 +177,13 @@ def test_a_run_that_is_appended_again_elsewhere_is_not_opened_for_each_append(cl
     first = answers(client, 500)
     other = cluster.client("other")
     opened = []
-    monkeypatch.setattr(Store, "entry", lambda *a, entry=Store.entry: (opened.append(a), entry(*a))[1])
+    for read in Store.entry_or_record, Store.entry:
+        monkeypatch.setattr(Store, read.__name__, lambda *a, read=read: (opened.append(read.__name__), read(*a))[1])
 
     send(other, leader, partition, [run_of(1, appends)])
 
     assert answers(other, 500) == first
-    assert len(opened) == 2  # for its first part alone, then for the 499 others
+    assert opened == ["entry_or_record", "entry"]  # for its first part alone, then for the 499 others
 
 
 def test_a_chunk_opens_no_more_bytes_than_it_may_hold(cluster, client, partition):

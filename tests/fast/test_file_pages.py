@@ -3,10 +3,12 @@
 import os
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
 from rewind_node.storage import file_pages, page_cache
+from rewind_node.storage.errors import NotCachedError
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.lmdb_reader import DATA_FILE, _wait_until_closed
 from rewind_node.storage.page_cache import WAITING
@@ -70,6 +72,33 @@ def test_a_lookup_of_evicted_rows_gives_the_same_result_and_its_attempts_never_b
 
     assert engine.cache.pages.major_faults() == faults
     assert result == lookup(engine)
+
+
+def test_a_corrupt_page_that_a_poll_meets_ends_the_wait_and_leaves_the_transaction_usable(engine, tmp_path):
+    cache, pages, file = engine.cache, engine.cache.pages, tmp_path / DATA_FILE
+
+    def read():
+        try:
+            engine.get("t", KEY)
+        except NotCachedError:
+            assert cache.await_rows([("t", KEY, 1, False)])
+            raise
+
+    with patch.object(pages, "missing", return_value=(KEY, [0])):
+        assert cache.attempt("owner", read) is WAITING
+    intact, restart = file.read_bytes(), engine._restart
+    with file.open("r+b", buffering=0) as opened:
+
+        def repair():
+            os.pwrite(opened.fileno(), intact, 0)
+
+        os.pwrite(opened.fileno(), bytes(len(intact) - 2 * pages.page_bytes), 2 * pages.page_bytes)
+        with patch.object(engine, "_restart", lambda: (repair(), restart())):
+            assert cache.poll() == ["owner"]
+        repair()
+
+    engine.put("t", [(KEY, b"new")])
+    assert engine.get("t", KEY) == b"new"
 
 
 def test_no_descriptor_or_map_keeps_the_file_that_defragmentation_has_replaced(engine, tmp_path):

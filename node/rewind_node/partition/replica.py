@@ -574,8 +574,12 @@ class Replica(ABC):
         if read.index is not None and read.index <= self.applied:
             if read.from_memory is not None and read.from_memory():
                 return True
-            attempt = self.store.engine.cache.attempt
-            outcome = read.try_serve() if read.writes else attempt(read, read.try_serve, sequential=read.is_sequential)
+            attempt, timeout_s = self.store.engine.cache.attempt, (read.deadline_us - now_us) / 1e6
+            outcome = (
+                read.try_serve()
+                if read.writes
+                else attempt(read, read.try_serve, sequential=read.is_sequential, timeout_s=timeout_s)
+            )
             if outcome is True:
                 return True
         if is_late := now_us > read.deadline_us:

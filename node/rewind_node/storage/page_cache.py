@@ -22,6 +22,7 @@ from enum import Enum
 from itertools import islice
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
+from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import NotCachedError
 
 SAMPLE_S = 0.002  # Attempts count the thread's major faults this often, which takes a system call.
@@ -39,7 +40,7 @@ AHEAD_SLOTS = 64  # for pages that are needed later: 64 requests, or 2 MiB
 FIRST_SLOTS = 112  # for the page at which an attempt has stopped. Even urgent look-ahead leaves some of these.
 URGENT_SLOTS = 32  # Appends and catch-up have so many more of both kinds.
 AHEAD_ITEMS_MAX = 256  # This limits the processor time of a look-ahead whose items are mostly cached.
-AWAIT_ROWS_S = 0.25  # `await_rows` makes an owner wait so long at most. The cache may never hold all its rows at once.
+AWAIT_ROWS_S = 0.25  # An owner waits for further rows so long at most. The cache may never hold all of them at once.
 
 Lookup = tuple[str, bytes, int, bool]  # the arguments of `Pages.missing`
 T = TypeVar("T")
@@ -105,7 +106,7 @@ class _Wait:
     stalls: int = 0  # the attempts that have stopped at one of those again
     items_left: float = math.inf  # the fewest at which `read_each` has stopped
     lookups: list[Lookup] = field(default_factory=list)  # those of `await_rows` that may still lack a page
-    lookups_until: float = 0.0
+    extended_until: float = 0.0  # the end of `may_extend_wait`
 
 
 class PageCache:
@@ -137,7 +138,7 @@ class PageCache:
         # The current attempt:
         self._wait: _Wait | None = None  # It is set by the first lookup that raises.
         self._earlier: _Wait | None = None
-        self._began_blocked_s = self._patience_s = 0.0
+        self._began_blocked_s = self._patience_s = self._timeout_s = 0.0
         self._is_sequential = self._is_urgent = False
 
     def enable(self) -> None:
@@ -167,12 +168,14 @@ class PageCache:
         *arguments: *Ts,
         sequential: bool = False,
         urgent: bool = False,
+        timeout_s: float = math.inf,
     ) -> T | Waiting:
         """Return the result of an action, or `WAITING` if it would wait for the disk or `owner` still waits.
 
         The action must not write, and must be safe to repeat from any lookup on. It may catch `NotCachedError`, to look
         ahead or to return what it has. An attempt within another is part of that one. `sequential` fetches a missing
-        page's neighbours too, and `urgent` work is preferred when the disk is busy.
+        page's neighbours too, and `urgent` work is preferred when the disk is busy. `timeout_s` is the time until the
+        work's deadline.
         """
         if self.is_attempt or not self._is_enabled:
             return action(*arguments)
@@ -182,7 +185,7 @@ class PageCache:
             self._recall(owner)
         self._is_sequential, self._is_urgent, self._began_blocked_s = sequential, urgent, self.blocked_s
         now = self.pages.now
-        self._sampled_at, self._wait = now(), None
+        self._sampled_at, self._wait, self._timeout_s = now(), None, timeout_s
         self.is_attempt, self.check_at = True, 0.0 if self._is_open else self.sample_at
         try:
             return action(*arguments)
@@ -216,19 +219,27 @@ class PageCache:
                 except NotCachedError:
                     continue
 
+    def may_extend_wait(self) -> bool:
+        """After a `NotCachedError`, return whether an action may wait for more, although it could return a part.
+
+        It may for half of the time until its deadline, unless slots are short or its pages are being evicted.
+        """
+        wait, now = self._wait, self.pages.now()
+        if not self.is_attempt or wait is None or not wait.requests or wait.stalls or self._slots >= FIRST_SLOTS:
+            return False
+        wait.extended_until = wait.extended_until or now + min(AWAIT_ROWS_S, self._timeout_s / 2)
+        return now < wait.extended_until
+
     def await_rows(self, lookups: Iterable[Lookup]) -> bool:
         """After a `NotCachedError`, extend the wait until some rows are cached. Return whether it waits for any.
 
         A row's pages become known one after another. `poll` requests them, which is far cheaper than further attempts.
         """
-        wait, now = self._wait, self.pages.now()
-        if not self.is_attempt or wait is None or not wait.requests or wait.stalls:
+        if (wait := self._wait) is None or not self.may_extend_wait():
             return False
-        wait.lookups_until = wait.lookups_until or now + AWAIT_ROWS_S
-        if now < wait.lookups_until:
-            with suppress(NotCachedError):  # The iterator itself may lack a page.
-                wait.lookups.extend(islice(lookups, AHEAD_ITEMS_MAX))
-            self._fetch_rows(now, wait)
+        with suppress(NotCachedError):  # The iterator itself may lack a page.
+            wait.lookups.extend(islice(lookups, AHEAD_ITEMS_MAX))
+        self._fetch_rows(self.pages.now(), wait)
         return bool(wait.lookups)
 
     def read_each(self, action: Callable[[T], object], pending: deque[T]) -> None:
@@ -309,20 +320,20 @@ class PageCache:
         self._request(now, wait, extents, urgent_slots)
         return NotCachedError()
 
-    def _fetch_rows(self, now: float, wait: _Wait) -> None:
+    def _fetch_rows(self, now: float, wait: _Wait, reserved_slots: int = 0) -> None:
         """Request the next pages of a wait's lookups as far as there are slots, and drop the lookups that lack none."""
         lookups, wait.lookups = iter(wait.lookups), []
         for lookup in lookups:
             if missing := self.pages.missing(*lookup)[1]:
                 wait.lookups.append(lookup)
-                if not self._request(now, wait, self._extents(missing, is_sequential=False)):
+                if not self._request(now, wait, self._extents(missing, is_sequential=False), -reserved_slots):
                     wait.lookups += lookups
 
-    def _request(self, now: float, wait: _Wait, extents: dict[range, int], urgent_slots: int = 0) -> bool:
+    def _request(self, now: float, wait: _Wait, extents: dict[range, int], extra_slots: int) -> bool:
         """Add requests to a wait, and return whether there were slots for all."""
         for extent, page in extents.items():
             if extent not in self._in_flight:
-                if self._slots >= (AHEAD_SLOTS if wait.requests else FIRST_SLOTS) + urgent_slots:
+                if self._slots >= (AHEAD_SLOTS if wait.requests else FIRST_SLOTS) + extra_slots:
                     return False
                 self._in_flight[extent] = _Request(page, now, self._faults)
                 self._slots += self._slots_of(extent)
@@ -350,7 +361,7 @@ class PageCache:
     def _collect_arrivals(self, now: float) -> None:
         """Drop the requests that have been served or have timed out, and repeat those that are late.
 
-        When memory is short, the kernel may drop a request, or evict its page before this has seen it.
+        When memory is short, a page may come and be evicted between two calls, which looks as if it were on its way.
 
         If no page comes at all, predictions are suspended. Then either the file system ignores requests, or the disk
         hangs, and a leader should block on it so that it is replaced.
@@ -379,22 +390,33 @@ class PageCache:
         self._in_flight.clear()
         self._slots = 0
 
+    def _continue_rows(self, now: float, wait: _Wait, reserved_slots: int) -> None:
+        """Request the next pages for `await_rows` when the last have come. A wait left without requests is over."""
+        if now >= wait.extended_until:
+            wait.requests.clear()
+        elif self._in_flight.keys().isdisjoint(wait.requests) and self.predicts:
+            wait.requests.clear()
+            try:
+                self._fetch_rows(now, wait, reserved_slots)
+            except DamagedError:  # The owner's next attempt meets it again, and knows which replica it concerns.
+                wait.requests.clear()
+
     def poll(self) -> list[Hashable]:
         """Renew the time budget and end the waits that are over, and return their owners."""
         now = self.pages.now()
         self._polled_blocked_s = self.blocked_s
         self._collect_arrivals(now)
-        slots, in_flight, over = self._slots, self._in_flight.keys(), []
+        over: list[Hashable] = []
+        for owner, wait in self.waits.items():
+            if self._slots + len(over) < wait.slots_max:
+                over.append(owner)
+        reserved_slots, in_flight = len(over), self._in_flight.keys()
         for owner, wait in self.waits.items():
             if not wait.slots_max:
-                if wait.lookups and now < wait.lookups_until and in_flight.isdisjoint(wait.requests):
-                    wait.requests = set()
-                    self._fetch_rows(now, wait)
+                if wait.lookups:
+                    self._continue_rows(now, wait, reserved_slots)
                 if wait.until <= now and in_flight.isdisjoint(wait.requests):
                     over.append(owner)
-            elif slots < wait.slots_max:
-                slots += 1
-                over.append(owner)
         while self._ended and self._ended[oldest := next(iter(self._ended))].until < now - HISTORY_S:
             del self._ended[oldest]
         for owner in over:

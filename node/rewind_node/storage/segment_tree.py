@@ -142,10 +142,10 @@ class StreamSegments:
         ordered = reversed(segments) if reverse else segments
         return chain.from_iterable(rows for segment in ordered for rows in by_block(segment, name, after))
 
-    def lookups(self, context: int, stream: str, after: int) -> Iterator[Lookup]:
-        """Yield the lookups with which a forward read of `rows` begins in each segment."""
+    def lookups(self, context: int, stream: str, after: int, count_max: int) -> Iterator[Lookup]:
+        """Yield the lookups with which a forward read of `rows` begins in each segment, for `count_max` events."""
         name = stream.encode()
-        for segment in self._candidates(context, name):
+        for segment in self._candidates(context, name)[:count_max]:  # Each has at least one event.
             key = segment.key + row_key(name, after)
             yield layout.STREAMS, key, 1, True
             yield layout.STREAMS, key, 1, False  # LMDB reads the value at which a search ends.

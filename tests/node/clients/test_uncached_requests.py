@@ -295,6 +295,7 @@ def read_all(client, leader, *, reverse, query=None):
 
 
 def read_by_tag(client, leader, *, reverse):
+    leader.core.client_protocol._clients[client.route(leader)].knows_deletions = True  # Older clients get a scan.
     return read_all(client, leader, reverse=reverse, query=[MatchRow((), ("long",))])
 
 
@@ -325,6 +326,49 @@ def test_a_short_stream_that_is_partly_cached_comes_in_one_reply(writer, leader)
 
     assert (answer.version, answer.more) == (COUNT, False)
     assert_fetched(eviction)
+
+
+@pytest.mark.slow
+def test_a_read_returns_what_it_has_if_the_rest_does_not_come_before_its_deadline(cluster, writer, leader):
+    Eviction(leader, layout.log_table(1)).request = lambda _: None
+    deadline_us = cluster.now_us + 100_000
+
+    answer, _ = writer.client.ask(leader, ReadStream, 1, 1, LONG, 0, 1000, 1 << 20, False, True, 0, deadline_us)
+
+    assert (answer.version, answer.more) == (COUNT, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("after", "count_max"), [(0, 1), (0, 5), (COUNT + 3, 1000)])
+def test_a_read_awaits_no_index_segments_that_it_does_not_need(cluster, writer, leader, after, count_max):
+    for _ in range(4):  # This makes four segments, and one row in memory.
+        store_all(leader)
+        writer.append(writer.run(stream=LONG))
+        cluster.turns(2)
+    writer.append(writer.run(stream="{k}new"))
+    eviction, segments = Eviction(leader, layout.log_table(1)), set()
+    eviction.faults, leader.engine.cache.sample_at, missing = 1, 0, eviction.missing
+
+    def watched(table, key, *rest):
+        if table == layout.STREAMS and LONG.encode() in key:
+            segments.add(key.partition(LONG.encode())[0])
+        return missing(table, key, *rest)
+
+    eviction.missing = watched
+    writer.client.ask(
+        leader, ReadStream, 1, 1, LONG, after, count_max, 1 << 20, False, True, 0, writer.client.deadline_us
+    )
+
+    assert (len(segments), eviction.requests > 0) == (0 if after else 1, True)
+
+
+@pytest.mark.slow
+def test_a_read_by_tag_does_not_reply_for_a_single_cached_match(writer, leader):
+    Eviction(leader, layout.log_table(1))  # The first lookup blocks, and so brings the first event.
+    requests = writer.client.requests
+
+    assert read_by_tag(writer.client, leader, reverse=False) == POSITIONS[1::2]
+    assert writer.client.requests - requests == 1
 
 
 @pytest.mark.slow

@@ -84,7 +84,7 @@ def test_an_attempt_waits_for_its_page_without_a_fault(disk):
     assert (disk.cache.attempt("owner", disk.get, 7), disk.faults, disk.cache.waits) == (7, 1, {})
 
 
-def test_a_request_that_the_kernel_has_dropped_is_repeated_long_before_its_timeout(disk):
+def test_a_request_whose_page_was_evicted_before_a_poll_is_repeated_long_before_its_timeout(disk):
     began = disk.time
     disk.cache.attempt("owner", disk.get, 7)
     disk.arrivals.clear()
@@ -151,6 +151,47 @@ def test_a_wait_for_rows_that_are_evicted_again_and_again_ends_and_is_not_renewe
         assert disk.time - began < page_cache.AWAIT_ROWS_S + 2 * READ_S
 
     assert outcomes == [True, False]
+
+
+def test_a_wait_for_rows_ends_although_a_request_is_still_in_flight(disk):
+    disk.arrivals[2 * SPACING] = float("inf")
+    disk.cache.attempt("owner", awaiting(disk, [1, 2], []))
+
+    disk.time += page_cache.AWAIT_ROWS_S
+
+    assert disk.turn() == ["owner"]
+
+
+def test_rows_are_not_awaited_while_slots_are_short(disk):
+    for row in range(1, page_cache.FIRST_SLOTS):
+        disk.cache.attempt(row, disk.get, row)
+
+    disk.cache.attempt("owner", awaiting(disk, [500, 501], outcomes := []))
+
+    assert outcomes == [False]
+
+
+def test_a_suspension_ends_the_waits_for_rows(disk):
+    disk.request = lambda _: None
+    disk.cache.attempt("first", disk.get, 1)
+    disk.time += page_cache.REQUEST_TIMEOUT_S
+    disk.cache.attempt("recent", awaiting(disk, [2, 3], []))
+
+    assert (disk.turn(), disk.cache.predicts) == (["first", "recent"], False)
+
+
+def test_awaited_rows_leave_their_slots_to_the_owners_that_have_waited_for_one(disk):
+    disk.cache.attempt("owner", awaiting(disk, range(1000, 1200), []))
+    for row in range(300):
+        disk.cache.attempt(row, disk.get, row)
+    disk.time += READ_S
+
+    woken = [row for row in disk.turn() if row != "owner"]
+    for row in woken:
+        disk.cache.attempt(row, disk.get, row)
+
+    assert len(woken) > page_cache.FIRST_SLOTS
+    assert [row for row in woken if row * SPACING not in disk.arrivals] == []
 
 
 def test_requests_in_flight_are_limited_and_appends_find_room(disk):

@@ -27,7 +27,7 @@ from rewind_cluster.fast import native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import DeletionTable
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.page_cache import WAITING, Lookup
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import Prune, SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
@@ -321,6 +321,12 @@ class StreamIndex:
         expired_index = self._watermarks[context].index
         # In reverse, the first expired row ends the search, because all further rows are older.
         return (takewhile if reverse else filter)(lambda row: row.entry_index > expired_index, rows)
+
+    def lookups(self, context: int, stream: str, after: int, count_max: int) -> Iterator[Lookup]:
+        """Yield the lookups in the store with which a forward read of `rows` begins, for `count_max` events."""
+        oldest = self._frozen.get(context, _EMPTY).get(stream) or self._fresh.get(context, _EMPTY).get(stream)
+        if oldest is None or after + 1 < _first_version(_rows(oldest)[0]):
+            yield from self.segments.lookups(context, stream, min(after, VERSION_MAX), count_max)
 
     def _rows_by_table(
         self, context: int, stream: str, after: int, since: int, *, reverse: bool

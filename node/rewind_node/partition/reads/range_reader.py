@@ -46,6 +46,7 @@ RUN_OVERHEAD_BYTES = 1024  # the objects of a cached run, which for one small ev
 ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry in Python, about 30 µs, expressed in bytes
 SCAN_POSITIONS_PER_NAME = 4  # So close to the end, for each tag and type of a query, a scan is faster than the index.
 INDEXED_TYPES_MAX = 64  # With more types in matches without tags, a read scans.
+SHORT_RANGE_EVENTS_MIN = 64  # Fewer matches before a miss of the page cache are not worth a second plan and a reply.
 STEP_GROWTH_MAX = 8  # Each step of a read by the index fetches twice as many rows as the last, up to this factor.
 
 
@@ -202,6 +203,8 @@ class RangeReader:
                     self._read_by_index(read, selection.query, end)
                 except NotCachedError:
                     if not limits.may_be_short or not found.events:
+                        raise
+                    if found.events < SHORT_RANGE_EVENTS_MIN and self._store.engine.cache.may_extend_wait():
                         raise
                     shorter = replace(limits, count_max=found.events, may_be_short=False)
                     return self.read(index, context, after, selection, shorter, reverse=reverse)

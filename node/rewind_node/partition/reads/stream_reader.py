@@ -254,11 +254,11 @@ class StreamReader:
         Missing events are skipped. In reverse they count as `more`, so that the reader asks for them and finds out.
         If it `may_be_short`, it ends before a miss of the page cache, which might never hold all of a long chunk.
         """
-        blocks = () if reverse else self._index.streams.segments.lookups(context, stream, after or 0)
+        lookups = self._index.streams.lookups
         try:
             head = self._index.head(context, stream)
         except NotCachedError:
-            self._store.engine.cache.await_rows(blocks)
+            self._store.engine.cache.await_rows(() if reverse else lookups(context, stream, after or 0, count_max))
             raise
         start = after if after is not None else (head if reverse else 0)
         first, deletions = 1, None
@@ -276,6 +276,8 @@ class StreamReader:
         remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
         rows = self._rows(context, stream, start, first, head, reverse=reverse)
         enough = remaining - count_max
+        # A read that ends before the stream does may need no further segment.
+        blocks = () if reverse or enough > 0 else lookups(context, stream, start, count_max)
         appends, beyond, opened_bytes = self._read_rows(stream, rows, blocks, enough, bytes_max, may_be_short)
         remaining = remaining if beyond is None else beyond
         if cached and (start > head or (appends and appends[0].first_version <= start)):

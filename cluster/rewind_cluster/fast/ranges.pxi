@@ -4,8 +4,9 @@
 # inside which a range begins or ends, and those with a run that is partly deleted and not yet compacted.
 
 cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 600 for a microsecond.
-    ENTRY_COST = 400
-    RUN_COST = 250
+    ENTRY_COST = 700
+    INDEX_ROW_COST = 500  # the part of an entry's cost that `follow_log` saves
+    RUN_COST = 450
     EVENT_COST = 250  # charged for each event of a run that cannot be copied as it is stored
     TAGS_COST = 100  # charged for matching an event's tags, and more for each byte of its metadata
     TAGS_BYTE_COST = 12
@@ -194,7 +195,9 @@ cdef class RangeBuilder:
             count = number_at(data, COUNT_AT, 4)
             if not count or number_at(data, CONTEXT_AT, 4) != self.context:
                 self.cost += ENTRY_COST
-            elif count > head - self.through or not self.try_add(data, index, self.through + 1, count):
+            elif count <= head - self.through and self.try_add(data, index, self.through + 1, count):
+                self.cost -= INDEX_ROW_COST
+            else:
                 break
         return 0
 

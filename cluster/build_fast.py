@@ -1,6 +1,6 @@
 """Builds the native module `_fast`: into a wheel, or beside its sources for an editable install.
 
-    python cluster/build_fast.py    # in a checkout, after the sources have changed
+    python cluster/build_fast.py    # in a checkout, after the sources have changed; arguments go to the compiler
 
 If the build fails, the install continues without it and prints why. With REWIND_BUILD_NATIVE=1 that is an error.
 """
@@ -77,6 +77,6 @@ class FastHook(BuildHookInterface):
 
 if __name__ == "__main__":
     try:
-        build(SOURCES)
+        build(SOURCES, *sys.argv[1:])
     except NotBuiltError as error:
         sys.exit(f"the native module was not built: {error}")

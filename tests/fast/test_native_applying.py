@@ -4,6 +4,7 @@ from collections import Counter
 from random import Random
 
 import pytest
+from fuzzing.alterations import PARSER_SEEDS, altered
 
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
@@ -86,3 +87,16 @@ def test_an_entry_that_does_not_fit_is_handled_identically(native):
 
     for last in lasts:
         assert list(states(PAIR.replacement(native), [*before, last])) == list(states(PAIR.reference, [*before, last]))
+
+
+@pytest.mark.parametrize("seed", PARSER_SEEDS)
+def test_altered_entries_are_applied_identically(native, seed):
+    chance, compiled = Random(seed), PAIR.replacement(native)
+    entries = list(random_log(chance))
+
+    for _ in range(300):
+        *before, last = entries[: SESSIONS + chance.randint(2, 7)]
+        body = altered(bytes(last.body), chance)
+        log = [*before, entry_of(last.index, body, last.context, last.first_position, last.event_count)]
+
+        assert list(states(compiled, log)) == list(states(PAIR.reference, log))

@@ -6,19 +6,25 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from itertools import count
+from random import Random
 from types import ModuleType
 from typing import Any
 
 import pytest
+from fuzzing.alterations import PARSER_SEEDS, altered, altered_entry
 from fuzzing.native_calls import CALLS, ODD_APPENDS, ODD_ARGUMENTS, STORED_EVENTS, STORED_RUN, USUAL, at_limits, stored
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from msgpack import unpackb
 
 from rewind.engine.clock import now_ns
 from rewind_cluster.fast import PAIRS, Pair
 
 READERS = {"add_entries", "read_parts"}  # These need a store; see `test_native_readers`.
 APPLYING = {"apply_records"}  # See `test_native_applying`.
+TAKE_BYTES = [
+    name for name, call in USUAL.items() if bytes in map(type, call) and name not in {"_set_fields", "_join_items"}
+]
 ON_SOCKETS = {"has_message", "receive_messages", "send_message"}  # See `test_multipart`.
 
 
@@ -140,3 +146,38 @@ def test_invalid_arguments_cause_no_crash_and_no_reference_leak(native: ModuleTy
         compiled(*[stranger] * len(USUAL[name]))
 
     assert sys.getrefcount(stranger) == 2
+
+
+@pytest.mark.parametrize("seed", PARSER_SEEDS)
+@pytest.mark.parametrize("name", TAKE_BYTES)
+def test_altered_bytes_are_handled_identically(native: ModuleType, name: str, seed: int) -> None:
+    pair, chance = PAIRS[name], Random(seed)
+    compiled, alter = pair.replacement(native), altered_entry if name in {"decode", "read_part"} else altered
+
+    for _ in range(400):
+        place = chance.choice([place for place, each in enumerate(USUAL[name]) if isinstance(each, bytes)])
+        call = (*USUAL[name][:place], alter(USUAL[name][place], chance), *USUAL[name][place + 1 :])
+
+        if outcome(compiled, call) != outcome(pair.reference, call):
+            assert name == "advance_chunk", call  # It copies numbers that its reference packs in their shortest form.
+            found, expected = compiled(*call), pair.reference(*call)
+            assert (found[:2], unpackb(found[2])) == (expected[:2], unpackb(expected[2]))
+
+
+@pytest.mark.parametrize("seed", PARSER_SEEDS)
+def test_altered_records_under_valid_checksums_are_handled_identically(native: ModuleType, seed: int) -> None:
+    pair, chance = PAIRS["read_part"], Random(seed)
+    compiled = pair.replacement(native)
+
+    for _ in range(300):
+        for record in (altered(STORED_RUN, chance), STORED_EVENTS), (STORED_RUN, altered(STORED_EVENTS, chance)):
+            call = (*stored(*record), "a", 3, 1)
+            assert outcome(compiled, call) == outcome(pair.reference, call)
+
+
+@pytest.mark.parametrize("sectors", [1, 2, 487, 488])  # From 488 on, the head exceeds the first sector.
+def test_journal_records_of_altered_sizes_are_packed_identically(native: ModuleType, sectors: int) -> None:
+    pair, payload = PAIRS["pack_record"], Random(sectors).randbytes(511 * sectors)
+
+    for size in range(len(payload) - 30, len(payload)):
+        assert pair.replacement(native)(size, 3, payload[:size]) == pair.reference(size, 3, payload[:size])

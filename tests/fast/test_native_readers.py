@@ -14,6 +14,7 @@ from zlib import crc32
 
 import msgpack
 import pytest
+from fuzzing.alterations import PARSER_SEEDS, altered_entry
 from fuzzing.stored_logs import STREAMS, StoredLog
 from xxhash import xxh3_128_digest
 
@@ -209,6 +210,20 @@ def test_a_miss_of_the_page_cache_at_any_lookup_leaves_a_range_with_the_entries_
     assert len(ends) > 10
 
 
+@pytest.mark.parametrize("seed", PARSER_SEEDS)
+def test_altered_entries_are_read_identically(agreed, seed):
+    log = StoredLog(seed, 20, sizes=(1,))
+
+    for entry in log.entries:
+        original, key = log.originals[entry.index - 1], layout.U64.pack(entry.index)
+        stream = next((each for each in STREAMS if each.encode() in entry.data), "none")
+        for _ in range(25):
+            log.store.engine.put(layout.log_table(1), [(key, altered_entry(entry.data, log.chance))])
+            agreed(read_entry, log, original, log.chance.choice(SELECTIONS), log.chance.random() < 0.5)
+            agreed(lambda *read: read_stream(*read).appends, log, original.context, stream)
+        log.store.engine.put(layout.log_table(1), [(key, entry.data)])
+
+
 def test_entries_are_decoded_identically(native):
     log, pair = StoredLog(0, 12, sizes=(1,)), PAIRS["decode"]
     compiled = pair.replacement(native)
@@ -311,3 +326,17 @@ def test_a_scan_that_follows_the_log_skips_no_damaged_entry_and_ends_at_the_appl
             log.store.engine.put(table, [(key, corrupt)])
             assert "DamagedError" in agreed(read_range, log, 1, 0)
         log.store.engine.put(table, [(key, data)])
+
+
+@pytest.mark.usefixtures("agreed")
+def test_only_a_scan_that_follows_the_log_is_charged_less():
+    log = StoredLog(0, 300, sizes=(1,), compacted=0, splits=(False,))
+    log.index.deletions = EventIndex(1, log.store, 0).deletions
+
+    forward, backward = (
+        RangeReader(log.store).read(log.index, 1, after, ALL, UNLIMITED, reverse=after > 0)
+        for after in (0, log.index.position(1))
+    )
+
+    assert forward.events == backward.events
+    assert forward.cost < 0.95 * backward.cost

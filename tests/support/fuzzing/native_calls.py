@@ -10,7 +10,8 @@ import msgpack
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-import rewind_node.core.node  # noqa: F401 - with it all of a node's pairs are known
+import rewind_node.core.node
+import rewind_node.storage.journal  # noqa: F401 - with these two all of a node's pairs are known
 from rewind import NewEvent
 from rewind.core.appends.append import RUN_BYTES_TARGET, Append, Single
 from rewind.core.base import rows

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from histories.group_history import ACK, NACK, PARK, GroupRequestDone, MemberDone, RecordedDelivery
+from histories.group_history import ACK, NACK, PARK, POSTPONE, GroupRequestDone, MemberDone, RecordedDelivery
 from histories.group_model import GroupModel
 from histories.grouping import Groups
 from histories.history import History
@@ -335,6 +335,22 @@ def test_a_replay_that_was_parked_again_must_be_reported_whatever_was_discarded(
     case = parked_again(settle(USURPED, release=True))
 
     assert Kind.LOST_SETTLEMENT in case.check()
+
+
+@pytest.mark.parametrize(
+    ("then", "reported", "is_lost"),
+    [(NACK, [1], False), (NACK, [0], True), (NACK, [], True), ("", [0], False), ("", [], True), (POSTPONE, [], True)],
+)
+def test_a_release_must_report_a_postponement_or_the_nack_that_has_replaced_it(
+    then: str, reported: list[int], is_lost: bool
+) -> None:
+    release = settle(CLAIMED, attempts=[Attempt(1, failures, True) for failures in reported], release=True)
+    member = _member(1, FIRST, [handed(CLAIMED, 1, 1, 110, POSTPONE), handed(CLAIMED, 1, 1, 130, then)])
+    requests = [_group_request(100, claim(FIRST), epoch=CLAIMED), _group_request(200, release)]
+
+    found = Case([claim(FIRST), release], member, _member(2, SECOND, []), requests).check()
+
+    assert (Kind.LOST_SETTLEMENT in found) is is_lost
 
 
 def test_a_history_of_groups_can_be_written_and_read() -> None:

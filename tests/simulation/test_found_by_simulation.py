@@ -152,3 +152,8 @@ def test_a_new_disk_is_not_ready_while_the_old_one_still_votes_beside_it():
 def test_a_recovered_node_drops_a_log_that_is_not_in_the_page_cache():
     """It waited for the disk within one turn, and so for ever."""
     assert not run_seed(4_500_089).violations
+
+
+def test_a_nack_replaces_a_postponement_that_was_not_reported_yet():
+    """The event came again within one period of reports, and the checker demanded a report of both outcomes."""
+    assert not run_seed(300_239).violations

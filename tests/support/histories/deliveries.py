@@ -135,6 +135,11 @@ class ClaimDeliveries:
         """Return a problem if the claim was released without a verdict that was confirmed to the application."""
         reign = self.reign
         told = {(each.position, each.attempts) for _, settle in reign.settles for each in settle.attempts}
+        nacked = {
+            (each.position, each.attempt)
+            for each in self.handed
+            if each.counts and each.verdict == NACK and not each.replayed
+        }
         # A replay that was parked again may have been discarded before that was sent. It then stays discarded.
         parked_again = {park.position for _, settle in reign.settles for park in settle.parks}
         for each in self.handed:
@@ -144,6 +149,10 @@ class ClaimDeliveries:
             is_lost = each.verdict in (ACK, PARK) and each.position not in known
             if each.verdict in (NACK, POSTPONE) and not each.replayed and each.position not in known:
                 is_lost = (each.position, each.failures) not in told
+                # A postponement counts no attempt, and only asks for a delay. If the same attempt then ends with a
+                # nack, that delay is over (see `early_problem`), and the nack is what the next owner must know.
+                if each.verdict == POSTPONE and (each.position, each.attempt) in nacked:
+                    is_lost = False
             if is_lost:
                 text = f"{each.verdict} of position {each.position} counted under epoch {reign.epoch}"
                 return Kind.LOST_SETTLEMENT, f"{text}, and the claim was released without it"

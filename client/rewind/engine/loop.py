@@ -106,19 +106,26 @@ class LoopEngine:
     def start(self, request: Request[Result]) -> "asyncio.Future[Result]":
         """Begin a request and return its future."""
         self._begin(request)
+        self._schedule()
         future = request.future = self._loop.create_future()
         return future
 
     def prefetch(self, request: Request) -> AsyncReply:
         """Begin a reader's request and return its reply, which nobody has to wait for."""
         self._begin(request)
-        return AsyncReply(request, self._loop)
+        reply = AsyncReply(request, self._loop)
+        # The store's only call is sent at once, which saves a turn of the event loop. An iteration that checks timeouts
+        # has to wait, because the links may have messages.
+        if len(self._pending.calls) == 1 and not self._is_scheduled and now_us() < self.core.wake_us:
+            self._iterate()
+        else:
+            self._schedule()
+        return reply
 
     def _begin(self, request: Request) -> None:
         self.check_open()
         self._pending.calls.add(request)
         self.core.request(request, now_us())
-        self._schedule()
 
     async def execute(self, call: Call[Result]) -> Result:
         """Make a call and return its result. An append waits for the in-flight limit first."""

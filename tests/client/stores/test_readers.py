@@ -246,3 +246,17 @@ def test_an_awaited_reader_resumes_without_a_gap_after_cancellation(shell: Any, 
         return items + [item async for item in reader]
 
     assert [seen(item) for item in shell.run(run())] == wanted
+
+
+@pytest.mark.parametrize("shell", [AsyncioShell], ids=["asyncio"], indirect=True)
+def test_an_asyncio_store_sends_its_only_read_at_once_and_further_ones_together(shell: Any) -> None:
+    async def count_unsent() -> int:
+        readers = [shell.store.read("empty") for _ in range(3)]
+        unsent = len(shell.store._engine.core._requests.waiting)
+        for reader in readers:
+            assert not [event async for event in reader]
+        return unsent
+
+    counts = (shell.run(count_unsent()) for _ in range(100))
+
+    assert next(count for count in counts if count < 3) == 2  # All three wait if an iteration is due anyway.

@@ -45,9 +45,11 @@ class Relay:
 
     def wake_next(self) -> bool:
         """Wake the next thread, and return whether there was one."""
+        if not self.locks:
+            return False
         try:
             next(self._releases)
-        except IndexError:
+        except IndexError:  # another thread has taken the last lock
             return False
         return True
 

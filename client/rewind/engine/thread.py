@@ -320,7 +320,8 @@ class Engine:
         """Run one loop iteration: wait for input and handle it, with the work that callers wait for first."""
         core, unpolled = self.core, self._unpolled
         time_us = now_us()
-        due_us = min(core.wake_us, time_us + RELAY_US) if self._relay.advance(time_us) else core.wake_us
+        is_relaying = self._relay.locks and self._relay.advance(time_us)
+        due_us = min(core.wake_us, time_us + RELAY_US) if is_relaying else core.wake_us
         # The queue is checked last, because callers that saw `_is_woken` or a pending relay did not wake this thread.
         wait_us = 0 if unpolled or self._queue else max(0, due_us - time_us)
         if self._has_released:

@@ -456,15 +456,16 @@ class Core:
             self._check_us = self._next_check_us(now_us)
         # An idle core still wakes up once a second.
         due = [self._check_us or now_us + CHECK_INTERVAL_US * 20]
-        due.extend(self._writers.next_ticks_us(now_us))
-        times_us = (self._deadline_us, self._connections.next_tick_us())
-        retries_us = (
+        due += self._writers.next_ticks_us(now_us)
+        times_us = (
+            self._deadline_us,
+            self._connections.next_tick_us(),
             self._requests.next_try_us(now_us),
             self.subscriptions.next_try_us(now_us),
             self.groups.next_tick_us(),
             self._cuts.next_try_us(now_us),
         )
-        due.extend(time_us for time_us in (*times_us, *retries_us) if time_us is not None)
+        due += [time_us for time_us in times_us if time_us is not None]
         if self._map_wanted:
             due.append(self._map_due_us)
         return min(due)

@@ -314,6 +314,8 @@ class Subscriptions:
 
     def next_try_us(self, now_us: int) -> int | None:
         """Return when the next delayed retry of a feed is due."""
+        if not self._unassigned:
+            return None
         return min((feed.not_before_us for feed in self._unassigned if feed.not_before_us > now_us), default=None)
 
     def lost(self, connection: Connection) -> None:

@@ -237,7 +237,8 @@ class Writers:
     def next_ticks_us(self, now_us: int) -> Iterator[int]:
         """Yield when `tick` is due."""
         yield from self._lingering.values()
-        yield from (writer.resume_us for writer in self.stalled if writer.resume_us > now_us)
+        if self.stalled:
+            yield from (writer.resume_us for writer in self.stalled if writer.resume_us > now_us)
 
     def expire(self, now_us: int, completed: list[Call], reason: str) -> list[int | None]:
         """End the appends whose deadline has passed and return the earliest deadline left of each writer."""

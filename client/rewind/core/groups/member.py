@@ -533,7 +533,8 @@ class Groups:
 
     def next_tick_us(self) -> int | None:
         """Return when `tick` is due."""
-        return min((member.due_us for member in self.members.values() if not member.has_ended), default=None)
+        due = [member.due_us for member in self.members.values() if not member.has_ended]
+        return min(due) if due else None
 
     def answered(self, request: Request) -> bool:
         """Handle a completed request, and return whether it belonged to a member."""

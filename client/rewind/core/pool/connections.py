@@ -194,11 +194,13 @@ class Connections:
 
     def next_tick_us(self) -> int | None:
         """Return when `tick` is due."""
-        up = [each for each in self.by_address.values() if each.phase is not Phase.DOWN]
-        due = [each.next_ping_us for each in up]
-        if self.traffic is not None:
-            due.extend(poll_us for each in up if (poll_us := each.next_poll_us()) is not None)
-        return min(due, default=None)
+        due = []
+        for each in self.by_address.values():
+            if each.phase is not Phase.DOWN:
+                due.append(each.next_ping_us)
+                if self.traffic is not None and (poll_us := each.next_poll_us()) is not None:
+                    due.append(poll_us)
+        return min(due) if due else None
 
     # ── handshake failures ──────────────────────────────────────────────────────────────────────────────────────────
 

@@ -79,6 +79,8 @@ class RequestQueue:
 
     def next_try_us(self, now_us: int) -> int | None:
         """Return when the next delayed retry is due."""
+        if not self.waiting:
+            return None
         return min((each.not_before_us for each in self.waiting if each.not_before_us > now_us), default=None)
 
     # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────────────

@@ -300,16 +300,19 @@ class LocalMember:
             self._unsubscribe(claim)
         elif not claim.is_suspended:
             self._subscribe(claim, now_us)
-            self._replay(claim, now_us)
+            if claim.replays:
+                self._replay(claim, now_us)
             self._check_full(claim, now_us)
         if self._all_due:
             claim.reporting.clock_offset_us = self._subscriptions.leader_clock_offset_us(claim.partition)
         if claim.tick(now_us):
             self.deliveries.schedule(claim)
         self._read_evicted(claim, now_us)
-        if claim.reporting.in_flight is None and claim.due_us() <= now_us:
+        due_us = claim.due_us()
+        if claim.reporting.in_flight is None and due_us <= now_us:
             self._settle(claim, now_us)
-        claim.scheduled_us = min(claim.due_us(), self._read_after_us if self._read_after_us > now_us else NEVER_US)
+            due_us = claim.due_us()
+        claim.scheduled_us = min(due_us, self._read_after_us if self._read_after_us > now_us else NEVER_US)
 
     def _subscribe(self, claim: PartitionClaim, now_us: int) -> None:
         if claim not in self._claim_subscriptions:

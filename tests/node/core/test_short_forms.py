@@ -5,18 +5,23 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from node_cores.cluster import DEFAULT, Cluster
+from node_cores.cluster import DEFAULT, Cluster, events_named
+from node_cores.keyed import Keyed
 
 from rewind_cluster.batches import AppendRun, pack_runs
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.feature_levels import PROGRAM
+from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import (
     ANY_VERSION,
     SESSION_WINDOW,
     AppendBatch,
     AppendsDone,
+    Code,
+    CreateContext,
+    DeleteContext,
     Failed,
     ReadStream,
     StreamIs,
@@ -25,6 +30,8 @@ from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.tags import EMPTY_MAP, join_tags
+from rewind_node.partition import data_partition
+from rewind_node.partition.appends import appender, steady
 from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.reads.stream_reader import StreamReader
@@ -34,6 +41,7 @@ SHORT_FORMS = (  # Each has what it returns when it leaves its work to the gener
     (SteadyAppender, "propose_draft", False),
     (SteadyAppender, "apply_singles", 0),
     (DataPartition, "is_idle", False),
+    (DataPartition, "serve_steady", None),
     (Leadership, "partner_acknowledged", False),
     (Leadership, "partner_confirmed", False),
     (RaftLog, "extend", None),
@@ -43,6 +51,13 @@ PARTITIONS = (1, 2)
 FLAWS = ("retry", "window", "low", "version", "name", "partition", "session", "context", "epoch", "late", "events")
 FLAWS += ("owner", "retry", "epoch")
 ERASURE = DeletionRequest(Tombstone.ERASED)
+GRANTS = "read shop,append shop,administer shop"
+
+
+def erasure(event_id):
+    """Return the fields that make a run an erasure."""
+    tombstone = Events(event_id, [ERASURE.tombstone.value], [ERASURE.tombstone_data], None)
+    return {"deletion": ERASURE, "events": pack_events(tombstone), "counts": None}
 
 
 def append_at_random(draw, client, stream, version, other, **fields):
@@ -82,8 +97,7 @@ def request_at_random(draw, client, other, step):
     index, fields = leader.state.replicas[partition].index, {}
     version, position = index.head(DEFAULT, stream), index.position(DEFAULT)
     if step > 700 and draw.random() < 0.05:
-        tombstone = Events(draw.randbytes(16), [ERASURE.tombstone.value], [ERASURE.tombstone_data], None)
-        fields = {"deletion": ERASURE, "events": pack_events(tombstone), "counts": None}
+        fields = erasure(draw.randbytes(16))
     elif step > 800 and stream == "{k}x" and draw.random() < 0.5:
         append_at_random(draw, other, stream, version, client)
         fields = {"condition": ConditionRow((MatchRow((), ("a",)),), position, "{k}")}
@@ -124,6 +138,33 @@ def take_replies(client):
     return sorted(map(repr, replies))
 
 
+def logs_and_states(cluster):
+    replicas = [host.state.replicas[partition] for host in cluster.hosts for partition in host.state.map.partitions]
+    return [(each.raft.log.last_digest, each.applied, each.tail_bytes, each.index.snapshot()) for each in replicas]
+
+
+def compare(run, monkeypatch):
+    """Assert that `run` returns the same without the short forms, and return how often each has done the work."""
+    taken = Counter()
+    monkeypatch.setattr(DataPartition, "request_snapshot", lambda _: False)  # It may rightly come a turn earlier.
+    for owner, name, _ in SHORT_FORMS:
+        short = getattr(owner, name)
+
+        def counted(*arguments, short=short, name=name):
+            served = taken["cached_chunk"]
+            result = short(*arguments)
+            taken[name] += taken["cached_chunk"] - served if name == "serve_steady" else bool(result)
+            return result
+
+        monkeypatch.setattr(owner, name, counted)
+    with_short_forms = run()
+    for owner, name, refusal in SHORT_FORMS:
+        monkeypatch.setattr(owner, name, lambda *_, refusal=refusal: refusal)
+
+    assert run() == with_short_forms
+    return taken
+
+
 def history(seed, hosts):
     """Run random requests, and return the replies of each millisecond, and then each replica's log and state."""
     cluster, draw = Cluster(hosts, len(PARTITIONS), hosts, seed, PROGRAM).start(), Random(seed)
@@ -139,31 +180,269 @@ def history(seed, hosts):
         cluster.turns(1)
         found.append([take_replies(client) for client in clients])
     cluster.turns(600)
-    replicas = [host.state.replicas[partition] for host in cluster.hosts for partition in PARTITIONS]
-    return found + [
-        (each.raft.log.last_digest, each.applied, each.tail_bytes, each.index.snapshot()) for each in replicas
-    ]
+    return found + logs_and_states(cluster)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "hosts"), [(1, 3), (2, 3), (3, 3), (4, 5)])
 def test_replies_and_logs_are_the_same_without_the_short_forms(seed, hosts, monkeypatch):
-    taken = Counter()
-    # All reads are served at the same point of a turn. An earlier one would rightly see fewer events.
-    monkeypatch.delattr(DataPartition, "serve_steady")
-    monkeypatch.setattr(DataPartition, "request_snapshot", lambda _: False)  # It too may come a turn earlier.
-    for owner, name, _ in SHORT_FORMS:
-        short = getattr(owner, name)
+    # An early read rightly misses an append that commits later in its turn. So early reads are left to the scripts.
+    monkeypatch.setattr(DataPartition, "serve_steady", lambda _: None)
+    unused = {"serve_steady", *(("partner_acknowledged", "partner_confirmed") if hosts == 5 else ())}
 
-        def counted(*arguments, short=short, name=name):
-            taken[name] += bool(result := short(*arguments))
-            return result
+    taken = compare(lambda: history(seed, hosts), monkeypatch)
 
-        monkeypatch.setattr(owner, name, counted)
-    with_short_forms = history(seed, hosts)
-    for owner, name, refusal in SHORT_FORMS:
-        monkeypatch.setattr(owner, name, lambda *_, refusal=refusal: refusal)
-
-    assert history(seed, hosts) == with_short_forms
     for _, name, _ in SHORT_FORMS:
-        assert taken[name] == 0 if hosts == 5 and name.startswith("partner") else taken[name] > 10, name
+        assert taken[name] == 0 if name in unused else taken[name] > 10, name
+
+
+# Scripts. Each begins in the steady state with a cached stream, and asserts that its situation occurs.
+
+
+class Writer:
+    """A user with one stream, in a cluster of one partition. `history` has the replies of each millisecond."""
+
+    def __init__(self):
+        self.cluster = cluster = Cluster(3, 1, level=PROGRAM)
+        self.keyed = Keyed(cluster)
+        cluster.until(lambda: all(host.state.map.level == PROGRAM for host in cluster.hosts))
+        admin, controller = self.keyed.admin, cluster.leader(CONTROL)
+        admin.hello(controller)
+        self.context = admin.ask(controller, CreateContext, "shop", False, admin.deadline_us)[0].number
+        self.client = self.keyed.user("writer", GRANTS)
+        self.history, self.chunks, self.sequence, self.epoch = [], [], 0, 1
+        self.connect()
+        assert self.commands(10) == [Code.OK] * 20
+
+    def connect(self):
+        """Let all nodes catch up, and greet them."""
+        self.cluster.turns(200)
+        self.leader = self.cluster.await_leader(1)
+        self.followers = [host for host in self.cluster.hosts if host is not self.leader]
+        self.session = self.client.session(1)
+        for host in self.cluster.hosts:
+            self.client.hello(host)
+
+    def append(self, sequence=None, *, low=1, **fields):
+        """Send a single append, by default with the next number. `fields` replace those of the run."""
+        self.sequence += sequence is None
+        number = sequence or self.sequence
+        run = AppendRun(number, b"", ["a"], [ANY_VERSION], None, None, events_named(f"secret-{number}"))
+        batch = AppendBatch(1, self.context, self.session, self.epoch, low, self.client.deadline_us, 0)
+        self.client.send(self.leader, batch, *pack_runs([replace(run, **fields)]))
+
+    def read(self, follower=None, at_least=0):
+        """Send a read of the whole stream: to a follower, or else a fresh one."""
+        wanted = 0, 99, 1 << 20, False, follower is None, at_least, self.client.deadline_us
+        self.client.send(follower or self.leader, ReadStream(len(self.history), 1, self.context, "a", *wanted))
+
+    def wait(self, turns=8):
+        """Let milliseconds pass, and return the codes of their replies. `chunks` collects what reads return."""
+        codes = []
+        for _ in range(turns):
+            self.cluster.turns(1)
+            for _, message, frames in self.client.received:
+                if type(message) is AppendsDone:
+                    codes += [answer[1] for answer in message.answers]
+                elif type(message) is StreamIs:
+                    codes.append(Code.OK)
+                    self.chunks.append(bytes(frames[0]))
+                elif type(message) is Failed:
+                    codes.append(message.code)
+            self.history.append(take_replies(self.client))
+        return codes
+
+    def commands(self, count):
+        """Read and append in alternate milliseconds, and return the codes of the replies."""
+        codes = []
+        for send in [self.read, self.append] * count:
+            send()
+            codes += self.wait(1)
+        return codes + self.wait()
+
+
+def read_behind_an_unapplied_entry(writer, _):
+    writer.append(**erasure(bytes(range(16))))  # It commits just before the round, and no short form applies it.
+    writer.read()
+    assert writer.wait() == [Code.OK] * 2
+    assert b"secret" not in writer.chunks[-1]
+
+
+def read_without_its_round(writer, _):
+    writer.read()
+    writer.wait(1)
+    writer.read()
+    for host in writer.followers:
+        host.turn()
+        host.paused = True
+    assert writer.wait() == [Code.OK]
+    for host in writer.followers:
+        host.paused = False
+    assert writer.wait() == [Code.OK]
+
+
+def more_reads_than_fit_into_a_turn(writer, patch):
+    patch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", len(writer.chunks[-1]) * 2)
+    for _ in range(8):
+        writer.read()
+    assert [len(codes) for _ in range(8) if (codes := writer.wait(1))] == [2] * 4
+
+
+def long_tail(writer, patch):
+    for module in (appender, steady):
+        patch.setattr(module, "TAIL_BYTES_MAX", 500)
+    for host in writer.followers:
+        host.paused = True
+    assert set(writer.commands(8)) == {Code.OVERLOADED, Code.EPOCH}
+    for host in writer.followers:
+        host.paused = False
+    assert set(writer.wait()) == {Code.OK}
+    writer.append()
+    assert writer.wait() == [Code.EPOCH]
+
+
+def large_draft(writer, patch):
+    for module in (appender, steady):
+        patch.setattr(module, "TAIL_BYTES_MAX", 500)
+    for _ in range(20):
+        writer.append()
+    assert set(writer.wait()) == {Code.OK, Code.OVERLOADED, Code.EPOCH}
+
+
+def many_conflicts(writer, patch):
+    patch.setattr(appender, "CONFLICTS_MAX", 1)
+    for version in (99, 99, ANY_VERSION):
+        writer.append(expected=[version])
+    assert writer.wait() == [Code.OVERLOADED, Code.WRONG_VERSION, Code.WRONG_VERSION]
+
+
+def copies_of_a_refused_append(writer, _):
+    writer.append(expected=[99])
+    refused = writer.sequence
+    writer.append(refused)
+    assert writer.wait() == [Code.WRONG_VERSION] * 2
+    writer.append(refused, low=refused + 1)
+    assert writer.wait() == [Code.SETTLED]
+
+
+def append_without_a_majority(writer, _):
+    writer.append()
+    writer.wait(1)
+    writer.append()
+    for host in writer.followers:
+        host.turn()
+        host.paused = True
+    assert writer.wait() == [Code.OK]
+    for host in writer.followers:
+        host.paused = False
+    assert writer.wait() == [Code.OK]
+
+
+def congested_client(writer, _):
+    writer.leader.core.set_congested({writer.client.route(writer.leader)})
+    assert writer.commands(1) == [Code.OK]
+    writer.leader.core.set_congested(set())
+    assert writer.wait() == [Code.OK]
+
+
+def revoked_permissions(writer, _):
+    writer.leader.core.set_congested({writer.client.route(writer.leader)})
+    writer.read()
+    writer.keyed.operate("user revoke", name="writer", grants=GRANTS)
+    writer.connect()
+    writer.leader.core.set_congested(set())
+    assert writer.commands(1) == [Code.ACCESS_DENIED] * 2
+
+
+def session_of_another_user(writer, _):
+    owner, writer.client = writer.client, writer.keyed.user("other", "append shop")
+    writer.client.name, writer.client.sessions = owner.name, owner.sessions  # It claims the owner's ID too.
+    writer.connect()
+    writer.append()
+    assert writer.wait() == [Code.SESSION_UNKNOWN]
+
+
+def deleted_context(writer, _):
+    admin = writer.keyed.admin
+    admin.send(writer.cluster.leader(CONTROL), DeleteContext(0, "shop", writer.context, admin.deadline_us))
+    codes = writer.commands(60)
+    assert (codes[0], codes[-2:]) == (Code.OK, [Code.CONTEXT_NOT_FOUND] * 2)
+
+
+def context_deleted_under_a_read(writer, _):
+    admin, leader = writer.keyed.admin, writer.leader
+    leader.core.set_congested({writer.client.route(leader)})
+    writer.read()
+    admin.send(writer.cluster.leader(CONTROL), DeleteContext(0, "shop", writer.context, admin.deadline_us))
+    writer.cluster.until(lambda: leader.state.map.is_deleted(writer.context))
+    leader.core.set_congested(set())
+    assert len(writer.wait()) == 1
+
+
+def context_deleted_in_the_log_before_the_map(writer, _):
+    state = writer.leader.state
+    state.touch(state.replicas[1]).log_watermark(LowWatermark(writer.context, 0, 0, 0, state.map.index + 1))
+    writer.wait()
+    writer.append()
+    assert writer.wait() == [Code.CONTEXT_NOT_FOUND]
+
+
+def restarts(writer, _):
+    for hosts in (writer.followers, [writer.leader], writer.cluster.hosts):
+        writer.append()
+        writer.wait(1)
+        for host in hosts:
+            host.crash()
+            host.start()
+        writer.connect()
+        writer.wait()
+        writer.epoch += 1
+        for sequence in (writer.sequence - 2, writer.sequence - 1, writer.sequence):
+            writer.append(sequence)
+        assert writer.wait() + writer.commands(5) == [Code.OK] * 13
+        assert writer.chunks[-1].count(b"secret") == writer.sequence - 1
+
+
+def followers_around_an_erasure(writer, _):
+    for fields in ({}, {}, {}, erasure(bytes(range(16)))):
+        for host in writer.followers:
+            writer.read(host, at_least=writer.sequence + 1)
+        assert writer.wait() == []
+        writer.append(**fields)
+        assert writer.wait(120) == [Code.OK] * 3
+        assert [chunk.count(b"secret") for chunk in writer.chunks[-2:]] == [0 if fields else writer.sequence] * 2
+    assert all(host.state.replicas[1].index.cache.hits for host in writer.followers)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        read_behind_an_unapplied_entry,
+        read_without_its_round,
+        more_reads_than_fit_into_a_turn,
+        long_tail,
+        large_draft,
+        many_conflicts,
+        copies_of_a_refused_append,
+        append_without_a_majority,
+        congested_client,
+        revoked_permissions,
+        session_of_another_user,
+        deleted_context,
+        context_deleted_under_a_read,
+        context_deleted_in_the_log_before_the_map,
+        restarts,
+        followers_around_an_erasure,
+    ],
+)
+def test_a_script_goes_the_same_way_without_the_short_forms(script, monkeypatch):
+    def run():
+        writer = Writer()
+        with monkeypatch.context() as patch:
+            script(writer, patch)
+        writer.cluster.turns(300)
+        return writer.history + logs_and_states(writer.cluster)
+
+    taken = compare(run, monkeypatch)
+
+    assert all(taken[name] for _, name, _ in SHORT_FORMS), taken

@@ -270,8 +270,8 @@ def read_behind_an_unapplied_entry(writer, _):
 
 def read_without_its_round(writer, _):
     writer.read()
-    writer.wait(1)
-    writer.read()
+    writer.leader.turn()
+    writer.read()  # It arrives just before the reply to the first one's round.
     for host in writer.followers:
         host.turn()
         host.paused = True
@@ -326,16 +326,13 @@ def copies_of_a_refused_append(writer, _):
 
 
 def append_without_a_majority(writer, _):
-    writer.append()
-    writer.wait(1)
-    writer.append()
+    for _ in range(2):  # Only the first reaches a follower.
+        writer.append()
+        writer.leader.turn()
     for host in writer.followers:
-        host.turn()
-        host.paused = True
+        del host.receive_queue[1:]
     assert writer.wait() == [Code.OK]
-    for host in writer.followers:
-        host.paused = False
-    assert writer.wait() == [Code.OK]
+    assert writer.wait(300) == [Code.OK]
 
 
 def congested_client(writer, _):
@@ -363,6 +360,9 @@ def session_of_another_user(writer, _):
 
 
 def deleted_context(writer, _):
+    for connection in writer.leader.core.client_protocol:
+        if connection.route == writer.client.route(writer.leader):
+            connection.user = None  # As without a key. A user would be refused before any short form.
     admin = writer.keyed.admin
     admin.send(writer.cluster.leader(CONTROL), DeleteContext(0, "shop", writer.context, admin.deadline_us))
     codes = writer.commands(60)

@@ -186,3 +186,58 @@ def test_the_partner_confirms_only_the_round_that_it_has_answered_in_this_term(g
     assert leader.step_round(2, HeartbeatReply(1, number - 1, False), group.now_us) is None
     assert leader.step_round(2, HeartbeatReply(0, number, False), group.now_us) is None
     assert leader.step_round(2, HeartbeatReply(1, number, False), group.now_us) == [(number, leader.commit)]
+
+
+def test_the_partners_reply_commits_nothing_before_the_leaders_sync(group):
+    leader = group.raft(1)
+    index = next_append(group).prev_index + 1
+
+    assert leader.step_leader(2, AppendReply(1, index, False, 0, 0, False), group.now_us)
+
+    assert leader.commit == index - 1
+
+
+def test_the_only_streaming_follower_among_five_voters_is_no_partner(make_group):
+    group = make_group(5)
+    leader = group.elect(1)
+    for replica in (2, 3, 4, 5):
+        group.raft(replica).listen(group.now_us, group.now_us)
+    group.advance(RaftOptions().heartbeat_ms)
+    group.propose(1)
+    group.settle()
+    for replica in (3, 4, 5):
+        step(group, replica, 1, AppendReply(1, leader.progress(replica).match, False, 0, 0, True))
+    leader.take()
+    index = next_append(group).prev_index + 1
+    leader.log.mark_persisted(index)
+
+    assert leader.step_leader(2, AppendReply(1, index, False, 0, 0, False), group.now_us)
+
+    assert leader.commit == index - 1
+
+
+def test_a_follower_commits_no_further_than_its_log(group):
+    follower = group.raft(2)
+
+    _, reply = follower.step_append(1, replace(next_append(group), commit=99), group.now_us)
+
+    assert follower.commit == reply.index
+
+
+def test_a_follower_leaves_an_entry_of_another_history_to_the_general_step(group):
+    log = group.raft(1).log
+    log.last_digest = log.entry(1).digest
+
+    assert group.raft(2).step_append(1, next_append(group), group.now_us) is None
+
+
+def test_a_new_leader_has_no_partner_before_its_first_commit(group):
+    group.lost = lambda envelope: type(envelope.message) is AppendReply
+    group.crash(1)
+    group.depose(3)
+    leader = group.elect(2)
+    number = leader.read()
+    leader.take()
+    step(group, 3, 2, HeartbeatReply(leader.term, 0, False))
+
+    assert leader.step_round(3, HeartbeatReply(leader.term, number, False), group.now_us) is None

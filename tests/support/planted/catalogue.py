@@ -15,6 +15,7 @@ from planted import (
     ordering,
     places,
     reads,
+    short_forms,
     tags,
 )
 from planted.plant import Plant
@@ -23,6 +24,7 @@ MODULES = (
     durability,
     consensus,
     reads,
+    short_forms,
     appends,
     indexes,
     clients,

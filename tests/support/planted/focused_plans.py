@@ -41,8 +41,14 @@ def _deposed_leaders(number: int) -> Plan:
     return _focused(draw_plan(number + 1), ("append", "read", "read_all", "subscribe"), ("forsake",), 1_500)
 
 
+def _late_single_appends(number: int) -> Plan:
+    plan = _late_requests(number)  # Only an elastic plan has the feature level that `append_single` needs.
+    return replace(plan, shape=replace(plan.shape, elastic=True))
+
+
 FAMILIES: dict[str, Callable[[int], Plan]] = {
     "late requests": _late_requests,
+    "late single appends": _late_single_appends,
     "deposed leaders": _deposed_leaders,
     **tags.FAMILIES,
 }
@@ -51,8 +57,11 @@ FAMILY_OF = {
     "low-water mark ignored": "late requests",
     "refusal final with a copy open": "late requests",
     "refused copy taken later": "late requests",
+    "single append without the duplicate check": "late single appends",
+    "single append judged without the tail": "late single appends",
     "index rows left after truncation": "deposed leaders",
     "read_all without a round": "deposed leaders",
+    "single append outside the overlay": "unapplied events",
     "overlay ignored": "unapplied events",
     "overlay without drafts": "unapplied events",
     "overlay without deletions": "unapplied events",

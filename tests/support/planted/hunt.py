@@ -35,7 +35,7 @@ from simulator.plan import Plan
 from simulator.profiles import draw_plan, profile_of
 from simulator.run import run
 
-from planted import consensus, disaster_plans, group_plans
+from planted import consensus, disaster_plans, group_plans, short_forms
 from planted.focused_plans import FAMILIES, FAMILY_OF
 from planted.made_plans import PLANS, SHOWN_BY
 from planted.plant import Plant, planted
@@ -55,7 +55,9 @@ COUNTED = frozenset(
     }
 )
 
-SHOWN_BY_TEST = disaster_plans.SHOWN_BY_TEST | group_plans.SHOWN_BY_TEST | consensus.SHOWN_BY_TEST
+SHOWN_BY_TEST = (
+    disaster_plans.SHOWN_BY_TEST | group_plans.SHOWN_BY_TEST | consensus.SHOWN_BY_TEST | short_forms.SHOWN_BY_TEST
+)
 VARIANTS = 30  # of a made plan, with other random choices: which of them shows a bug changes with the product
 FOCUSED_PLANS = 40
 TESTS = Path(__file__).parents[2]

@@ -146,6 +146,8 @@ SHOWN_BY = {
     "commit taken over unmatched": "busy figure 8",
     "read joins a round under way": "late replies",
     "deleted context takes appends": "deleted tenant",
+    "single append to a deleted context": "deleted tenant",
+    "steady timestamps from the wall clock": "one clock behind",
     "attempts forgotten on takeover": "waiting streams",
     "backlog not extended": "waiting streams",
     "batch blamed on each of its events": "failing batches",

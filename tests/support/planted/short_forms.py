@@ -1,0 +1,273 @@
+"""Bugs in the short forms alone. Each breaks a rule that a short form repeats, and leaves the general code intact."""
+
+from planted.places import ALL
+from planted.plant import Change, Plant
+from rewind_cluster.raft.leadership import Leadership
+from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.steady import SteadyRaft
+from rewind_node.partition.appends.steady import SteadyAppender
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.replica import Replica
+
+
+def _plant(name: str, what: str, why: str, promise: int, *changes: Change) -> Plant:
+    return Plant(name, what, why, promise, ALL, changes, elastic=True)  # Other seeds stay at feature level 1.
+
+
+PLANTS = (
+    _plant(
+        "partner commits before the leader's sync",
+        "the partner's reply commits entries that the leader has not stored",
+        "what is acknowledged stands on fewer replicas than a majority",
+        1,
+        Change(
+            Leadership.partner_acknowledged,
+            """
+            - if not reply.index == log.persisted == log.last_index == partner.next - 1:
+            + if not reply.index == log.last_index == partner.next - 1:
+            """,
+        ),
+    ),
+    _plant(
+        "partner without a majority",
+        "the only streaming follower decides, also among five voters or under a joint membership",
+        "the other voters elect a leader that lacks what was acknowledged",
+        1,
+        Change(
+            Leadership.messages,
+            """
+            - has_partner = len(streaming) == 1 and self._pairs_suffice and self.committed_in_term
+            + has_partner = len(streaming) == 1 and self.committed_in_term
+            """,
+        ),
+    ),
+    _plant(
+        "partner confirms before the first commit",
+        "a new leader's partner confirms reads before anything is committed in the term",
+        "they miss what was acknowledged last",
+        6,
+        Change(
+            Leadership.partner_confirmed,
+            """
+            - if partner is None or sender != partner.replica or not self._streaming or deferred.undecided:
+            + if self._pairs_suffice and not self.committed_in_term:
+            +     partner = self.followers[sender]
+            + elif partner is None or sender != partner.replica or not self._streaming or deferred.undecided:
+            """,
+        ),
+    ),
+    _plant(
+        "partner confirms a later round",
+        "the partner's reply to any round confirms the newest one",
+        "the majority may have had a newer leader since it answered",
+        6,
+        Change(
+            SteadyRaft.step_round,
+            """
+              if leadership is None or reply.term != self.term:
+                  return None
+            + reply = HeartbeatReply(reply.term, leadership.rounds.current, reply.listening)
+            """,
+        ),
+    ),
+    _plant(
+        "log extended by index alone",
+        "a steady follower appends entries that continue another log of the same length",
+        "what is counted as held there is not",
+        1,
+        Change(
+            RaftLog.extend,
+            """
+            - if entry.index != index or entry.previous_digest != digest or entry.timestamp <= timestamp:
+            + if entry.index != index or entry.timestamp <= timestamp:
+            """,
+        ),
+    ),
+    _plant(
+        "steady commit taken over unmatched",
+        "a steady follower takes a commit index beyond its log",
+        "it applies whatever later gets those indexes",
+        2,
+        Change(
+            SteadyRaft.step_append,
+            """
+              self._hear_commit(min(append.commit, log.last_index), now_us)
+            + self.commit = max(self.commit, append.commit)
+            """,
+        ),
+    ),
+    _plant(
+        "single append answered before it is committed",
+        "any commit applies and answers the single appends up to the log's end",
+        "the next leader may lack them",
+        1,
+        Change(
+            SteadyAppender.apply_singles,
+            """
+            - return self._uncommitted.apply_singles(self._raft.commit, self._outbox)
+            + return self._uncommitted.apply_singles(self._raft.log.last_index, self._outbox)
+            """,
+        ),
+    ),
+    _plant(
+        "single append without the duplicate check",
+        "a single append is taken as new although the log has its number",
+        "a retry takes effect twice",
+        3,
+        Change(SteadyAppender.append_single, "- sequence <= session.pending.last\n+ False"),
+    ),
+    _plant(
+        "single append overtakes its refusal",
+        "a copy of a single append is judged again while its refusal waits",
+        "it takes effect although it is refused",
+        3,
+        Change(SteadyAppender._has_obstacle, "- or sequence <= self.conflicts.highest.get(batch.session, 0)"),
+    ),
+    _plant(
+        "single append without the epoch rule",
+        "a single append is accepted after a refusal in its epoch",
+        "what was pipelined in order is taken in another",
+        3,
+        Change(SteadyAppender._has_obstacle, "- or client.refused.get(self._partition, -1) >= batch.epoch"),
+    ),
+    _plant(
+        "single append below the low-water mark",
+        "a single append below its session's low-water mark is judged as new",
+        "a late copy of a refused append takes effect",
+        3,
+        Change(
+            SteadyAppender.append_single,
+            "- or not 0 <= sequence - low < SESSION_WINDOW\n+ or sequence - low >= SESSION_WINDOW",
+        ),
+    ),
+    _plant(
+        "single append judged without the tail",
+        "a single append may expect the applied version of a stream that has newer events in the log",
+        "two writers win the race for one version",
+        2,
+        Change(
+            SteadyAppender.append_single,
+            """
+              version = heads.get(streams[0]) or self._applied_version(send_epoch, info, streams)
+            + if expected == self._applied_version(send_epoch, info, streams):
+            +     expected = version
+            """,
+        ),
+    ),
+    _plant(
+        "single append in a stranger's session",
+        "a single append counts as its session's owner's, whoever sends it",
+        "the owner's next append has that number, and gets the answer to a stranger's",
+        3,
+        Change(
+            SteadyAppender.append_single,
+            """
+            - if session is None or info is None or session.owner != client.id:
+            + if session is None or info is None:
+            """,
+        ),
+    ),
+    _plant(
+        "single append to a deleted context",
+        "a single append is accepted although its context was deleted",
+        "appends are acknowledged that nobody can ever read",
+        1,
+        Change(
+            SteadyAppender.append_single,
+            """
+              session, info = uncommitted.session(number), self._map.contexts.get(context)
+            + if self._map.is_deleted(context):
+            +     from msgspec.structs import replace
+            +     info = replace(self._map.contexts[self._map.context_numbers["default"]], number=context)
+            """,
+        ),
+        Change(
+            SteadyAppender._has_obstacle, "- or (batch.context in self._watermarks and self._is_deleted(batch.context))"
+        ),
+    ),
+    _plant(
+        "single append outside the overlay",
+        "a condition does not see unapplied single appends",
+        "an append is accepted although its condition has failed",
+        2,
+        Change(SteadyAppender._has_obstacle, "- or batch.context in self._overlays"),
+    ),
+    _plant(
+        "steady timestamps from the wall clock",
+        "a steady leader stamps a draft with the wall clock, whatever its hybrid clock has seen",
+        "effects are stamped below their causes, and events below a cut",
+        7,
+        Change(SteadyAppender.propose_draft, "- if timestamp <= clock.latest:\n+ if False:"),
+    ),
+    _plant(
+        "cached read ignores at_least",
+        "a read from the stream cache does not wait for the position it names",
+        "a client does not see what it has written itself",
+        6,
+        Change(
+            DataPartition._serve_cached_stream,
+            """
+            - if message.reverse or message.bytes_max <= CACHED_STREAM_BYTES_MAX or message.at_least > position:
+            + if message.reverse or message.bytes_max <= CACHED_STREAM_BYTES_MAX:
+            """,
+        ),
+    ),
+    _plant(
+        "early read before its entries are applied",
+        "a read from memory does not wait for its round's commit index",
+        "it misses what was committed before it",
+        6,
+        Change(
+            Replica.serve_steady,
+            """
+            - if read.from_memory and read.index <= self.applied and not self.answers_full and read.from_memory():
+            + if read.from_memory and not self.answers_full and read.from_memory():
+            """,
+        ),
+    ),
+    _plant(
+        "early read without its round",
+        "a round that succeeds serves the reads from memory that wait for a later one",
+        "the majority may have had a newer leader since it answered",
+        6,
+        Change(
+            Replica.serve_steady,
+            """
+            + if read.index is None and read.from_memory and read.from_memory():
+            +     continue
+              if read.index is not None:
+            """,
+        ),
+    ),
+)
+
+
+def _raft_test(name: str) -> tuple[str, str]:
+    return "cluster/raft/test_steady_output.py", name
+
+
+def _script(name: str) -> tuple[str, str]:
+    return "node/core/test_short_forms.py", f"test_a_script_goes_the_same_way_without_the_short_forms[{name}]"
+
+
+# These need an exact order of events within the steady state, which a plan's faults usually end.
+SHOWN_BY_TEST = {
+    "partner commits before the leader's sync": _raft_test(
+        "test_the_partners_reply_commits_nothing_before_the_leaders_sync"
+    ),
+    "partner without a majority": _raft_test("test_the_only_streaming_follower_among_five_voters_is_no_partner"),
+    "partner confirms before the first commit": _raft_test("test_a_new_leader_has_no_partner_before_its_first_commit"),
+    "partner confirms a later round": _raft_test(
+        "test_the_partner_confirms_only_the_round_that_it_has_answered_in_this_term"
+    ),
+    "log extended by index alone": _raft_test("test_a_follower_leaves_an_entry_of_another_history_to_the_general_step"),
+    "steady commit taken over unmatched": _raft_test("test_a_follower_commits_no_further_than_its_log"),
+    "single append answered before it is committed": _script("append_without_a_majority"),
+    "single append overtakes its refusal": _script("copies_of_a_refused_append"),
+    "single append without the epoch rule": _script("long_tail"),
+    "single append below the low-water mark": _script("copies_of_a_refused_append"),
+    "single append in a stranger's session": _script("session_of_another_user"),
+    "cached read ignores at_least": _script("followers_around_an_erasure"),
+    "early read before its entries are applied": _script("read_behind_an_unapplied_entry"),
+    "early read without its round": _script("read_without_its_round"),
+}

@@ -27,6 +27,13 @@ PLANTS = (
                 + self._answer(self._uncommitted.committed(self._raft.log.last_index))
                 """,
             ),
+            Change(
+                DataPartition.answer,
+                """
+                - if self.raft.commit > self.applied:
+                + if self.raft.log.last_index > self.applied:
+                """,
+            ),
         ),
     ),
     Plant(

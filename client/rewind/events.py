@@ -38,6 +38,7 @@ ALL: Final = All.ALL
 """`versions` of `erase` for every event that the stream has so far."""
 
 TOMBSTONE_TYPES: Final = frozenset(tombstone.value for tombstone in Tombstone)
+TIMERS_TYPE: Final = "$timers"  # the type of the events in which `rewind.app` stores timers
 IMPORT_TIME_KEY: Final = "time"  # the metadata key under which `rewind import` keeps an event's original time
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import click
-from comparison_tables import OURS, Results, draw, tables_of
 from programs import exit_on_error, rotated, say
+from stores.comparison_tables import OURS, Results, draw, tables_of
 from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import PostgresqlServers
 from stores.redis_servers import RedisServers

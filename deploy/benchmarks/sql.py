@@ -61,10 +61,15 @@ def run(cluster: LocalCluster, *words: str) -> Usage:
     """Run the `rewind` command."""
     command = [sys.executable, "-P", "-m", "rewind", "--servers", cluster.servers, "--json", *words]
     with psutil.Popen(command, stdout=subprocess.PIPE) as process:
-        output = process.stdout.read()
-        _, status, usage = os.wait4(process.pid, 0)
+        return finish(process, words[0])
+
+
+def finish(process: psutil.Popen, name: str) -> Usage:
+    """Wait for a subcommand of `rewind` to succeed."""
+    output = process.stdout.read()
+    _, status, usage = os.wait4(process.pid, 0)
     if status:
-        raise BenchError(f"rewind {words[0]} has failed; see above")
+        raise BenchError(f"rewind {name} has failed; see above")
     return Usage(output, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / MEGABYTE)
 
 

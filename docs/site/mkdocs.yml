@@ -89,6 +89,7 @@ nav:
       - operate/s3.md
       - operate/restore.md
       - operate/standby.md
+      - operate/moving.md
       - operate/recovery.md
       - operate/runbook.md
   - Reference:

@@ -1,13 +1,9 @@
 """A cluster that the tests of a module share, with a new context for each test, and a PostgreSQL server."""
 
-import os
-import shutil
-import subprocess
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from uuid import uuid4
 
 import pytest
+from postgresql import postgresql_server
 
 import rewind
 from rewind_node.testing import MemoryCluster
@@ -33,20 +29,6 @@ def store(url):
 
 @pytest.fixture(scope="module")
 def server():
-    """Start a PostgreSQL server that listens only on a socket in its own directory, and return its URL."""
-    program = shutil.which("pg_ctl") or max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"), default=None)
-    assert program, "these tests need PostgreSQL: apt-get install postgresql"
-    user = "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
-    with TemporaryDirectory(prefix="rewind-postgresql-") as directory:  # Only its owner can enter `tmp_path`.
-        if user:
-            shutil.chown(directory, user)
-
-        def control(*words):
-            subprocess.run([program, "-D", "data", *words], user=user, cwd=directory, check=True)
-
-        control("init", "-o", "--no-sync --auth=trust --username=test --encoding=UTF8 --no-locale")
-        control("start", "-l", "log", "-o", f"-F -h '' -k {directory}")
-        try:
-            yield f"postgresql://test@/postgres?host={directory}"
-        finally:
-            control("stop", "-m", "immediate")
+    """Return the URL of a new PostgreSQL server."""
+    with postgresql_server() as running:
+        yield running.url

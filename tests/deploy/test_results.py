@@ -10,8 +10,8 @@ import pytest
 import scaling
 from click.testing import CliRunner
 from compare import STORES
-from comparison_tables import Results, tables_of
 from programs import rotated
+from stores.comparison_tables import Results, tables_of
 from stores.system import Facts, Servers
 from tables import publish
 from workloads import FALLS_BEHIND, Figures, Sizes

@@ -14,10 +14,9 @@ from rewind.app.decoders import ClassDecoder, FunctionDecoder
 from rewind.app.fields import field_names, union_members
 from rewind.app.serialization import serialize
 from rewind.app.tagging import Tagger
-from rewind.app.timer_events import TIMERS_TYPE
 from rewind.arguments import check_flag, check_type
 from rewind.errors import InvalidArgument, RewindError
-from rewind.events import Event, NewEvent, is_imported_tombstone
+from rewind.events import TIMERS_TYPE, Event, NewEvent, is_imported_tombstone
 from rewind.queries import Match
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from rewind.app.command_ids import key_in, versions_of_command
 from rewind.app.deadline import Deadline
 from rewind.app.model import Model
 from rewind.app.runtimes import Runtime, now_s
-from rewind.app.timer_events import TIMERS_TYPE, timers_in
+from rewind.app.timer_events import timers_in
 from rewind.engine.clock import now_ns
 from rewind.errors import EventsDeleted
-from rewind.events import TOMBSTONE_TYPES, Event, marks_imported_gap
+from rewind.events import TIMERS_TYPE, TOMBSTONE_TYPES, Event, marks_imported_gap
 from rewind.tokens import make_token, parse_token
 
 S = TypeVar("S")

@@ -18,10 +18,10 @@ from rewind.app.deadline import Deadline
 from rewind.app.folding import Loader, Outcome
 from rewind.app.model import Model
 from rewind.app.runtimes import Runtime, now_s, resolve
-from rewind.app.timer_events import TIMERS_TYPE, Fired, Timer, encode_timers, timers_to_write
+from rewind.app.timer_events import Fired, Timer, encode_timers, timers_to_write
 from rewind.arguments import VERSION_MAX, bounded, check_stream
 from rewind.errors import DuplicateEventId, EventsDeleted, InvalidArgument, WrongExpectedVersion
-from rewind.events import ANY, AppendResult, NewEvent
+from rewind.events import ANY, TIMERS_TYPE, AppendResult, NewEvent
 from rewind_cluster.names import shown
 
 S = TypeVar("S")

@@ -12,7 +12,6 @@ from rewind.events import Event
 from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import EPOCH
 
-TIMERS_TYPE = "$timers"
 # Each change writes all timers of the stream again, so their number and their names are limited.
 TIMERS_MAX = 64
 NAME_LENGTH_MAX = 255

@@ -11,8 +11,8 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from rewind.app.databases import SqliteFile
-from rewind.app.timer_events import TIMERS_TYPE, timers_in
-from rewind.events import Event
+from rewind.app.timer_events import timers_in
+from rewind.events import TIMERS_TYPE, Event
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
 AT_ONCE_US = -(2**62)  # Earlier than any timer. A row that wakes then is compared with its stream, even if not due.

@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from rewind.app.runtimes import Runtime, now_s, resolve
-from rewind.app.timer_events import TIMERS_TYPE, timers_in
+from rewind.app.timer_events import timers_in
 from rewind.app.timer_index import Row
 from rewind.errors import RewindError
-from rewind.events import Event
+from rewind.events import TIMERS_TYPE, Event
 
 RETENTION_CHECK_S = 60.0  # the longest delay in noticing a change of `max_age`
 WARNINGS_MAX = 100  # Without a `:`, each timer may be of its own kind.

@@ -22,7 +22,7 @@ from rewind.app.deadline import retry_pause_s
 from rewind.app.runner import Apply, Runner, describe, origin_of
 from rewind.app.runtimes import now_s
 from rewind.app.stream_commands import TIMEOUT_S, Executor, check_list
-from rewind.app.timer_events import TIMERS_TYPE, Fired, Timer, timers_to_write
+from rewind.app.timer_events import Fired, Timer, timers_to_write
 from rewind.app.timer_index import AT_ONCE_US, Row, TimerIndex, from_us, to_us
 from rewind.app.timer_losses import TimerLosses
 from rewind.arguments import check_limit, check_prefix, check_stream
@@ -39,7 +39,7 @@ from rewind.errors import (
     StorageFull,
     Unavailable,
 )
-from rewind.events import TOMBSTONE_TYPES, Event
+from rewind.events import TIMERS_TYPE, TOMBSTONE_TYPES, Event
 from rewind.tokens import has_reached
 
 Handlers = Mapping[str, Callable[[Any, Timer], object]]

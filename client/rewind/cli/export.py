@@ -3,6 +3,7 @@
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
 from datetime import datetime
 from itertools import chain, islice, takewhile
 from pathlib import Path
@@ -19,7 +20,8 @@ from rewind.cli.terminal import json_writer
 from rewind.core.base.rows import Filter
 from rewind.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from rewind.events import Event
-from rewind.formats.lines import export_line
+from rewind.formats.lines import export_line, filler_line
+from rewind.formats.lost_beginnings import LostBeginnings
 from rewind.formats.times import parse_time
 from rewind.tokens import parse_token
 from rewind_cluster.util.formatting import partition_list
@@ -28,7 +30,7 @@ from rewind_cluster.util.terminal import escape_error
 CHECKED_STREAMS_MAX = 100_000  # An export by prefix checks this many streams for missing events, in some 15 MB.
 EVENTS_MISSING = (
     "events were deleted or have expired, or partitions were split, so a copy may get other versions and positions;\n"
-    "a stream whose first events have expired looks complete in the copy, and gives a state without them;\n"
+    "a stream that has lost its first events has a tombstone, so commands on its copy need partial=True;\n"
     "marks and checkpoints that refer to this context would skip work: to move it, use a backup"
 )
 TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; an ISO date without dashes has eight.
@@ -64,8 +66,8 @@ def export(
 ) -> None:
     """Print the events of the context, or of STREAM, as JSON lines.
 
-    They come in one order, causes before their effects. `import` reads this format: the copy has the same events, order
-    and times. The export of a whole context ends with its tracking marks.
+    They come in one order, causes before their effects. `import` reads this format: the copy has the same events and
+    order, and the original times in their metadata. The export of a whole context ends with its marks.
     """
     if parquet is not None:
         if not parquet or prefix or consistency == "any" or (stream, after, until) != (None, None, None):
@@ -151,7 +153,10 @@ def _export_until(store: Store, stream: str | None, prefix: str, until: datetime
 def _export_after(store: Store, stream: str | None, prefix: str, after: datetime, until: datetime | int | None) -> None:
     """Write the events after a time. Raises `EventsDeleted` if some of them have expired."""
     events = store.read_all(after=after, until=until, prefix=stream or prefix, ordered=True)
-    _write_events((event for event in events if stream in (None, event.stream)), stream, prefix)
+    write = json_writer()
+    for event in events:
+        if stream in (None, event.stream):
+            write(export_line(event))
 
 
 def _stream_until(store: Store, stream: str, until: datetime | int) -> Iterator[Event]:
@@ -199,19 +204,23 @@ def _marks(store: Store) -> dict[str, int]:
 
 
 def _write_events(events: Iterable[Event], stream: str | None, prefix: str) -> bool:
-    """Write events, and return False if their numbers show that some are missing."""
+    """Write events, and a filler for each lost beginning. Return False if their numbers show that some are missing."""
     write = json_writer()
     is_whole = stream is None and not prefix
     # A whole context has consecutive positions in each partition, and each stream has consecutive versions. So unless
     # events are missing, the nth event of a partition has position n, and the nth of a stream has version n.
     counts: Counter[int | str] = Counter()
     is_complete = True
-    for event in events:
-        write(export_line(event))
-        key, number = (event.partition, event.position) if is_whole else (event.stream, event.version)
-        if key in counts or len(counts) < CHECKED_STREAMS_MAX:
-            counts[key] += 1
-            is_complete = is_complete and counts[key] == number
+    with closing(LostBeginnings()) as lost:
+        for event in events:
+            write(export_line(event))
+            lost.add(event)
+            key, number = (event.partition, event.position) if is_whole else (event.stream, event.version)
+            if key in counts or len(counts) < CHECKED_STREAMS_MAX:
+                counts[key] += 1
+                is_complete = is_complete and counts[key] == number
+        for name in lost:
+            write(filler_line(name))
     sys.stdout.flush()
     return is_complete
 

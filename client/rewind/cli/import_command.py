@@ -1,4 +1,7 @@
-"""`rewind import`: events from JSON lines. `rewind.formats.lines` has the format."""
+"""`rewind import`: events from JSON lines. `rewind.formats.lines` has the format.
+
+Tables are left to `rewind.cli.moving`.
+"""
 
 import asyncio
 import os
@@ -6,21 +9,22 @@ import stat
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import click
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from rewind.blocking.store import INTERRUPT_PATIENCE_S
 from rewind.cli.importer import Counts, Importer
+from rewind.cli.moving.plan import PRESETS, Plan
+from rewind.cli.moving.sources.formats import is_table
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.terminal import EscapingConsole
+from rewind.cli.progress import showing_progress
 from rewind.errors import InvalidArgument, RewindError
 from rewind.formats.input_files import READ_BYTES
 from rewind.formats.json_objects import BadLineError
 
-PROGRESS_INTERVAL_S = 0.2
 EXIT_INTERRUPTED = 130
 
 
@@ -32,16 +36,31 @@ class IncompleteError(RewindError):
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
 @click.option("--in-order", is_flag=True, help="Also keep the order of the lines across streams. This is slower.")
 @click.option("--rate", type=click.FloatRange(min=0, min_open=True), metavar="N", help="N events a second at most.")
+@click.option("--from", "preset", type=click.Choice(PRESETS), help="The event store whose tables the database has.")
+@click.option("--query", metavar="SQL", help="The rows to import. Those of files or of --from are the table `source`.")
+@click.option("--column", multiple=True, metavar="FIELD=NAME", help="Take a field from this column, or from none.")
+@click.option("--first-version", type=click.IntRange(0, 1), metavar="0", help="The source's streams begin at 0.")
+@click.option("--fill-gaps", is_flag=True, help="Put a tombstone in the place of each missing version.")
+@click.option("--follow", is_flag=True, help="Take new rows too. To finish, stop the writers and press Ctrl-C.")
+@click.option("--check", is_flag=True, help="Convert and compare the rows, and write nothing.")
 @pass_options
-def import_events(options: Options, files: Sequence[str], in_order: bool, rate: float | None) -> int:
+def import_events(options: Options, files: Sequence[str], in_order: bool, rate: float | None, **table: Any) -> int:
     """Append the events in each FILE ("-" for stdin).
 
     Each stream keeps its order, and an ordered context the order of all lines. A file holds JSON objects, one per line
     or in an array: {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata"?}, as `export` and `rewind
     --json read` print them. It can be compressed with gzip. Imports are idempotent, so to resume an interrupted one,
     run it again. If one file continues another, name both, in order.
+
+    FILE can also be a table: a postgresql:// URL, SQLite, CSV or Parquet, or JSON with --column or --query. Its
+    versions are kept, and the context is compared with it. The exit code is 3 if the database is still being written.
     """
+    plan = Plan(**table)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default loop cannot watch sockets
+        if plan != Plan() or any(map(is_table, files)):
+            from rewind.cli.moving.command import import_table  # noqa: PLC0415 - other commands start sooner without
+
+            return runner.run(import_table(options, files, plan, rate, in_order))
         return runner.run(_import(options, files, rate, in_order=in_order))
 
 
@@ -61,18 +80,16 @@ async def _import(options: Options, files: Sequence[str], rate: float | None, *,
     began_s = time.monotonic()
     async with options.async_store() as store:
         importer = Importer(store, rate, _report_conflict, in_order=in_order)
-        progress_task = asyncio.create_task(_show_progress(options, importer.counts, total))
         error: RewindError | None = None
         interrupted = False
         try:
-            await _import_files(importer, files)
+            async with showing_progress("importing", lambda: importer.counts.events, total, as_json=options.as_json):
+                await _import_files(importer, files)
         except RewindError as raised:
             error = raised
         except asyncio.CancelledError:  # `asyncio.Runner` cancels this task at Ctrl-C.
             interrupted = True
             await store.close(INTERRUPT_PATIENCE_S)
-        progress_task.cancel()
-        await asyncio.gather(progress_task, return_exceptions=True)
     _print_summary(options, importer.counts, time.monotonic() - began_s)
     return _exit_code(importer.counts, error, interrupted=interrupted)
 
@@ -161,27 +178,3 @@ def _count_lines(descriptor: int) -> int | None:
             break
     os.lseek(descriptor, start, os.SEEK_SET)
     return count or None
-
-
-async def _show_progress(options: Options, counts: Counts, total: int | None) -> None:
-    if options.as_json:
-        while True:
-            print_json({"kind": "progress", "events": counts.events, "total": total})
-            await asyncio.sleep(PROGRESS_INTERVAL_S)
-    console = EscapingConsole(stderr=True)
-    columns = (
-        TextColumn("importing"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TextColumn("{task.fields[speed]:.0f}/s"),
-        TimeElapsedColumn(),
-    )
-    progress = Progress(*columns, console=console, transient=True) if console.is_terminal else None
-    began_s = time.monotonic()
-    with progress or nullcontext():
-        task = progress.add_task("import", total=total, speed=0.0) if progress else None
-        while True:
-            if progress is not None and task is not None:
-                speed = counts.events / max(time.monotonic() - began_s, PROGRESS_INTERVAL_S)
-                progress.update(task, completed=counts.events, speed=speed)
-            await asyncio.sleep(PROGRESS_INTERVAL_S)

@@ -14,9 +14,10 @@ all events share one lane.
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 
 from rewind.aio.store import AsyncStore
@@ -25,7 +26,7 @@ from rewind.errors import DeadlineExceeded, EventsDeleted, OutcomeUnknown, Rewin
 from rewind.events import ANY, NewEvent
 from rewind.formats.input_files import read_text
 from rewind.formats.json_objects import BadLineError, JsonObjects
-from rewind.formats.line_parsing import Line, is_stored, parse_line
+from rewind.formats.line_parsing import is_stored, parse_line
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
 APPEND_TIMEOUT_S = 60.0  # an election takes a second at worst, and a restart of all nodes a few more
@@ -133,11 +134,28 @@ class Importer:
 
     async def run(self, descriptor: int) -> None:
         """Import an open file after the earlier ones. Raises `BadLineError`, or an error that retries cannot fix."""
+        await self._run(partial(self._read, descriptor))
+
+    async def run_events(self, events: AsyncIterator[tuple[str, NewEvent, int]]) -> None:
+        """Like `run`, for events that come with their stream and their size."""
+
+        async def read(tasks: asyncio.TaskGroup) -> None:
+            async for name, event, size in events:
+                if not (stream := self._stream(name, None, tasks)).conflict:
+                    await self._enqueue(Item(stream, stream.lines, event, size), tasks)
+                    await self._throttle()
+
+        # The time without events since the last call is neither an outage nor a credit for the rate.
+        self._acknowledged_s = self._began_s = time.monotonic()
+        self._events_read = 0
+        await self._run(read)
+
+    async def _run(self, read: Callable[[asyncio.TaskGroup], Awaitable[None]]) -> None:
         bad_line: BadLineError | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
                 try:
-                    await self._read(descriptor, tasks)
+                    await read(tasks)
                 except BadLineError as error:
                     bad_line = error  # raised after the earlier events are imported
         except BaseExceptionGroup as group:
@@ -161,7 +179,7 @@ class Importer:
                         marks = self.counts.marks
                         marks.update({name: value for name, value in line.items() if value > marks.get(name, 0)})
                         continue
-                    stream = self._stream(line, tasks)
+                    stream = self._stream(line.stream, line.version, tasks)
                 except RewindError as error:
                     raise BadLineError(f"line {objects.line}: {error}") from None
                 if not stream.conflict:
@@ -169,15 +187,15 @@ class Importer:
                     await self._throttle()
         objects.finish()
 
-    def _stream(self, line: Line, tasks: asyncio.TaskGroup) -> Stream:
+    def _stream(self, name: str, printed_version: int | None, tasks: asyncio.TaskGroup) -> Stream:
         """Return a line's stream, and count the line."""
-        stream = self._streams.get(line.stream)
+        stream = self._streams.get(name)
         if stream is None:
-            stream = self._streams[line.stream] = Stream(line.stream, self._store.partition_of(line.stream))
+            stream = self._streams[name] = Stream(name, self._store.partition_of(name))
             stream.version_task = tasks.create_task(self._fetch_version(stream))
             self.counts.streams += 1
-        if line.version is not None:
-            _check_version(line.version, stream)
+        if printed_version is not None:
+            _check_version(printed_version, stream)
         stream.lines += 1
         return stream
 

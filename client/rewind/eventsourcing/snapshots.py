@@ -65,11 +65,11 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         found = []
         in_order = 0  # This counts the snapshots found that are not late.
         with self.datastore as store:
-            for event in filter(has_content, newest_first(store, str(originator_id))):
+            for event in filter(_is_snapshot, newest_first(store, str(originator_id))):
                 version = originator_version(event)
                 if (gt is None or version > gt) and (lte is None or version <= lte):
                     found.append(StoredEvent(originator_id, version, event.type, event.data))
-                    in_order += not event.metadata[LATE_KEY]
+                    in_order += not event.metadata.get(LATE_KEY, True)
                 if desc and in_order == limit:
                     break
             if found and self._discard_if_stale(store, str(originator_id)):
@@ -105,6 +105,11 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         return tombstone is not None
 
 
+def _is_snapshot(event: Event) -> bool:
+    """Return whether an event is a usable snapshot. One that was imported without its aggregate's version is not."""
+    return has_content(event) and VERSION_KEY in event.metadata
+
+
 def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
     while True:
         try:
@@ -124,10 +129,10 @@ def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
     expected, used_versions = NO_STREAM, set()
     for event in newest_first(store, stream):
         expected = max(expected, event.version)
-        if not has_content(event):
+        if not _is_snapshot(event):
             continue
         used_versions.add(originator_version(event))
-        if originator_version(event) < lowest and not event.metadata[LATE_KEY]:
+        if originator_version(event) < lowest and not event.metadata.get(LATE_KEY, True):
             break
     events = []
     for snapshot in snapshots:

@@ -9,13 +9,14 @@ import codecs
 import gzip
 import io
 import os
+import re
 import threading
 import time
 import zlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from concurrent.futures import Future
 from json import detect_encoding
-from typing import Any
+from typing import Any, TypeVar
 
 from rewind.formats.json_objects import BadLineError
 
@@ -30,32 +31,36 @@ UNSUPPORTED = {  # the first bytes of other compressed files, and the command th
     b"\xfd7zX": "xz -dc",
     b"\x28\xb5\x2f\xfd": "zstd -dc",
 }
+# Excel's old format, or a ZIP archive with a part of an Office or OpenDocument file.
+_WORKBOOK = re.compile(
+    rb"(?s)\xd0\xcf\x11\xe0|PK\x03\x04.*?(?:\[Content_Types\]\.xml|xl/work|vnd\.oasis\.opendocument)"
+)
+
+T = TypeVar("T")
 
 
 async def read_text(descriptor: int) -> AsyncIterator[bytes]:
     """Yield the text of a file or pipe as it arrives. Raises `BadLineError` if it cannot be decoded."""
     # The descriptor is duplicated, because the reader closes its file, and the caller still owns the original.
-    pieces = _read(_BlockingFile(os.dup(descriptor)))
-    while (piece := await _next_in_thread(pieces)) is not None:
+    pieces = read_pieces(_BlockingFile(os.dup(descriptor)))
+    # Event loops cannot watch a pipe or terminal on Windows, and not always on macOS.
+    while (piece := await in_daemon_thread(lambda: next(pieces, None))) is not None:
         yield piece
 
 
-async def _next_in_thread(pieces: Iterator[bytes]) -> bytes | None:
-    """Read in a thread, because event loops cannot watch a pipe or terminal on Windows, and not always on macOS.
-
-    The thread is a daemon, unlike that of `asyncio.to_thread`, so that an interrupted import does not wait for it.
-    """
-    result: Future[bytes | None] = Future()
+def in_daemon_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Start work in a thread for which an interrupted import does not wait, unlike that of `asyncio.to_thread`."""
+    result: Future[T] = Future()
     result.set_running_or_notify_cancel()  # A running future cannot be cancelled, so the thread can always complete it.
 
-    def read() -> None:
+    def run() -> None:
         try:
-            result.set_result(next(pieces, None))
+            result.set_result(work())
         except Exception as error:  # noqa: BLE001 - it is raised in the waiting task
             result.set_exception(error)
 
-    threading.Thread(target=read, daemon=True).start()
-    return await asyncio.wrap_future(result)
+    threading.Thread(target=run, daemon=True).start()
+    return asyncio.wrap_future(result)
 
 
 class _BlockingFile(io.FileIO):
@@ -67,7 +72,8 @@ class _BlockingFile(io.FileIO):
         return count
 
 
-def _read(raw: io.FileIO) -> Iterator[bytes]:
+def read_pieces(raw: io.FileIO) -> Generator[bytes, None, None]:
+    """Yield a file's text, like `read_text`, and close the file."""
     with io.BufferedReader(raw, READ_BYTES) as file:
         magic = file.peek()[: len(GZIP)]  # a pipe may have only one byte so far
         if not magic:
@@ -84,6 +90,8 @@ def _read(raw: io.FileIO) -> Iterator[bytes]:
 
 def _decode(file: io.BufferedIOBase) -> Iterator[bytes]:
     chunk = file.read(HEAD_BYTES) + file.read1(READ_BYTES - HEAD_BYTES)  # `read` waits for all, `read1` does not
+    if _WORKBOOK.match(chunk):
+        raise BadLineError("it is a workbook: save the sheet as CSV in UTF-8, and import that")
     for magic, program in UNSUPPORTED.items():
         if chunk.startswith(magic):
             raise BadLineError(f"it is packed: unpack it with `{program} FILE | rewind import -`")

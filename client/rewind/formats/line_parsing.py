@@ -95,11 +95,11 @@ def _parse_line(text: bytes) -> Line | dict[str, int]:
     metadata = _metadata(fields, tags, is_printed=is_printed)
     texts = field_texts(text)  # `fields` has numbers rounded to doubles, and this has them as they are spelled.
     stream, kind, data = check_stream(fields["stream"]), check_type(fields["type"]), _data(fields, texts)
-    event_id = _id(fields["id"]) if "id" in fields else _content_for_id(fields, data, metadata)
+    event_id = parse_id(fields["id"]) if "id" in fields else _content_for_id(fields, data, metadata)
     if isinstance(metadata, dict) and "metadata" in fields:
         metadata = _with_exact_numbers(metadata, bytes(texts["metadata"]))
     if tags and metadata:
-        _check_beside_tags(metadata, tags)
+        check_beside_tags(metadata, tags)
     elif isinstance(metadata, PackedMetadata):  # An export by 0.3.0 leaves the tags in `metadata_base64`.
         stored_tags, packed = split_tags(metadata)
         tags, metadata = json_tags(stored_tags), None if packed is None else PackedMetadata(packed)
@@ -110,9 +110,14 @@ def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:
     if "specversion" in fields and "stream" not in fields:
         raise InvalidArgument(
             "it is a CloudEvent, which names no stream: choose the stream's field, here the subject, with "
-            "`jq -c '{stream: .subject, type, data, data_base64, time, metadata: {source, id}}' FILE | rewind import -`"
+            "`rewind import FILE --column stream=subject`"
         )
     if unknown := fields.keys() - known:
+        if numbers := sorted(unknown & {"version", "position"}, reverse=True):
+            options = " ".join(f"--column {name}={name}" for name in numbers)
+            raise InvalidArgument(
+                f"it has the unknown field {numbers[0]!r}: to keep it, import the file as a table, with {options}"
+            )
         raise InvalidArgument(
             f"it has the unknown field {shown(min(unknown))}: an event has {', '.join(FIELDS)}; what else belongs "
             "to it goes into data or metadata"
@@ -129,7 +134,7 @@ def _data(fields: dict[str, Any], texts: dict[str, msgspec.Raw]) -> bytes:
     """Return the bytes to store: those of `data_base64`, or else `data` as it is spelled."""
     if "data_base64" in fields:
         exact = {"data": load(bytes(texts["data"]), IMPORTED_NESTING_MAX)} if "data" in fields else {}
-        data = _decoded(fields | exact)
+        data = decode_data(fields | exact)
     elif "data" in fields:
         data = msgspec.json.format(texts["data"], indent=-1)
         if len(data) > DATA_BYTES_MAX:  # The same value may fit in a shorter spelling.
@@ -141,7 +146,7 @@ def _data(fields: dict[str, Any], texts: dict[str, msgspec.Raw]) -> bytes:
     return data
 
 
-def _decoded(fields: dict[str, Any]) -> bytes:
+def decode_data(fields: dict[str, Any]) -> bytes:
     """Decode `data_base64`, and check that `data` and `data_text` agree with it."""
     data = _from_base64(fields, "data_base64")
     for name in ("data", "data_text"):
@@ -155,8 +160,11 @@ def _decoded(fields: dict[str, Any]) -> bytes:
 
 
 def _from_base64(fields: dict[str, Any], name: str) -> bytes:
+    text = fields[name]
+    if isinstance(text, str):  # PostgreSQL and the program `base64` wrap lines.
+        text = text.replace("\r", "").replace("\n", "")
     try:
-        return base64.b64decode(fields[name], validate=True)
+        return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError, TypeError) as error:
         raise InvalidArgument(f"its {name} cannot be decoded: {error}") from None
 
@@ -200,7 +208,7 @@ def _packed_metadata(fields: dict[str, Any], *, is_printed: bool) -> PackedMetad
     return packed
 
 
-def _check_beside_tags(metadata: dict[str, Any] | PackedMetadata, tags: tuple[str, ...]) -> None:
+def check_beside_tags(metadata: dict[str, Any] | PackedMetadata, tags: tuple[str, ...]) -> None:
     """Refuse now what the append would, so that the error names the line."""
     if "$tags" in (metadata if isinstance(metadata, dict) else msgpack.unpackb(metadata)):
         raise InvalidArgument("it has tags, and the key $tags in its metadata: remove one of them")
@@ -220,7 +228,8 @@ def _with_exact_numbers(metadata: dict[str, Any], text: bytes) -> dict[str, Any]
 # IDs, and the comparison with stored events.
 
 
-def _id(given: object) -> UUID:
+def parse_id(given: object) -> UUID:
+    """Return the UUID that a text spells, or raise `InvalidArgument`."""
     with suppress(ValueError):
         # `UUID` alone also takes what `int` does, such as "0x", "+" and "_", and makes another ID of it.
         if isinstance(given, str) and (found := UUID(given)).hex in given.replace("-", "").lower():

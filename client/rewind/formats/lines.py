@@ -23,6 +23,7 @@ import struct
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
+from uuid import NAMESPACE_URL, uuid5
 
 import msgspec
 
@@ -39,6 +40,8 @@ from rewind_cluster.tags import split_tags
 SECOND_US = 1_000_000
 SECONDS_CACHED_MAX = 4096  # consecutive events are within few seconds
 
+# A *filler* is an imported `$truncated` that stands for missing events, and covers no version that exists.
+FILLER_DATA, FILLER_TIME = b'{"before":1,"missing":true}', "1970-01-01T00:00:00Z"
 _UUID_GROUPS = struct.Struct("8s4s4s4s12s")
 
 
@@ -47,6 +50,12 @@ def data_fields(data: bytes) -> dict[str, Any]:
     text, is_compact = minified(data)
     fields = {} if text is None else {"data": msgspec.Raw(text)}
     return fields if is_compact else {**fields, "data_base64": base64.b64encode(data).decode()}
+
+
+def filler_line(stream: str) -> bytes:
+    """Return the line that marks a stream as incomplete. It is always the same, so that a repeated import finds it."""
+    fields = _encode(stream), FILLER_DATA, _encode(FILLER_TIME), _encode(uuid5(NAMESPACE_URL, f"$truncated/{stream}"))
+    return b'{"stream":%b,"type":"$truncated","data":%b,"time":%b,"id":%b}\n' % fields
 
 
 def export_line(event: Event) -> bytes:

@@ -9,11 +9,14 @@ from types import SimpleNamespace
 import click
 import pytest
 from client_lab.both_shells import PAUSE_S
+from real_nodes.cluster import eventually
 
 import rewind
 from rewind import NewEvent
 from rewind.cli import deletions, program
 from rewind.deletion_status import Deletions
+from rewind.events import marks_imported_gap
+from rewind.formats import lost_beginnings
 from rewind_node.core import retention
 from rewind_node.maintenance.throttle import BUSY_US
 from rewind_node.testing import MemoryCluster
@@ -136,7 +139,25 @@ def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, 
             code, output, errors = run("export", *what, *how)
 
             assert (code, output, errors.count("would skip work")) == (0, "", 1), (what, how)
-            assert "looks complete in the copy" in errors
+            assert "commands on its copy need partial=True" in errors
+
+
+@pytest.mark.slow
+def test_the_copy_of_a_stream_whose_beginning_has_expired_is_partial(run, store, monkeypatch, tmp_path):
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    monkeypatch.setattr(lost_beginnings, "RECENT_STREAMS_MAX", 1)
+    old = store.with_context(store.create_context("old", ordered=True).name)
+    for stream in ("cut", "whole", "cut", "whole"):
+        old.append(stream, NewEvent("Said", b"1"))
+    store.set_retention("old", max_age=None, max_events=3)
+    eventually(lambda: len(list(old.read("cut", after=None))) == 1, "the first event has expired")
+
+    for what in ((), ("cut",), ("--prefix", "c"), ("--consistency", "any")):
+        (tmp_path / "copy").write_text(output := run("--context", "old", "export", *what)[1])
+
+        assert output.count("$truncated") == 1
+        assert run("import", str(tmp_path / "copy"))[0] == 0
+        assert [marks_imported_gap(each) for each in store.read("cut")] == [False, True]
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from stores.system import Facts
 from tables import Table, cell
 from workloads import (
     APP_COMMAND,
@@ -31,6 +30,7 @@ from workloads import (
 )
 
 from rewind.bench.report import format_figure
+from stores.system import Facts
 
 OURS = "rewind"
 OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"

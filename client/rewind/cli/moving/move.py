@@ -1,0 +1,203 @@
+"""The steps of an import from a table: copy, follow, and set the marks. Each leaves the context compared, or raises."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from rewind.aio.store import AsyncStore
+from rewind.cli.importer import GIVE_UP_S, Importer
+from rewind.cli.moving.passes import Passes
+from rewind.cli.moving.plan import Plan
+from rewind.cli.moving.proof import Proof
+from rewind.cli.moving.rows import line_of, locate
+from rewind.cli.moving.selection import POSITION, STREAM, VERSION, Selection
+from rewind.cli.moving.sequencer import GAPS_STREAM, Sequencer, Sized
+from rewind.cli.moving.sources.source import Source, SourceLostError
+from rewind.cli.moving.survey import FAULTS_SHOWN, refuse
+from rewind.cli.progress import showing_progress
+from rewind.errors import InvalidArgument, RewindError
+from rewind.formats.json_objects import BadLineError
+
+POLL_S = 0.5
+WHOLE_PASS_PAUSE_FACTOR = 19  # Whole passes take a twentieth of the time.
+RECONNECT_S_MAX = 3600.0  # A follower waits so long for its source, which covers a failover or a maintenance window.
+ROWS_PER_TURN = 1024  # So many rows are converted before the event loop runs, which fills the appends.
+
+T = TypeVar("T")
+
+
+class Move:
+    """One source and one context. `warn` gets the lines for the operator."""
+
+    def __init__(
+        self,
+        source: Source,
+        selection: Selection,
+        plan: Plan,
+        store: AsyncStore,
+        importer: Importer,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._source = source
+        self._selection = selection
+        self._plan = plan
+        self._store = store
+        self._importer = importer
+        self._warn = warn
+        self._rows = 0
+        self._asked_s = 0.0  # how long the source took for its last answer
+        self._passes = Passes(source, selection, follows=plan.follow)
+        self._proof = Proof(store, keeps_positions=selection.preset.keeps_positions, is_exclusive=source.is_database)
+        self._sequencer = Sequencer(self._proof)
+
+    def close(self) -> None:
+        """Free the temporary file."""
+        self._passes.close()
+
+    def figures(self) -> dict[str, object]:
+        """Return the fields of a line of output."""
+        proof = self._proof
+        return {
+            "rows": self._rows,
+            "streams": len(proof.streams) - (proof.keeps_positions and GAPS_STREAM in proof.streams),
+            "fillers": self._sequencer.fillers,
+            "appended": self._importer.counts.appended,
+            "checkpoint": proof.checkpoint,
+        }
+
+    async def copy(self) -> None:
+        """Import all rows of one snapshot, or with `--check` only convert them, and compare."""
+        async with showing_progress("reading", lambda: self._passes.spooled, None):
+            await self._survey()
+        label = "converting" if self._plan.check else "importing"
+        async with showing_progress(label, lambda: self._rows, self._passes.spooled):
+            await self._take_spool()
+        refuse(self._sequencer.missing_versions(), "the rows differ from those surveyed: is the query repeatable?")
+        async with showing_progress("comparing", lambda: self._proof.compared, self._proof.expected):
+            await self.compare()
+
+    async def _survey(self) -> None:
+        found = await self._ask(partial(self._passes.read_all, fill_gaps=self._plan.fill_gaps))
+        self._sequencer.gaps = found.gaps
+        if not found.streams and not self._selection.preset.may_be_empty:
+            raise InvalidArgument("the source has no rows: check the database and the query; nothing was written")
+        if self._source.is_database and not self._plan.check:
+            faults = []
+            async for stream in self._store.streams(timeout=GIVE_UP_S):
+                if stream not in found.streams and stream != GAPS_STREAM:
+                    faults.append(f"stream {stream!r} is in the context, but not in the source")
+                    if len(faults) > FAULTS_SHOWN:
+                        break
+            refuse(faults, "import a database into a context of its own; nothing was written")
+
+    async def compare(self) -> None:
+        """Read back what is new in the context, and raise if a stream differs."""
+        await self._proof.read_back()
+        outcome = "the context differs from the source; an import never changes events, so use a new context"
+        if self._plan.check:
+            outcome = f"all {self._rows} rows can be imported, but the context differs from them; nothing was written"
+        refuse(self._proof.differences(), outcome)
+
+    async def is_source_written(self) -> bool:
+        """Return whether the source has changed since `copy`, or has an open write."""
+        # A transaction that commits just after the first question shows in the second.
+        questions = self._source.has_open_write, self._passes.has_changed, self._source.has_open_write
+        return self._source.is_database and await self._ask(lambda: any(ask() for ask in questions))
+
+    async def follow(self, ending: asyncio.Event, report: Callable[[], None]) -> None:
+        """Take new rows until `ending` is set, which also cancels a running pass."""
+        whole_due_s = 0.0
+        while not ending.is_set():
+            report()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ending.wait(), POLL_S)
+                return
+            is_whole = time.monotonic() >= whole_due_s
+            with suppress(InterruptedError):
+                await self._take_changes(is_whole=is_whole, until=ending)
+            if is_whole:
+                whole_due_s = time.monotonic() + WHOLE_PASS_PAUSE_FACTOR * self._asked_s
+
+    async def drain(self, report: Callable[[], None]) -> None:
+        """Take new rows until a whole pass finds none, and the source is quiet before and after it."""
+        while True:
+            report()
+            await asyncio.sleep(POLL_S)
+            if await self._is_quiet() and not await self._take_changes(is_whole=True) and await self._is_quiet():
+                return
+
+    async def _is_quiet(self) -> bool:
+        has_open_write = await self._ask(self._source.has_open_write)
+        return not await self._take_changes(is_whole=False) and not has_open_write
+
+    async def _take_changes(self, *, is_whole: bool, until: asyncio.Event | None = None) -> bool:
+        """Take and compare the new rows of all blocks or of the newest, and return whether there were any."""
+        blocks = await self._ask(partial(self._passes.read_changes, is_whole=is_whole), until)
+        if blocks:
+            await self._take_spool()
+            self._passes.check_taken(blocks)
+            await self.compare()
+        if is_whole:
+            refuse(self._sequencer.missing_versions(), "restore the rows, or start again with --fill-gaps")
+        return bool(blocks)
+
+    async def set_marks(self) -> None:
+        """Advance the context's marks to the source's, unless this is a check, and compare them."""
+        marks = self._importer.counts.marks = self._passes.marks
+        if not self._plan.check:
+            await self._importer.set_marks()
+        stored = await self._store.marks(timeout=GIVE_UP_S) if marks else {}
+        faults = (
+            f"mark {name!r} is {value} in the source, and {stored.get(name, 0)} in Rewind"
+            for name, value in marks.items()
+            if stored.get(name) != value
+        )
+        refuse(faults, "the marks differ; an import raises them, but cannot lower them")
+
+    async def _ask(self, work: Callable[[], T], until: asyncio.Event | None = None) -> T:
+        """Run work on the source. A follower repeats it while the connection is lost."""
+        lost_s = None
+        while True:
+            began_s = time.monotonic()
+            try:
+                result = await self._source.run(work, until)
+            except SourceLostError as error:
+                if not self._plan.follow or began_s - (lost_s or began_s) > RECONNECT_S_MAX:
+                    raise
+                if lost_s is None:
+                    lost_s = time.monotonic()
+                    self._warn(f"{error}; reconnecting")
+                await asyncio.sleep(POLL_S)
+            else:
+                if lost_s is not None:
+                    self._warn("the source is back")
+                self._asked_s = time.monotonic() - began_s
+                return result
+
+    async def _take_spool(self) -> None:
+        if self._plan.check:
+            async for _ in self._events():
+                pass
+        else:
+            await self._importer.run_events(self._events())
+
+    async def _events(self) -> AsyncIterator[Sized]:
+        """Yield the events of the spool's new rows."""
+        for page in self._passes.pages():
+            for row in page:
+                if self._plan.follow and self._sequencer.has_taken(row[STREAM], row[VERSION]):
+                    continue
+                self._rows += 1
+                self._passes.take(row)
+                try:
+                    for event in self._sequencer.accept(line_of(row, self._selection), row[VERSION], row[POSITION]):
+                        yield event
+                except RewindError as error:
+                    # The library's own checks say that nothing was sent, but earlier rows have been.
+                    problem = str(error).removesuffix("; nothing was sent")
+                    raise BadLineError(f"{locate(row, self._rows)}: {problem}") from None
+                if not self._rows % ROWS_PER_TURN:
+                    await asyncio.sleep(0)

@@ -1,0 +1,1 @@
+"""The queries for the tables of other event stores."""

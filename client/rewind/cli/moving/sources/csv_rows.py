@@ -1,0 +1,116 @@
+"""CSV as spreadsheets and databases save it. The header decides the delimiter, and each cell stays text."""
+
+import csv
+import gzip
+import io
+import json
+import re
+import zlib
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import chain, islice, zip_longest
+from pathlib import Path
+
+from rewind.errors import InvalidArgument
+from rewind.formats.input_files import GZIP, HEAD_BYTES
+from rewind.formats.json_objects import OBJECT_BYTES_MAX
+
+DELIMITERS = ",;\t|"
+HEAD_LINES = 30  # The header is among so many lines.
+TITLE_CELLS_MAX = 2  # A line above the header may have a label and its value.
+BLANK = " \t\r\n\0\x1a\xa0\ufeff"
+_SEPARATOR_LINE = re.compile(r'(?i)"?sep=(.)"?[,;\s]*')  # Excel's way to name the delimiter
+
+
+def csv_rows(path: Path, required: set[str]) -> Iterator[dict[str, str | None]]:
+    """Yield a file's rows. Its header is expected to have the `required` names, which are in lower case."""
+    csv.field_size_limit(OBJECT_BYTES_MAX)
+    with path.open("rb") as raw:
+        file = gzip.GzipFile(fileobj=raw) if raw.peek().startswith(GZIP) else raw
+        try:
+            with io.TextIOWrapper(file, json.detect_encoding(file.peek(HEAD_BYTES)), newline="") as text:
+                yield from _rows(_lines(text), required)
+        except UnicodeDecodeError as error:
+            raise InvalidArgument(
+                f"it is not {error.encoding.upper()}: save it as CSV in UTF-8, or, if it comes from Windows, convert "
+                "it with `iconv -f WINDOWS-1252 -t UTF-8`"
+            ) from None
+        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+            raise InvalidArgument(f"its gzip data is damaged or cut off: {error}") from None
+
+
+def _lines(text: io.TextIOBase) -> Iterator[str]:
+    for line in iter(partial(text.readline, OBJECT_BYTES_MAX), ""):
+        if len(line) == OBJECT_BYTES_MAX:
+            raise InvalidArgument(f"a line is longer than {OBJECT_BYTES_MAX} characters, and no event is")
+        yield line
+
+
+def _rows(lines: Iterator[str], required: set[str]) -> Iterator[dict[str, str | None]]:
+    head = list(islice(lines, HEAD_LINES))
+    start, delimiter = _find_header(head, required)
+    is_spaced = head[start].count(delimiter) == head[start].count(f"{delimiter} ")
+    reader = csv.reader(chain(head[start:], lines), delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
+    try:
+        header = _stripped(next(reader))
+        names = [name.lower() for name in header if name]
+        if twice := [name for name in names if names.count(name) > 1]:
+            raise InvalidArgument(f"the header has the name {twice[0]!r} twice: rename one")
+        for cells in reader:
+            # Files that were joined repeat their header.
+            if any(stripped := _stripped(cells)) and stripped != header:
+                yield _row(header, cells)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"line {start + reader.line_num}: {error}") from None
+    except csv.Error as error:
+        advice = "a quote within a quoted cell must be doubled; or is the file cut off?"
+        raise InvalidArgument(f"line {start + reader.line_num}: {error}: {advice}") from None
+
+
+def _row(header: list[str], cells: list[str]) -> dict[str, str | None]:
+    row = {}
+    for number, (name, cell) in enumerate(zip_longest(header, cells), 1):
+        if name and cell is None:
+            raise InvalidArgument(f"it ends before the column {name!r}: complete it, or remove a total or a note")
+        if name:
+            row[name] = cell or None
+        elif cell and cell.strip(BLANK):
+            raise InvalidArgument(
+                f"the header has no name for its cell {number}: add one, or quote cells that contain the delimiter"
+            )
+    return row
+
+
+def _find_header(head: list[str], required: set[str]) -> tuple[int, str]:
+    """Return the index of the header's line, and the delimiter.
+
+    It is the first line with the `required` names. Without one, it is the first that has too many cells for a title.
+    """
+    separator = _SEPARATOR_LINE.fullmatch(head[0])
+    candidates = [
+        (number, delimiter, [cell.lower() for cell in _cells(line, delimiter) if cell])
+        for number, line in enumerate(head)
+        for delimiter in (separator[1] if separator else DELIMITERS)
+        if number or not separator
+    ]
+    for number, delimiter, names in candidates:
+        if required.issubset(names):
+            _check_titles(head[:number], _cells(head[number], delimiter), delimiter)
+            return number, delimiter
+    candidates.sort(key=lambda each: (-min(len(each[2]), TITLE_CELLS_MAX + 1), each[0], -len(each[2])))
+    return candidates[0][:2] if candidates else (0, DELIMITERS[0])
+
+
+def _check_titles(lines: list[str], header: list[str], delimiter: str) -> None:
+    for number, line in enumerate(lines, 1):
+        cells = _cells(line, delimiter)
+        if len(cells) == len(header) and (all(cells) or sum(map(bool, cells)) > TITLE_CELLS_MAX):
+            raise InvalidArgument(f"line {number} is above the header, but looks like a row: remove it or move it down")
+
+
+def _cells(line: str, delimiter: str) -> list[str]:
+    return _stripped(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), []))
+
+
+def _stripped(cells: Iterable[str]) -> list[str]:
+    return [cell.strip(BLANK) for cell in cells]

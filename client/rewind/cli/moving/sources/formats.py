@@ -1,0 +1,50 @@
+"""The format of an import's source, by its name and its first bytes."""
+
+import io
+import re
+from contextlib import closing
+from enum import Enum
+from pathlib import Path
+
+from rewind.errors import InvalidArgument
+from rewind.formats.input_files import read_pieces
+from rewind.formats.json_objects import BadLineError
+
+CSV_SUFFIXES = (".csv", ".tsv", ".tab", ".txt")
+_LINE_COMMENT = re.compile(rb"(?:#|//)[^\n]*")
+_JSON_START = re.compile(rb"[\s,\x00\x1a\xef\xbb\xbf\[\]]*(?:\{|/\*|\Z)")
+
+
+class Format(Enum):
+    """A kind of source."""
+
+    POSTGRESQL = "PostgreSQL"
+    SQLITE = "SQLite"
+    PARQUET = "Parquet"
+    CSV = "CSV"
+    JSON = "JSON"
+
+
+def is_table(name: str) -> bool:
+    """Return whether a source is a table even without an option that says so."""
+    found = format_of(name)
+    return name.lower().removesuffix(".gz").endswith(CSV_SUFFIXES) if found is Format.CSV else found is not Format.JSON
+
+
+def format_of(name: str) -> Format:
+    """Return a source's format. A pipe or an unreadable file counts as JSON, whose reader says what is wrong."""
+    if name.startswith(("postgresql://", "postgres://")):
+        return Format.POSTGRESQL
+    path = Path(name)
+    if re.search(r"(?i)://|password=", name) and not path.exists():  # It is not shown, for the password's sake.
+        raise InvalidArgument("a source is a file, or a URL that begins with postgresql://; export others as CSV")
+    if name == "-" or not path.is_file():
+        return Format.PARQUET if name not in ("", "-") and path.is_dir() else Format.JSON
+    try:
+        with closing(read_pieces(io.FileIO(name))) as pieces:
+            head = next(pieces, b"")
+    except BadLineError:
+        return Format.JSON
+    if head.startswith((b"SQLite format 3", b"PAR1")):
+        return Format.PARQUET if head.startswith(b"PAR1") else Format.SQLITE
+    return Format.JSON if _JSON_START.match(_LINE_COMMENT.sub(b"", head)) else Format.CSV

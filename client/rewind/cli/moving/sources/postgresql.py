@@ -1,0 +1,143 @@
+"""PostgreSQL as a source.
+
+Nothing is set on the session and no statement is prepared, because a pooler such as PgBouncer hands the session on to
+the application.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import msgspec
+import psycopg
+from psycopg.abc import Buffer
+from psycopg.adapt import Loader
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.postgres import types
+from psycopg.types.json import set_json_loads
+
+from rewind.cli.moving.sources.source import ABORT_WAIT_S, INTEGER, Row, Source, SourceError, SourceLostError, TimeText
+
+# The URL may override these. A server that has vanished is noticed within a minute.
+DEFAULTS = {
+    "fallback_application_name": "rewind import",
+    "connect_timeout": 10,
+    "keepalives_idle": 20,
+    "keepalives_interval": 10,
+    "tcp_user_timeout": 60_000,
+}
+SETTINGS = {
+    "row_security": "off",  # A policy that would hide rows is then an error.
+    "timezone": "'UTC'",
+    "datestyle": "'ISO'",
+    "intervalstyle": "'postgres'",
+    "extra_float_digits": "3",
+    "standard_conforming_strings": "on",
+    "cursor_tuple_fraction": "1",
+    "jit": "off",
+}
+BEGIN = "begin isolation level repeatable read, read only" + "".join(
+    f"; set local {name} = {value}" for name, value in SETTINGS.items()
+)
+# Indexes are left out, because a vacuum locks them as a writer does. Lower numbers are those of the system's tables.
+TABLES_READ = """
+    select relation::bigint from pg_locks join pg_class on pg_class.oid = relation
+    where pid = pg_backend_pid() and relkind in ('r', 'p') and relation >= 16384
+"""
+OPEN_WRITES = """
+    select 1 from pg_locks join pg_database on pg_database.oid = database
+    where datname = current_database() and relation::bigint = any(%s)
+    and mode in ('RowExclusiveLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+"""
+INTEGER_TYPES = {types[name].oid for name in ("int2", "int4", "int8")}
+JSON_TYPES = {types[name].oid for name in ("json", "jsonb")}
+
+
+class _TimeLoader(Loader):
+    def load(self, data: Buffer) -> TimeText:
+        return TimeText(data, "ascii")
+
+
+class PostgreSQL(Source):
+    """One connection at a time. If it `must_be_primary`, a standby is refused."""
+
+    def __init__(self, url: str, *, must_be_primary: bool) -> None:
+        self._parameters: dict[str, Any] = DEFAULTS | _parse(url) | {"client_encoding": "utf8"}
+        self._must_be_primary = must_be_primary
+        self._tables: set[int] = set()
+
+    def _connect(self) -> None:
+        self.connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._parameters)
+        set_json_loads(msgspec.Raw, self.connection)
+        for name in ("date", "timestamp", "timestamptz"):
+            self.connection.adapters.register_loader(name, _TimeLoader)
+
+    @contextmanager
+    def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
+        """Run a transaction. After an error the connection is closed, which ends it."""
+        try:
+            if self.connection is None:
+                self._connect()
+            self.connection.execute(BEGIN)
+            if self._must_be_primary and self.all("select 1 where pg_is_in_recovery()"):
+                raise SourceError("--follow needs the primary, because a standby does not show open transactions")
+            yield
+            if is_whole:
+                self._tables.update(table for (table,) in self.all(TABLES_READ))
+            self.connection.execute("rollback")
+        except Exception as error:
+            is_lost = self.connection is None or self.connection.broken
+            self.close()
+            if isinstance(error, psycopg.Error):
+                raise (SourceLostError if is_lost else SourceError)(_describe(error)) from None
+            raise
+
+    def _cancel(self, connection: Any) -> None:
+        with suppress(psycopg.Error):
+            connection.cancel_safe(timeout=ABORT_WAIT_S)
+
+    def pages(self, query: str) -> Iterator[list[Row]]:
+        """Yield a query's rows from a cursor in the server."""
+        with self.connection.cursor("rewind_import") as cursor:
+            yield from self._pages_of(cursor.execute(query))
+
+    def as_integer(self, column: str, kind: Any) -> str:
+        """Leave a column of integers as it is, so that its index is used."""
+        text = self.as_text(column, kind)
+        return column if kind in INTEGER_TYPES else f"case when {text} ~ '{INTEGER}' then {text}::numeric::bigint end"
+
+    def as_text(self, column: str, kind: Any) -> str:
+        """Take a string of JSON without its quotes. Texts are equal only if their bytes are, as Rewind's names."""
+        return f"""({column}{" #>> '{}'" if kind in JSON_TYPES else "::text"} collate "C")"""
+
+    def row_hash(self, columns: Sequence[str], /) -> str:
+        """Hash the row's text."""
+        return f"hashtextextended(row({', '.join(columns)})::text, 0)"
+
+    def has_open_write(self) -> bool:
+        """Look for the writers' locks."""
+        with self.snapshot():
+            return bool(self.connection.execute(OPEN_WRITES, [list(self._tables)]).fetchall())
+
+
+def _parse(url: str) -> dict[str, Any]:
+    """Return a URL's parameters. libpq's errors are not shown, because they quote what may be part of a password."""
+    with suppress(psycopg.Error, UnicodeError):
+        parameters = conninfo_to_dict(url)
+        has_ports = not str(parameters.get("port", "")).strip("0123456789,")
+        if has_ports and not any("@" in str(parameters.get(name)) for name in ("host", "dbname")):
+            return parameters
+    raise SourceError(
+        "the source's URL is not like postgresql://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=require; "
+        "percent-encode special characters, or give the password in the variable PGPASSWORD"
+    )
+
+
+def _describe(error: psycopg.Error) -> str:
+    advice = error.diag.message_hint
+    if isinstance(error, psycopg.errors.UndefinedTable):
+        advice = "check the database and --from; for another schema, add ?options=-csearch_path%3DNAME to the URL"
+    elif isinstance(error, psycopg.errors.InsufficientPrivilege):
+        advice = "connect as a user who may select all rows, with BYPASSRLS if the table has row security"
+    text = error.diag.message_primary or " ".join(str(error).split())
+    return f"PostgreSQL: {text}; {advice}" if advice else f"PostgreSQL: {text}"

@@ -1,0 +1,62 @@
+"""An SQLite file as a source.
+
+Outside WAL mode a reader blocks all writers. So a whole pass holds its lock only while it copies the file's pages, and
+queries the copy.
+"""
+
+import re
+import sqlite3
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+from rewind.cli.moving.sources.source import INTEGER, Source, SourceError
+
+HASH_SHIFT = 20  # Hashes lose so many of their 64 bits, because SQLite's sums must not overflow.
+
+
+class SQLite(Source):
+    """A file that is open only during a snapshot."""
+
+    def __init__(self, name: str) -> None:
+        self._uri = f"{Path(name).absolute().as_uri()}?mode=ro"
+
+    @contextmanager
+    def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
+        """Run a transaction, on a temporary copy if it is whole."""
+        with ExitStack() as stack:
+            try:
+                connection = original = stack.enter_context(closing(sqlite3.connect(self._uri, uri=True)))
+                original.execute("begin")
+                original.execute("select count(*) from sqlite_master")  # This takes the lock, with a timeout.
+                if is_whole:
+                    connection = stack.enter_context(closing(sqlite3.connect("")))  # an unlinked file
+                    original.backup(connection)
+                    original.close()
+                connection.create_function("hyphenated_uuid", 1, lambda text: str(UUID(text)))
+                connection.create_function("exact_integer", 1, _exact_integer, deterministic=True)
+                connection.create_function("row_hash", -1, lambda *row: hash(repr(row)) >> HASH_SHIFT)
+                self.connection = connection
+                yield
+            except sqlite3.Error as error:
+                raise SourceError(f"SQLite: {error}") from None
+            finally:
+                self.connection = None
+
+    def as_integer(self, column: str, kind: Any) -> str:  # noqa: ARG002 - each value has its own type
+        """Avoid SQLite's cast, which takes the digits at the start of any text."""
+        return f"case typeof({column}) when 'integer' then {column} else exact_integer({column}) end"
+
+    def as_text(self, column: str, kind: Any) -> str:  # noqa: ARG002 - likewise
+        """Cast the value. Texts are equal only if their bytes are, as Rewind's names."""
+        return f"cast({column} as text) collate binary"
+
+    def row_hash(self, columns: Sequence[str], /) -> str:
+        """Hash the values in Python."""
+        return f"row_hash({', '.join(columns)})"
+
+
+def _exact_integer(value: object) -> int | None:
+    return int(str(value).partition(".")[0]) if re.match(INTEGER, str(value)) else None

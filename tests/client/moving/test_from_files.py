@@ -1,0 +1,241 @@
+"""Imports of CSV, JSON, Parquet and SQLite files."""
+
+import base64
+import gzip
+import json
+import sqlite3
+import zipfile
+from contextlib import closing
+from dataclasses import make_dataclass
+
+import duckdb
+import pytest
+from real_nodes.keyed_cluster import command
+
+from rewind import EventsDeleted, NewEvent
+from rewind.app import Codec, Commands
+from rewind.cli.importer import Importer
+from rewind.cli.moving import sequencer
+
+CLEAN = 'stream,type,note\n007,Geprüft,"one\ntwo"\n007,Paid,\n'
+SAVED = {
+    "clean": CLEAN.encode(),
+    "semicolons": CLEAN.replace(",", ";").encode(),
+    "byte order mark": CLEAN.encode("utf-8-sig"),
+    "UTF-16 with tabs": CLEAN.replace(",", "\t").encode("utf-16"),
+    "sep=": b"sep=:\r\n" + CLEAN.replace(",", ":").encode(),
+    "titles": b"# Orders, all of them\nExported,today,\n\n" + CLEAN.encode(),
+    "empty rows": CLEAN.replace("\n0", "\n,,\n\n0").encode() + b"\x1a",
+    "letter case": CLEAN.replace("stream,type", "STREAM,Type").encode(),
+    "spaces": CLEAN.replace(",", ", ").encode(),
+    "joined": CLEAN.replace("007,Paid", "stream,type,note\n007,Paid").encode(),
+    "gzip": gzip.compress(CLEAN.encode(), mtime=0),
+}
+
+
+@pytest.fixture
+def file(tmp_path):
+    def file(content, name="events.csv"):
+        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        return tmp_path / name
+
+    return file
+
+
+@pytest.fixture
+def versions(file):
+    return lambda *numbers: file("stream,type,version,data\n" + "".join(f"a,T,{each},{each}\n" for each in numbers))
+
+
+@pytest.fixture
+def sqlite(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "a.db", isolation_level=None, timeout=0)) as connection:
+        connection.execute("create table events (stream, type, version, day)")
+        connection.execute("insert into events values ('a', 'Closed', 2, '2021-05-01'), ('a', 'Opened', 1, '2021-04')")
+        yield connection, (tmp_path / "a.db", "--query", "select * from events; ")
+
+
+def write_parquet(query, path, options=""):
+    with duckdb.connect() as connection:
+        connection.execute(f"copy ({query}) to '{path}' (format parquet {options})")
+    return path
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_csv_as_people_save_it_gives_the_same_events(run, store, file, form):
+    run(file(SAVED[form]))
+
+    found = [(each.stream, each.type, each.data) for each in store.read_all()]
+    assert found == [("007", "Geprüft", b'{"note":"one\\ntwo"}'), ("007", "Paid", b'{"note":null}')]
+
+
+@pytest.mark.parametrize(
+    ("content", "error"),
+    [
+        (CLEAN + "Total,,2\n", "row 3, stream 'Total': column 'type': the type is empty"),
+        (CLEAN + "a,T\n", "line 5: it ends before the column 'note'"),
+        (CLEAN + "a,T,12,50\n", "line 5: the header has no name for its cell 4"),
+        (CLEAN + 'a,T,"cut', "is the file cut off"),
+        ("a,T,x\n" + CLEAN, "line 1 is above the header"),
+        (CLEAN.encode("cp1252"), "it is not UTF-8"),
+        ("case;step\na;T\n", "give --column stream=NAME and --column type=NAME; the columns are 'case', 'step'"),
+        ("stream,type,Type\na,T,U\n", "the name 'type' twice"),
+        ("stream,type\n", "no rows"),
+        ("stream,type,time\na,T,04.03.2021\n", "row 1, stream 'a': column 'time': its time '04.03.2021' is not"),
+        ("stream,type,data\na,T,\\x7b7d\n", "is not JSON"),
+        ("stream,type,data,data_base64\na,T,1,Mg==\n", "differ"),
+        ('stream,type,data,metadata,n\na,T,1,"{""n"":1}",2\n', "already has another 'n'"),
+        ("stream,type,position\na,T,1\na,U,1\n", "position 1 twice"),
+        ("stream,type\na,T\na,$deleted\n", "would act on the type $deleted"),
+        ("stream,type\na,T\na,$timers\n", "would act on the type $timers"),
+    ],
+)
+def test_an_ambiguous_or_invalid_file_is_refused_with_the_cause(run, store, file, content, error):
+    assert error in run(file(content), code=1)
+    assert not list(store.read_all())
+
+
+def test_versions_decide_the_order_and_a_second_run_appends_nothing(run, store, versions):
+    words = versions(*range(10, -1, -1)), "--first-version", 0, "--json"
+
+    first, second = (json.loads(run(*words)) for _ in range(2))
+
+    assert [(each.version, int(each.data)) for each in store.read("a")] == [(each + 1, each) for each in range(11)]
+    assert (first["rows"], first["appended"], second["appended"]) == (11, 11, 0)
+    assert not list(store.read_all(after=second["checkpoint"]))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "error"),
+    [
+        ((1, 3), "lacks version 2: restore"),
+        ((0, 1), "--first-version 0"),
+        ((1, 1, 3), "version 1 twice"),
+        ((1, 1.5), "is no integer"),
+        ((1, 2_000_000), "too many to fill"),
+    ],
+)
+def test_versions_that_cannot_be_kept_are_refused_before_the_first_write(run, store, versions, numbers, error):
+    assert error in run(versions(*numbers), code=1)
+    assert not list(store.read_all())
+
+
+def test_fillers_keep_the_versions_in_any_order_and_mark_the_stream_as_partial(run, store, versions):
+    assert "3 fillers" in run(versions(6, 3, 5), "--fill-gaps")
+
+    assert [each.is_tombstone or int(each.data) for each in store.read("a")] == [True, True, 3, True, 5, 6]
+    with pytest.raises(EventsDeleted):
+        Commands(store, Codec(make_dataclass("T", [])), int, lambda state, _: state).load("a")
+
+
+@pytest.mark.parametrize(("limit", "value"), [("WAITING_ROWS_MAX", 2), ("WAITING_BYTES_MAX", 120)])
+def test_the_rows_that_wait_are_limited(run, versions, monkeypatch, limit, value):
+    monkeypatch.setattr(sequencer, limit, value)
+
+    assert "3 rows of 153 bytes wait" in run(versions(4, 3, 2, 1), code=1)
+    run(versions(3, 2, 1))
+
+
+@pytest.mark.parametrize("field", ["data", "type", "id", "metadata", "tags", "lost"])
+def test_the_proof_finds_a_fault_of_the_importer(run, versions, monkeypatch, field):
+    wrong = {"data": b"7", "type": "U", "id": None, "metadata": {"a": 1}, "tags": ("t",)}
+    run_events = Importer.run_events
+
+    async def spoiled(events):
+        async for stream, event, size in events:
+            if field != "lost":
+                fields = {name: getattr(event, name) for name in wrong} | {field: wrong[field]}
+                yield stream, NewEvent(**fields), size
+
+    monkeypatch.setattr(Importer, "run_events", lambda self, events: run_events(self, spoiled(events)))
+
+    assert "stream 'a' has 1 events" in run(versions(1), code=1)
+
+
+def test_json_keeps_exact_numbers_all_keys_and_repeated_ids(run, store, file):
+    exact, same = '{"n":4611686018427387905,"x":12345678901234567.80}', "1" * 32
+    lines = [f'"subject":7,"id":"A1","data":{exact}', *[f'"subject":"7","id":"{same}","data_base64":"/w\\nA="'] * 2]
+    path = file("".join(f'{{"specversion":"1.0","type":"T",{each}}}\n' for each in lines), "a.jsonl")
+
+    assert "--column stream=subject" in run(path, code=1)
+    run(path, "--column", "stream=subject")
+
+    first, *others = store.read("7")
+    assert (first.data, first.metadata) == (exact.encode(), {"specversion": "1.0", "source_id": "A1"})
+    assert [(each.id.hex, each.data) for each in others] == [(same, b"\xff\0")] * 2
+
+
+def test_json_lines_take_wrapped_base64_and_advise_on_versions_and_workbooks(run, store, file, tmp_path):
+    line = {"stream": "a", "type": "T", "data_base64": base64.encodebytes(bytes(100)).decode()}
+    with zipfile.ZipFile(tmp_path / "a.xlsx", "w") as book:
+        book.writestr("[Content_Types].xml", "")
+
+    assert "--column version=version" in run(file(json.dumps([line, line | {"version": 2}]), "a.txt"), code=1)
+    assert "save the sheet as CSV" in run(tmp_path / "a.xlsx", code=1)
+    assert [each.data for each in store.read("a")] == [bytes(100)]
+
+
+def test_a_parquet_directory_keeps_its_folders_columns_and_needs_an_order(run, store, tmp_path):
+    query = "select 'a' as stream, 'T' as type, n, '0/' || n as tenant from range(8, 12) r(n)"
+    folder = write_parquet(query, tmp_path / "[x]", ", partition_by tenant")
+
+    assert "have no order" in run(folder, code=1)
+    run(folder, "--column", "position=n")
+
+    assert [json.loads(each.data) for each in store.read("a")] == [{"tenant": f"0/{each}"} for each in range(8, 12)]
+
+
+def test_nested_values_of_parquet_stay_exact(run, store, tmp_path):
+    nested = "{t: ['2021-03-01 12:00:00.123456789'::timestamp_ns], m: map {1: 12345678901234567.80}, j: '[1]'::json}"
+    query = f"select 'a' as stream, 'T' as type, {nested} as data, '2021-03-01 12:00:00+01'::timestamptz as time"
+
+    run(write_parquet(query, tmp_path / "a"), "--query", "select *, null as nothing from source")
+
+    (event,) = store.read("a")
+    assert event.data == b'{"t":["2021-03-01T12:00:00.123456789"],"m":{"1":12345678901234567.80},"j":[1]}'
+    assert event.metadata == {"time": "2021-03-01T11:00:00Z"}
+
+
+def test_rewinds_own_parquet_copy_keeps_tags_and_erasures(run, cluster, store, tmp_path):
+    original = store.with_context("default")
+    original.append("a", [NewEvent("T", data, tags=["t"]) for data in (b"{}", b'{ "a": 1 }', b"\xff")])
+    original.erase("a", [1])
+    assert command("--servers", cluster.url, "export", "--parquet", tmp_path / "copy").code == 0
+
+    run(tmp_path / "copy")
+
+    one, other = ([(e.id, e.type, e.data, e.tags, e.erased) for e in each.read("a")] for each in (original, store))
+    assert one == other
+
+
+def test_an_sqlite_writer_is_not_locked_out_and_its_update_is_noticed(run, store, sqlite, before):
+    connection, words = sqlite
+    run(*words)
+    before("_take_spool", lambda: connection.execute("update events set day = null"))
+
+    assert "has changed meanwhile" in run(*words, code=3)
+    assert [each.type for each in store.read("a")] == ["Opened", "Closed"]
+
+
+def test_a_date_is_no_position(run, sqlite):
+    assert "column 'day': the position is no integer" in run(*sqlite[1], "--column", "position=day", code=1)
+
+
+def test_a_database_needs_a_context_of_its_own_and_a_file_does_not(run, store, sqlite, versions):
+    store.append("other", NewEvent("T", b""))
+
+    assert "stream 'other' is in the context" in run(*sqlite[1], code=1)
+    assert list(store.streams()) == ["other"]
+    run(versions(1))
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["--follow"], "needs PostgreSQL"),
+        (["--column", "name=x"], "FIELD=NAME"),
+        (["--from", "eventsourcing", "--fill-gaps"], "cannot load aggregates"),
+    ],
+)
+def test_options_that_cannot_work_are_refused(run, sqlite, words, error):
+    assert error in run(*sqlite[1], *words, code=2)

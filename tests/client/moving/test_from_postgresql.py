@@ -1,0 +1,162 @@
+"""Imports from a real PostgreSQL: it must not suffer, and `verified` must be true."""
+
+# ruff: noqa: S608 - the statements are the tests' own
+
+import json
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
+import psycopg
+import pytest
+from real_nodes.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+QUERY = "--query", "select * from events -- 100 % of them"
+
+
+@pytest.fixture
+def source(server, database):
+    """Return the arguments for a table of 20 rows in five streams, each row in a block of its own."""
+    database.execute("""
+        create table events (stream text, version int, position bigint, type text default 'T', data jsonb default '{}')
+            partition by range (position);
+        create table older partition of events for values from (minvalue) to (100000);
+        insert into events select 's' || n % 5, 1 + n / 5, (n - 1) * 2000 from generate_series(0, 19) n
+    """)
+    return server.url, *QUERY
+
+
+def end():
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def test_a_pooled_session_is_left_as_it_was(run, server, source, before):
+    state = "select name, setting from pg_settings union select name, statement from pg_prepared_statements"
+    passes = count()
+    before("_take_changes", lambda: next(passes) == 8 and end())
+    with server.pgbouncer() as url, psycopg.connect(url, autocommit=True, application_name="shop") as application:
+        settings = set(application.execute(state))
+
+        run(url, *source[1:], "--follow")
+
+        assert set(application.execute(state)) == settings
+        application.execute("insert into events values ('new', 1, 1)")
+
+
+def test_no_transaction_is_open_while_rewind_is_written(run, database, source, before):
+    before("_take_spool", lambda: database.execute("create table newer partition of events default"))
+
+    assert "20 rows in 5 streams" in run(*source)
+
+
+def test_a_context_with_retention_is_refused(run, store, context, source):
+    store.set_retention(context, max_age=None, max_events=1)
+
+    assert "has retention" in run(*source, "--follow", code=1)
+    assert not list(store.streams())
+
+
+def test_an_update_during_an_import_is_noticed_and_a_check_names_its_stream(run, store, database, source, before):
+    before("_take_spool", lambda: database.execute("update events set data = '1' where position = 0"))
+    run(*source, code=3)
+    database.execute("delete from events where stream = 's2'; insert into events values ('s5', 1, 1)")
+
+    output = run(*source, "--check", code=1)
+
+    assert [each for each in range(6) if f"'s{each}'" in output] == [1, 2, 5]
+    assert len(list(store.read_all())) == 20
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ("update events set data = '1' where position = 0", "from 0 to 1023 was changed"),
+        ("delete from events where position < 0", "from -2048 to -1025 was changed"),
+        ("insert into events values ('s1', 1, 50000)", "repeats a version"),
+        ("insert into events values ('s1', 6, 50000)", "lacks version 5"),
+    ],
+)
+def test_a_change_just_before_the_signal_ends_a_follower(run, database, source, before, change, error):
+    before("follow", lambda: (database.execute(change), end()))
+
+    assert error in run(*source, "--follow", code=1)
+
+
+@pytest.mark.parametrize("table", ["events", "older"])
+def test_a_follower_waits_for_an_open_write_and_takes_its_old_position(run, store, server, source, before, table):
+    with psycopg.connect(server.url) as slow:
+        slow.execute(f"insert into {table} values ('late', 1, 1)")
+        run(*source, code=3)
+        rounds = count()
+        before("follow", end)
+        before("_is_quiet", lambda: next(rounds) == 5 and slow.commit())
+
+        lines = [json.loads(line) for line in run(*source, "--follow", "--json").splitlines() if line[0] == "{"]
+
+    assert list(dict.fromkeys(line["kind"] for line in lines)) == ["following", "ending", "verified"]
+    assert (lines[-1]["rows"], store.version("late")) == (21, 1)
+
+
+def test_a_signal_cancels_a_running_pass_and_a_second_one_aborts(run, server, database, source, before):
+    def signal_each_blocked_query():
+        seen = set()
+        for _ in range(2):
+            blocked = "select virtualtransaction from pg_locks where not granted"
+            eventually(lambda blocked=blocked: set(database.execute(blocked)) - seen, "another query is blocked")
+            seen.update(database.execute(blocked))
+            end()
+
+    with ThreadPoolExecutor() as pool, psycopg.connect(server.url) as blocker:
+        before("follow", lambda: blocker.execute("lock table events"))
+        signalling = pool.submit(signal_each_blocked_query)
+
+        assert "ending" in run(*source, "--follow", code=130)
+        signalling.result()
+
+
+@pytest.mark.parametrize(
+    "value", ["'infinity'::float", "interval '1 month'", "'NaN'::numeric", "array['infinity'::date]", "int4range(1, 2)"]
+)
+def test_a_value_that_json_lacks_is_refused_with_its_row_and_column(run, source, value):
+    output = run(source[0], "--query", f'select *, {value} as "a ""b" from events', code=1)
+
+    assert "position -2000, stream 's0': column 'a \"b': JSON has no value like" in output
+
+
+def test_row_security_that_would_hide_rows_is_an_error(run, database, source):
+    database.execute("""
+        create role reader login; grant usage on schema public to reader; grant select on events to reader;
+        alter table events enable row level security; create policy some_rows on events using (stream = 's1')
+    """)
+
+    assert "row-level security" in run(source[0].replace("test@", "reader@"), *QUERY, code=1)
+
+
+@pytest.mark.parametrize("start", ["postgresql://u:{}", "postgresql://u:%zz{}", "postgresql://u:{}/x", "mysql://u:{}"])
+def test_no_error_shows_the_password(run, server, start):
+    assert "hidden" not in run(start.format("hidden") + f"@/postgres?host={server.directory}", *QUERY, code=1)
+
+
+def test_an_existing_group_and_the_loss_of_order_are_named(run, store, source):
+    unordered = store.with_context("default")
+    with unordered.group("mailer"):
+        eventually(unordered.groups, "the group exists")
+
+    output = run(*source, into="default")
+
+    assert "group 'mailer' takes imported events for new ones" in output
+    assert "order across streams is not kept" in output
+
+
+def test_a_standby_can_be_copied_but_not_followed(run, server, source):
+    (server.directory / "data/standby.signal").touch()
+    (server.directory / "data/standby.signal").chmod(0o666)
+    server.control("restart")
+    try:
+        assert "needs the primary" in run(*source, "--follow", code=1)
+        run(*source)
+    finally:
+        server.control("promote")

@@ -15,7 +15,10 @@ from rewind_cluster.names import DATA_BYTES_MAX
 OBJECT_BYTES_MAX = 16 * 1024 * 1024  # this fits the largest data, escaped, and the largest metadata
 TOKENS_MAX = 2 * ITEMS_MAX  # an object's brackets and comments are limited, because each costs a step in Python
 EXCERPT_BYTES = 30  # an error quotes this much of the invalid input
-SPLIT_ADVICE = "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them"
+SPLIT_ADVICE = (
+    "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them; "
+    "use jq 1.7 or newer, because older ones round large numbers"
+)
 
 # Possessive quantifiers are used only on character classes, because Python before 3.11.5 mismatches them on groups.
 _BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # DOS end-of-file and NUL padding count as whitespace

@@ -299,7 +299,7 @@ def test_comments_and_trailing_commas_are_ignored_outside_strings(text: bytes) -
     ("text", "cause"),
     [
         ('{"stream":"s","type":"T","data":"Zoë"}'.encode("latin-1"), "0xeb is not UTF-8.*iconv"),
-        (b'{"specversion":"1.0","type":"T","source":"/s","id":"1"}', "CloudEvent.*jq"),
+        (b'{"specversion":"1.0","type":"T","source":"/s","id":"1"}', "CloudEvent.*--column stream=subject"),
         (line(version=1), "unknown field 'version'"),
         (b'{"stream":"s",\n"type" "T"}', "its line 2, column 8"),
         (line(id=None, data=None).replace(b'"data"', b'"metadata"'), "neither 'data' nor 'data_base64'"),

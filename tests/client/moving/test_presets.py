@@ -65,8 +65,8 @@ def moved(cluster, context):
 
 @pytest.fixture
 def on_postgresql(server, database, monkeypatch):
-    database.execute('drop schema if exists "Pets" cascade; create schema "Pets"')
-    monkeypatch.setenv("KENNEL_POSTGRES_SCHEMA", "Pets")
+    database.execute("drop schema if exists pets cascade; create schema pets")
+    monkeypatch.setenv("KENNEL_POSTGRES_SCHEMA", "pets")
     settings = {"DBNAME": "postgres", "HOST": str(server.directory), "USER": "test", "PASSWORD": "unused"}
     with kennel("eventsourcing.postgres", **{f"POSTGRES_{key}": value for key, value in settings.items()}) as old:
         yield old, server.url
@@ -105,7 +105,7 @@ def test_no_mark_is_set_if_the_source_has_changed(run, store, on_postgresql, bef
 def test_eventsourcing_refuses_rows_out_of_order_before_it_writes(run, store, database, on_postgresql):
     old, source = on_postgresql
     old.fill()
-    database.execute('update "Pets".kennel_events set notification_id = 100 where notification_id = 3')
+    database.execute("update pets.kennel_events set notification_id = 100 where notification_id = 3")
 
     assert "version 3 at a lower position than version 2" in run(source, "--from", "eventsourcing", code=1)
     assert not list(store.streams())

@@ -76,6 +76,7 @@ nav:
       - operate/install.md
       - operate/kubernetes.md
       - operate/sizing.md
+      - operate/load-testing.md
       - operate/security.md
       - operate/key-rotation.md
       - operate/gateway.md
@@ -98,7 +99,6 @@ nav:
       - reference/import-export.md
       - reference/configuration.md
       - reference/glossary.md
-      - reference/bench.md
       - Benchmark results: source/deploy/benchmarks/RESULTS.md
       - Changelog: source/CHANGELOG.md
   - internals.md

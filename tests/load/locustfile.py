@@ -3,7 +3,7 @@
     locust -f tests/load/locustfile.py --host 127.0.0.1:7070                        # with its UI, http://localhost:8089
     locust -f tests/load/locustfile.py --host 127.0.0.1:7070 --headless -u 100 -r 20 -t 60s
 
-Each user makes ten calls a second, so `-u` sets the load; `README.md` has more, including distributed runs. A
+Each user makes ten calls a second, so `-u` sets the load; the manual's page "Load testing" has more. A
 change expects the version that its user has seen, and an order belongs to one user, so no call may fail.
 """
 

@@ -28,6 +28,7 @@ gevent.get_hub().loop.update_now()
 
 Answer = TypeVar("Answer")
 TIMEOUT_S = 30.0  # longer than any failover, so that one shows as slow replies and not as failures
+UNANSWERED_S = 5.0  # A call that has waited so long when its user is stopped is a failure. Others are not counted.
 MS = 1000.0
 
 _stores: dict[tuple[str, str], rewind.Store] = {}
@@ -82,17 +83,8 @@ class RewindUser(User):
     def _measure(self, kind: str, name: str, call: Callable[[], Answer], size: Callable[[Answer], int]) -> Answer:
         """Make a call and report its outcome to Locust. An error is raised again, which ends the task."""
         began_s = time.perf_counter()
-        failure: BaseException | None = None
-        length = 0
-        try:
-            answer = call()
-            length = size(answer)
-        except rewind.RewindError as error:
-            failure = error
-            raise
-        else:
-            return answer
-        finally:
+
+        def report(failure: Exception | None, length: int = 0) -> None:
             self.environment.events.request.fire(
                 request_type=kind,
                 name=name,
@@ -101,3 +93,15 @@ class RewindUser(User):
                 exception=failure,
                 context=self.context(),
             )
+
+        try:
+            answer = call()
+        except gevent.GreenletExit:
+            if time.perf_counter() - began_s >= UNANSWERED_S:
+                report(TimeoutError("unanswered when its user was stopped"))
+            raise
+        except Exception as error:
+            report(error)
+            raise
+        report(None, size(answer))
+        return answer

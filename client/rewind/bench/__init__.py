@@ -6,11 +6,11 @@
     trickle                               the light load during failovers
     fleet, tasks, worker_channel, worker  client processes, their tasks and results
     driver                                how a client process starts operations and times them
-    latencies, position_times             the recorded times
+    latencies, position_times, timeline   the recorded times
     appending, reading, subscribing       the loads of a client process
     command_workload                      the load of the workload `command`
     machine, nodes                        resource usage, and other load on the machine
-    figures, report, chart                statistics and output
+    figures, steps, report, chart         statistics and output
 
 Only acknowledged operations are counted, and every count is kept by run and by process.
 """

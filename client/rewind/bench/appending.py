@@ -17,6 +17,7 @@ from rewind.aio.store import AsyncStore
 from rewind.bench.driver import LATE_MAX_S, ConnectionPool, Driver, Operation, RunStats
 from rewind.bench.position_times import PositionTimes
 from rewind.bench.tasks import AppendTask, EventSpec, MixedTask
+from rewind.bench.timeline import Recorder
 from rewind.blocking.store import Store
 from rewind.errors import RewindError
 from rewind.events import ANY, NO_STREAM, AppendResult, NewEvent
@@ -44,24 +45,31 @@ class Appends:
         # Random bytes, so that the data is no more compressible than real data.
         self.batch = [NewEvent(EVENT_TYPE, os.urandom(events.event_bytes)) for _ in range(events.events_per_append)]
         # (stream, version) of the streams with no append in flight.
-        self._idle = deque((f"{events.tag}-{number}", 0) for number in range(events.streams))
+        exact_streams = range(events.streams if events.expected == "exact" else 0)
+        self._idle = deque((f"{events.tag}-{number}", 0) for number in exact_streams)
+        self._hot = self._others = 0  # the appends so far
         self.heads: dict[int, int] = {}
         self.recent: deque[str] = deque(maxlen=RECENT_MAX)
 
-    def next(self, number: int) -> tuple[str, int]:
-        """Return the stream and the expected version for the append with this number."""
-        match self._events.expected:
+    def next(self) -> tuple[str, int]:
+        """Return the stream and the expected version for the next append."""
+        events, number = self._events, self._others
+        if events.hot_percent and 100 * self._hot < events.hot_percent * (self._hot + number + 1):
+            self._hot += 1
+            return events.hot_stream, ANY
+        self._others += 1
+        match events.expected:
             case "none":
-                return f"{self._events.tag}-{number}", NO_STREAM
+                return f"{events.tag}-{number}", NO_STREAM
             case "any":
-                return f"{self._events.tag}-{number % self._events.streams}", ANY
+                return f"{events.tag}-{(events.first_stream + number) % events.streams}", ANY
             case "exact":
                 # A stream leaves the rotation while an append to it is in flight, because its version is unknown.
                 return self._idle.popleft()
 
     def acknowledged(self, stream: str, result: AppendResult) -> None:
         """Record the version and position of an append's last event."""
-        if self._events.expected == "exact":
+        if self._events.expected == "exact" and stream != self._events.hot_stream:
             self._idle.append((stream, result.version))
         self.recent.append(stream)
         self.heads[result.partition] = max(result.position, self.heads.get(result.partition, 0))
@@ -70,7 +78,7 @@ class Appends:
 
     def failed(self, stream: str) -> None:
         """Replace the stream with a new one, because its version is now unknown."""
-        if self._events.expected == "exact":
+        if self._events.expected == "exact" and stream != self._events.hot_stream:
             self._idle.append((f"{stream}+", 0))
 
 
@@ -89,9 +97,9 @@ class OperationSource:
         self._batch = appends.batch
         self._records_results = records_results
 
-    def operation(self, number: int) -> Operation:
-        """Return the append operation with this number."""
-        stream, expected = self._appends.next(number)
+    def operation(self, _number: int) -> Operation:
+        """Return the next append."""
+        stream, expected = self._appends.next()
         begin = self._submit(stream, self._batch, expected)
         return APPEND, len(self._batch), self._start_and_record(stream, begin) if self._records_results else begin
 
@@ -118,18 +126,20 @@ class OperationSource:
             self._appends.failed(stream)
 
 
-async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[RunStats, Appends, PositionTimes]:
+async def append(
+    stores: Sequence[AsyncStore], task: AppendTask, recorder: Recorder | None
+) -> tuple[RunStats, Appends, PositionTimes]:
     """Run an append task through the asyncio client."""
     position_times = PositionTimes()
     appends = Appends(task.events, position_times if task.position_times else None)
     records_results = task.position_times or task.events.expected == "exact"
-    stats = await Driver(task.pace).run(
+    stats = await Driver(task.pace, recorder).run(
         OperationSource(stores, task.pace.in_flight, appends, records_results=records_results).operation
     )
     return stats, appends, position_times
 
 
-async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[RunStats, Appends]:
+async def mix(stores: Sequence[AsyncStore], task: MixedTask, recorder: Recorder | None) -> tuple[RunStats, Appends]:
     """Run a mixed task of appends and reads."""
     appends = Appends(task.events)
     source = OperationSource(stores, task.pace.in_flight, appends, records_results=True)
@@ -141,22 +151,24 @@ async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[RunStats, 
             return source.operation(number)
         return source.read(random.choice(appends.recent))
 
-    return await Driver(task.pace).run(operation), appends
+    return await Driver(task.pace, recorder).run(operation), appends
 
 
-async def _begin_read(store: AsyncStore, stream: str) -> "asyncio.Future[int]":
+async def _begin_read(store: AsyncStore, stream: str) -> "asyncio.Future[str]":
     return asyncio.ensure_future(_read(store, stream))
 
 
-async def _read(store: AsyncStore, stream: str) -> int:
-    """Read a stream's newest events; return how many there were."""
-    return len([event async for event in store.read(stream, reverse=True, limit=READ_EVENTS_MAX)])
+async def _read(store: AsyncStore, stream: str) -> str:
+    """Read a stream's newest events, and return its name."""
+    async for _ in store.read(stream, reverse=True, limit=READ_EVENTS_MAX):
+        pass
+    return stream
 
 
-def append_one_by_one(store: Store, task: AppendTask) -> tuple[RunStats, Appends]:
+def append_one_by_one(store: Store, task: AppendTask, recorder: Recorder | None) -> tuple[RunStats, Appends]:
     """Run an append task through the blocking client."""
     pace = task.pace
-    stats = RunStats(pace)
+    stats = RunStats(pace, recorder)
     appends = Appends(task.events)
     _sleep_until(pace.begin_s)
     stats.began_s = time.monotonic()
@@ -167,16 +179,16 @@ def append_one_by_one(store: Store, task: AppendTask) -> tuple[RunStats, Appends
             break
         _sleep_until(due_s)
         if pace.rate is not None and time.monotonic() >= until_s + LATE_MAX_S:
-            stats.not_begun = stats.remaining(number)
+            stats.give_up(number, time.monotonic())
             break
-        stream, expected = appends.next(number)
+        stream, expected = appends.next()
         try:
             result = store.append(stream, appends.batch, expected)
         except RewindError as error:
             appends.failed(stream)
-            stats.failed(error)
+            stats.failed(error, time.monotonic())
         else:
-            stats.ended(APPEND, len(appends.batch), due_s, time.monotonic())
+            stats.ended(APPEND, len(appends.batch), due_s, time.monotonic(), result)
             appends.acknowledged(stream, result)
         stats.check()
     return stats, appends

@@ -1,7 +1,8 @@
-"""The chart of a benchmark's results: latency by quantile (per run and overall), and each run's rates."""
+"""The chart of a benchmark's results: latency by quantile, each run's rates, and rate and p99 over time."""
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,12 +13,13 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from rewind.bench.figures import RATE, Findings
 from rewind.bench.fleet import BenchError
 from rewind.bench.latencies import Histogram
+from rewind.bench.timeline import Point
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 SUFFIXES = (".png", ".svg")
-INCHES = (11.0, 4.5)
+WIDTH_INCHES, ROW_INCHES = 11.0, 4.0
 DPI = 120
 NINES_MAX = 5.0  # The x axis counts the nines in a quantile: 1 is 90 %, 2 is 99 %, and 5 is 99.999 %.
 POINTS = 200
@@ -37,18 +39,22 @@ def check_path(path: Path) -> None:
 
 def draw(found: Findings, path: Path) -> None:
     """Write the chart."""
-    figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
+    rows = 2 if found.timeline else 1
+    figure = Figure(figsize=(WIDTH_INCHES, rows * ROW_INCHES), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
     timed = {kind: histogram for kind, histogram in found.latencies.items() if histogram.count}
     run, operations_word = AXIS_WORDS.get(found.workload, ("run", "operations"))
-    left, right = figure.subplots(1, 2) if timed else (None, figure.subplots())
-    if left is not None:
+    grid = figure.add_gridspec(rows, 2 if timed else 1)
+    if timed:
+        left = figure.add_subplot(grid[0, 0])
         _draw_latencies(left, timed, found.per_run)
         left.set_xlabel(f"share of {operations_word}")
-    _draw_bars(right, _bars(found), run)
+    _draw_bars(figure.add_subplot(grid[0, -1]), _bars(found), run)
+    if found.timeline:
+        _draw_timeline(figure.add_subplot(grid[1, :]), found.timeline)
     figure.suptitle(f"rewind bench {found.workload}")
     settings = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
-    figure.supxlabel(settings, fontsize="small", color="#666666")
+    figure.supxlabel(settings, fontsize="small", color="#666666", wrap=True)
     figure.savefig(path)
 
 
@@ -96,6 +102,24 @@ def _draw_bars(axes: "Axes", bars: dict[str, list[float]], run: str) -> None:
     axes.set_xlabel(run)
     axes.margins(y=0.15)
     axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(bars), frameon=False)
+
+
+def _draw_timeline(rates: "Axes", timeline: Sequence[Point]) -> None:
+    latencies = rates.twinx()
+    for _, run in groupby(timeline, lambda point: point.run):
+        points = list(run)
+        times = [point.seconds for point in points]
+        rates.plot(times, [point.rate for point in points], ".-", color=COLOURS[0])
+        latencies.plot(times, [point.p99_ms or math.nan for point in points], ".--", color=COLOURS[1])
+    if failed := [(point.seconds, point.rate) for point in timeline if point.failures]:
+        rates.plot(*zip(*failed, strict=True), "x", color="black", markersize=9, clip_on=False, label="failures")
+        rates.legend()
+    for axes, label, colour in (rates, f"operations {RATE}", COLOURS[0]), (latencies, "p99, ms (dashed)", COLOURS[1]):
+        axes.set_ylabel(label, color=colour)
+        axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
+    rates.set_xlabel("seconds")
+    rates.set_xlim(left=0)
+    rates.grid(visible=True, alpha=0.25)
 
 
 def _colours(count: int) -> list[str]:

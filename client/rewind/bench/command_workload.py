@@ -15,6 +15,7 @@ from typing import Protocol
 from rewind.aio.store import AsyncStore
 from rewind.bench.driver import ConnectionPool, Driver, Operation, RunStats
 from rewind.bench.tasks import FillTask, Pace
+from rewind.bench.timeline import Recorder
 from rewind.events import NewEvent
 
 COMMAND = "command"
@@ -79,19 +80,19 @@ class Commands:
         # The tasks share the iterator `numbers`, so each stream is filled by one of them.
         await asyncio.gather(*map(fill_some, islice(cycle(self._connections), FILL_IN_FLIGHT)))
 
-    async def run(self, pace: Pace) -> RunStats:
+    async def run(self, pace: Pace, recorder: Recorder | None = None) -> RunStats:
         """Run commands on the streams in turn."""
         pool = ConnectionPool(self._connections, pace.in_flight)
 
-        async def start(connection: Streams) -> "asyncio.Future[None]":
+        async def start(connection: Streams) -> "asyncio.Future[str]":
             return asyncio.ensure_future(self._command(connection, *self._idle.popleft()))
 
         def operation(_: int) -> Operation:
             return COMMAND, 1, pool.start(start)
 
-        return await Driver(pace).run(operation)
+        return await Driver(pace, recorder).run(operation)
 
-    async def _command(self, connection: Streams, stream: str, after: int) -> None:
+    async def _command(self, connection: Streams, stream: str, after: int) -> str:
         try:
             versions: list[int] = []
             while len(versions) < self._history:  # Other stores may answer from a replica that lags.
@@ -101,3 +102,4 @@ class Commands:
             after = versions[-self._history]
         finally:
             self._idle.append((stream, after))
+        return stream

@@ -4,8 +4,11 @@ Options are checked before anything runs. Progress goes to standard error, resul
 decorators are options that several subcommands share, and `given` has a subcommand's option values by name.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import reduce
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +17,7 @@ import click
 from rewind.bench import report, workloads
 from rewind.bench.failover import SIGNALS, FailoverPlan
 from rewind.bench.failover import failover as lose_leaders
-from rewind.bench.figures import Findings, MeasuredRun, findings_of
+from rewind.bench.figures import Findings, findings_of
 from rewind.bench.machine import sample_machine_load
 from rewind.bench.plan import (
     CLIENTS_MAX,
@@ -28,18 +31,21 @@ from rewind.bench.plan import (
     Runs,
     SubscribePlan,
     Target,
+    new_tag,
 )
+from rewind.bench.steps import Step, highest_held, judge
 from rewind.bench.tasks import HISTORY, Shell
 from rewind.bench.workloads import Bench
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console
 from rewind_cluster.names import APPEND_EVENTS_MAX, DATA_BYTES_MAX
 
-EXIT_LOSS = 1
+EXIT_FAILED = 1  # An event is missing, or no rate held.
 RUNS_MAX = 1000
 SECONDS_MAX = 86_400.0
 STREAMS_MAX = 10_000_000
 Decorator = Callable[[Any], Any]
+Results = tuple[Findings, Sequence[Step]]
 
 
 def _all(*decorators: Decorator) -> Decorator:
@@ -47,8 +53,16 @@ def _all(*decorators: Decorator) -> Decorator:
     return lambda command: reduce(lambda made, decorator: decorator(made), reversed(decorators), command)
 
 
+def _refuse_nan(_context: click.Context, _option: click.Parameter, value: object) -> object:
+    if isinstance(value, float) and math.isnan(value):
+        raise click.BadParameter("give a number")
+    return value
+
+
 def _option(name: str, kind: Any, default: Any, text: str, **more: Any) -> Decorator:
-    return click.option(name, type=kind, default=default, show_default=default is not None, help=text, **more)
+    return click.option(
+        name, type=kind, default=default, show_default=default is not None, help=text, callback=_refuse_nan, **more
+    )
 
 
 RUNS = _option("--runs", click.IntRange(1, RUNS_MAX), 3, "Number of runs.")
@@ -73,9 +87,23 @@ def _in_flight(default: int) -> Decorator:
     return _option("--in-flight", click.IntRange(1, IN_FLIGHT_MAX), default, text)
 
 
-def _rate(default: float | None) -> Decorator:
-    text = "N operations a second in total. Latency counts from each one's scheduled start, however slow the answers."
-    return _option("--rate", click.FloatRange(0, min_open=True), default, text, metavar="N")
+def _rates(text: str) -> list[float]:
+    with suppress(ValueError):
+        if all(0 < rate < math.inf for rate in map(float, text.split(","))):
+            return sorted(set(map(float, text.split(","))))
+    raise click.BadParameter("give numbers above 0, as in 1000 or 1000,2000,4000")
+
+
+def _rate(default: str | None) -> Decorator:
+    text = (
+        "N operations a second in total. Latency counts from each one's scheduled start, however slow the answers. "
+        "Several rates are steps, of which the highest that held is named."
+    )
+    limit = "A rate holds only if its p99 is within this. If none holds, the exit code is 1."
+    return _all(
+        _option("--rate", _rates, default, text, metavar="N,…"),
+        _option("--p99", click.FloatRange(0, min_open=True), None, limit, metavar="MS"),
+    )
 
 
 def _expected(default: str) -> Decorator:
@@ -89,8 +117,9 @@ def _client(does: str) -> Decorator:
 
 SECONDS = _option("--seconds", click.FloatRange(0, SECONDS_MAX, min_open=True), 10.0, "How long each run is.")
 EVENTS = _option("--events", click.IntRange(1), None, "How many events each run appends, instead of --seconds.")
+HOT = _option("--hot", click.FloatRange(0, 100), None, "So many of the appends go to one stream.", metavar="PERCENT")
 # These bundle the options that shape the load, and those that say how it is measured.
-SHAPE = _all(CLIENTS, CONNECTIONS, SECONDS, EVENTS, EVENT_BYTES, BATCH, STREAMS)
+SHAPE = _all(CLIENTS, CONNECTIONS, SECONDS, EVENTS, EVENT_BYTES, BATCH, STREAMS, HOT)
 READERS = _all(
     _option("--subscriptions", click.IntRange(0, CLIENTS_MAX), 0, "Subscriptions that follow, a process each."),
     _option("--groups", click.IntRange(0, CLIENTS_MAX), 0, "Consumer groups that follow, a process each."),
@@ -110,7 +139,7 @@ MEASURED = _all(RUNS, _warm_up("Seconds of the same load before anything counts.
 def append(options: Options, /, **given: Any) -> int:
     """Append, as fast as the cluster answers or at a steady rate."""
     plan = _load(given, shell=given["client"])
-    return _measure(options, "append", given, lambda bench: workloads.append(bench, plan))
+    return _measure(options, "append", given, plan, workloads.append)
 
 
 @click.command()
@@ -128,7 +157,7 @@ def append(options: Options, /, **given: Any) -> int:
 def command(options: Options, /, **given: Any) -> int:
     """Read a stream's history, then append with the expected version."""
     plan = _load(given | {"events": None, "batch": 1, "expected": "exact"})
-    return _measure(options, "command", given, lambda bench: workloads.command(bench, plan, given["history"]))
+    return _measure(options, "command", given, plan, partial(workloads.command, history=given["history"]))
 
 
 @click.command()
@@ -147,15 +176,15 @@ def command(options: Options, /, **given: Any) -> int:
 def read(options: Options, /, **given: Any) -> int:
     """Catch up: read a context from its start into Python objects."""
     # This load appends the missing events. Only its event size, batch size, streams and writers are used.
-    fill = _load(given | {"in_flight": given["writers"], "seconds": 1.0, "rate": None, "expected": "any"})
+    fill = _load(given | {"in_flight": given["writers"], "seconds": 1.0, "expected": "any"})
     plan = ReadPlan(given["clients"], given["events"], given["decode"], fill, given["ordered"])
     # The speed depends on how the events were appended, so those of other loads must not be among them.
     context = f"{CONTEXT}-read-{given['batch']}-{given['writers']}-{given['event_bytes']}"
-    return _measure(options, "read", given, lambda bench: workloads.read(bench, plan), context)
+    return _measure(options, "read", given, fill, lambda bench, _: workloads.read(bench, plan), context)
 
 
 @click.command()
-@_rate(1000.0)
+@_rate("1000")
 @_in_flight(1024)
 @_client("subscribes")
 @click.option("--from-leaders", is_flag=True, help="Subscribe to the partitions' leaders, not to any replicas.")
@@ -170,7 +199,9 @@ def subscribe(options: Options, /, **given: Any) -> int:
     From an append's acknowledgement until a subscriber in another process has its event.
     """
     plan = SubscribePlan(_load(given), given["client"], given["from_leaders"], given["ordered"])
-    return _measure(options, "subscribe", given, lambda bench: workloads.subscribe(bench, plan))
+    return _measure(
+        options, "subscribe", given, plan.load, lambda bench, load: workloads.subscribe(bench, replace(plan, load=load))
+    )
 
 
 @click.command()
@@ -184,7 +215,9 @@ def subscribe(options: Options, /, **given: Any) -> int:
 def mixed(options: Options, /, **given: Any) -> int:
     """Append, and read back streams that were appended to."""
     plan = MixedPlan(_load(given), given["reads"])
-    return _measure(options, "mixed", given, lambda bench: workloads.mixed(bench, plan))
+    return _measure(
+        options, "mixed", given, plan.load, lambda bench, load: workloads.mixed(bench, replace(plan, load=load))
+    )
 
 
 @click.command()
@@ -203,8 +236,8 @@ def failover(options: Options, /, **given: Any) -> int:
     plan = FailoverPlan(given["rounds"], given["signal"], given["rate"], given["event_bytes"])
     settings = _settings(given)
 
-    def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Findings:
-        return lose_leaders(bench, plan, settings, machine, warnings)
+    def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Results:
+        return lose_leaders(bench, plan, settings, machine, warnings), ()
 
     return _carry_out(options, Runs(plan.rounds, 0.0), given["chart"], work)
 
@@ -214,13 +247,16 @@ COMMANDS = {each.name or "": each for each in (append, command, read, subscribe,
 
 def _load(given: Mapping[str, Any], shell: Shell = "asyncio") -> LoadPlan:
     """Return the load plan that a command's options describe."""
-    fields = ("in_flight", "seconds", "events", "rate", "event_bytes", "expected", "streams")
+    fields = ("in_flight", "seconds", "events", "event_bytes", "expected", "streams")
     connections = given.get("connections")
     return LoadPlan(
         clients=min(given["clients"], connections or CLIENTS_MAX),
         connections=connections,
         events_per_append=given["batch"],
+        rate=None,  # `_measure` sets it for each step.
         shell=shell,
+        hot_percent=given.get("hot") or 0.0,
+        hot_stream=new_tag("hot"),
         readers=Readers(given.get("subscriptions", 0), given.get("groups", 0)),
         **{name: given[name] for name in fields},
     )
@@ -234,14 +270,33 @@ def _measure(
     options: Options,
     workload: str,
     given: Mapping[str, Any],
-    runs: Callable[[Bench], list[MeasuredRun]],
+    load: LoadPlan,
+    perform: Callable[[Bench, LoadPlan], None],
     default_context: str = CONTEXT,
 ) -> int:
-    """Run a workload whose figures come from client processes, and print the findings. Return the exit code."""
-    settings = _settings(given)
+    """Run a workload whose figures come from client processes, once for each rate. Return the exit code."""
+    rates, p99_ms = given.get("rate") or [None], given.get("p99")
+    has_steps = len(rates) > 1 or p99_ms is not None
+    if has_steps and rates == [None]:
+        raise click.UsageError("--p99 judges rates: give --rate too")
 
-    def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Findings:
-        return findings_of(workload, settings, machine, warnings, runs(bench))
+    def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Results:
+        steps = []
+        for rate in rates:
+            if has_steps:
+                _say(f"at {rate:,g} a second")
+            first = len(bench.finished)
+            with bench.keeping(bench.finished):
+                perform(bench, replace(load, rate=rate))
+            if runs := bench.finished[first:]:
+                settings = _settings(given) | ({"rate": rate} if rate else {})
+                found = findings_of(workload, settings, machine, warnings, runs)
+                if not has_steps or rate is None:
+                    return found, ()
+                steps.append(judge(rate, p99_ms, bench.runs.count, runs, found))
+            if bench.stopped_by:
+                break
+        return (highest_held(steps) or steps[0]).found, steps
 
     return _carry_out(options, Runs(given["runs"], given["warm_up"]), given["chart"], work, default_context)
 
@@ -250,7 +305,7 @@ def _carry_out(
     options: Options,
     runs: Runs,
     drawn: Path | None,
-    work: Callable[[Bench, str, Sequence[str]], Findings],
+    work: Callable[[Bench, str, Sequence[str]], Results],
     default_context: str = CONTEXT,
 ) -> int:
     """Sample the machine's load, run the workload, and print the findings. `drawn`: the chart's file, if any."""
@@ -268,15 +323,23 @@ def _carry_out(
         for other in load.busiest:
             _say(f"  {other}")
         warnings = ["the machine was busy with other things: the figures are unreliable"] if load.is_trouble else []
-        found = work(bench, str(load), warnings)
+        found, steps = work(bench, str(load), warnings)
+    found = replace(found, timeline=bench.timeline.points)
+    if bench.stopped_by:
+        found = replace(found, warnings=[*found.warnings, "it ended early: these are the runs that had finished"])
     if options.as_json:
-        print_json(report.as_json(found))
+        print_json(report.as_json(found) | (report.steps_as_json(steps) if steps else {}))
     else:
         report.show(found, result_console())
+        if steps:
+            report.show_steps(steps, result_console())
     if drawn is not None:
         chart.draw(found, drawn)
         _say(f"the chart is in {drawn}")
-    return 0 if found.is_clean else EXIT_LOSS
+    if bench.stopped_by:
+        raise bench.stopped_by
+    is_clean = found.is_clean and all(step.found.is_clean for step in steps)
+    return 0 if is_clean and (not steps or highest_held(steps)) else EXIT_FAILED
 
 
 def _say(text: str) -> None:

@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from rewind.bench.latencies import Latencies
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.tasks import Pace, TaskResult
+from rewind.bench.timeline import Recorder
 from rewind.errors import OutcomeUnknown, RewindError
 
 # With a rate, operations may still start this long after a run's end. That is far more than timers lag on a busy
@@ -50,8 +51,9 @@ class RunStats:
     rate called for, but that could not start before the run was over.
     """
 
-    def __init__(self, pace: Pace) -> None:
+    def __init__(self, pace: Pace, recorder: Recorder | None = None) -> None:
         self._pace = pace
+        self._recorder = recorder
         self._fatal: BaseException | None = None
         self.latencies: dict[str, Latencies] = defaultdict(Latencies)
         self.done: dict[str, int] = defaultdict(int)  # A `Counter` would be three times slower.
@@ -71,29 +73,34 @@ class RunStats:
         if self._fatal is not None:
             raise self._fatal
 
-    def remaining(self, number: int) -> int:
-        """Return how many operations the rate calls for from operation `number` on."""
-        if self._pace.rate is None:
-            return 0
-        return max(0, min(self._pace.operations, int(self._pace.seconds * self._pace.rate)) - number)
+    def give_up(self, number: int, now_s: float) -> None:
+        """Count the operations that the rate calls for from `number` on. The time that they missed is the run's too."""
+        if self._pace.rate is not None:
+            self.not_begun = max(0, min(self._pace.operations, int(self._pace.seconds * self._pace.rate)) - number)
+            self.ended_s = now_s
 
-    def ended(self, kind: str, events: int, due_s: float, now_s: float) -> None:
+    def ended(self, kind: str, events: int, due_s: float, now_s: float, result: object) -> None:
         """Count an operation that was due at `due_s` and has succeeded at `now_s`."""
         self.ended_s = now_s
         self.latencies[kind].add(now_s - due_s)
         self.done[kind] += 1
         self.events[kind] += events
+        if self._recorder is not None:
+            self._recorder.succeeded(result, now_s - due_s)
 
-    def failed(self, error: BaseException) -> None:
-        """Count a failure, or record a fatal error that ends the run."""
+    def failed(self, error: BaseException, now_s: float) -> None:
+        """Count a failure, whose time is part of the run's, or record a fatal error that ends the run."""
+        self.ended_s = now_s
         if isinstance(error, RewindError) and (error.retriable or isinstance(error, OutcomeUnknown)):
             self.failures[type(error).__name__] += 1
+            if self._recorder is not None:
+                self._recorder.failed()
         elif self._fatal is None:
             self._fatal = error
 
     def outcome(self, cpu_before_s: float) -> TaskResult:
         """Return the result of the task. `cpu_before_s`: this process's CPU time when the task arrived."""
-        memory_bytes = anonymous_bytes()
+        memory_bytes, by_partition = anonymous_bytes(), self._recorder.by_partition if self._recorder else {}
         return TaskResult(
             began_s=self.began_s,
             ended_s=self.ended_s,
@@ -105,13 +112,14 @@ class RunStats:
             latencies={kind: latencies.histogram().encoded() for kind, latencies in self.latencies.items()},
             failures=dict(self.failures),
             not_begun=self.not_begun,
+            by_partition={str(partition): each.counts() for partition, each in by_partition.items()},
         )
 
 
 class Driver:
     """Starts operations at a given pace and records their results."""
 
-    def __init__(self, pace: Pace) -> None:
+    def __init__(self, pace: Pace, recorder: Recorder | None = None) -> None:
         self._pace = pace
         self._loop = asyncio.get_running_loop()  # Its clock is the machine's monotonic clock.
         # With a rate, an operation that is due before the end may start a little after it, because a late timer does
@@ -120,7 +128,7 @@ class Driver:
         self._last_start_s = self._until_s if pace.rate is None else self._until_s + LATE_MAX_S
         self._in_flight = 0
         self._slot_freed: asyncio.Future[None] | None = None
-        self.stats = RunStats(pace)
+        self.stats = RunStats(pace, recorder)
 
     async def run(self, operation: Callable[[int], Operation]) -> RunStats:
         """Start operations numbered from 0, wait until all have completed, and return the statistics."""
@@ -140,7 +148,7 @@ class Driver:
                 await self._wait_for_one()
             now_s = self._loop.time()
             if now_s >= self._last_start_s or stats.is_over:
-                stats.not_begun = stats.remaining(number)
+                stats.give_up(number, now_s)
                 break
             if due_times_s is None:
                 due_s = now_s
@@ -163,9 +171,9 @@ class Driver:
             self._slot_freed.set_result(None)
         error = future.exception()
         if error is None:
-            self.stats.ended(kind, events, due_s, self._loop.time())
+            self.stats.ended(kind, events, due_s, self._loop.time(), future.result())
         else:
-            self.stats.failed(error)
+            self.stats.failed(error, self._loop.time())
 
     async def _sleep_until(self, time_s: float) -> None:
         delay_s = time_s - self._loop.time()

@@ -76,39 +76,49 @@ def failover(
             "no node of the cluster runs on this machine, or none that this user may signal; run it where the nodes "
             "are, as their user or root"
         )
-    rounds, trickle, verdict = asyncio.run(_failover(bench, plan))
+    rounds: list[Round] = []
+    totals_found: dict[str, int] = {}
+    failures = Counter[str]()
+    with bench.keeping(rounds):
+        totals_found = asyncio.run(_failover(bench, plan, rounds, failures))
+    if bench.stopped_by:
+        warnings = [*warnings, "nothing was read back, so events may be lost or doubled"]
     figures = [each.figures() for each in rounds]
     per_run = [each.latencies() for each in rounds]
     return Findings(
         workload="failover",
-        settings={**settings, "acknowledged": trickle.acknowledged, **verdict},
+        settings={**settings, **totals_found},
         machine=machine,
         warnings=warnings,
         runs=figures,
         spreads=spreads_of(figures),
         latencies=totals(per_run),
         per_run=per_run,
-        # Adding counters drops zeros, so "lost" and "doubled" appear only if they happened.
-        failures=trickle.failures + Counter(verdict),
+        # The unary plus drops zeros, so "lost" and "doubled" appear only if they happened.
+        failures=+failures,
     )
 
 
-async def _failover(bench: Bench, plan: FailoverPlan) -> tuple[list[Round], Trickle, dict[str, int]]:
+async def _failover(bench: Bench, plan: FailoverPlan, rounds: list[Round], failures: Counter[str]) -> dict[str, int]:
+    """Add to `rounds` and `failures`, which outlast an interrupt. Return the totals of reading everything back."""
     client = bench.target.client()
     async with Connecting(client.target) as store:
         partitions = sorted(leaders_of(await store.status()))
         trickle = Trickle(store, partitions, plan.rate, plan.event_bytes)
+        trickle.failures = failures
         running = asyncio.create_task(trickle.run())
         try:
             await _until_caught_up(store)
-            rounds = [await _run_round(bench, store, trickle, plan, number) for number in range(1, plan.rounds + 1)]
+            while len(rounds) < plan.rounds:
+                rounds.append(await _run_round(bench, store, trickle, plan, len(rounds) + 1))
         finally:
             running.cancel()
             with suppress(asyncio.CancelledError):
                 await running
         bench.say("reading everything back")
         lost, doubled = await trickle.lost_and_doubled()
-        return rounds, trickle, {"lost": lost, "doubled": doubled}
+        failures.update(lost=lost, doubled=doubled)
+        return {"acknowledged": trickle.acknowledged, "lost": lost, "doubled": doubled}
 
 
 async def _run_round(bench: Bench, store: AsyncStore, trickle: Trickle, plan: FailoverPlan, number: int) -> Round:

@@ -1,24 +1,26 @@
 """Statistics: from the client processes' results of each run to medians and spread over the runs.
 
 Rates and latencies are measured by the clients. A rate covers the time from the first client's start to the last
-answer. CPU time and memory are those of the clients and of the nodes on this machine; the figures of other nodes are
-left out, never estimated.
+answer or failure. CPU time and memory are those of the clients and of the nodes on this machine; the figures of other
+nodes are left out, never estimated.
 """
 
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-from rewind.bench.latencies import Histogram, merged, total
+from rewind.bench.latencies import Counts, Histogram, Latencies, merged, total
 from rewind.bench.nodes import Usage
 from rewind.bench.tasks import TaskResult
+from rewind.bench.timeline import Point
 
 MIB = 1 << 20
 US = 1_000_000
 RATE = "a second"  # The names of all rate figures end with this.
 SPREAD_MAX = 0.2  # A warning is given if the runs differ by more than this share of their median.
+NO_ONE_LEADER = "(changed or unknown)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +28,7 @@ class MeasuredRun:
     """One run: the client processes' results, and the local nodes' resource usage before and after it.
 
     `more` has histograms and `notes` has counts, by name, that are computed from the results of several processes.
-    `event_bytes` is None if nothing was written.
+    `event_bytes` is None if nothing was written. `leaders` has the partitions that one node led before and after it.
     """
 
     outcomes: Sequence[TaskResult]
@@ -35,6 +37,8 @@ class MeasuredRun:
     event_bytes: int | None = None
     more: Mapping[str, Histogram] = field(default_factory=dict)
     notes: Mapping[str, int] = field(default_factory=dict)
+    leaders: Mapping[int, str] = field(default_factory=dict)
+    timeline: Sequence[Point] = ()
 
     @property
     def seconds(self) -> float:
@@ -144,6 +148,30 @@ def spreads_of(figures: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
     }
 
 
+class LeaderFigures(NamedTuple):
+    """The successful operations on the partitions that one node has led."""
+
+    partitions: list[int]
+    rate: float
+    p99_ms: float | None
+
+
+def _by_leader(runs: Sequence[MeasuredRun]) -> dict[str, LeaderFigures]:
+    """Return the figures of each leader over all runs, also of one that has answered nothing."""
+    partitions: dict[str, set[int]] = {}
+    counts: dict[str, list[Counts]] = {}
+    for run in runs:
+        for partition in {*run.leaders, *(int(key) for each in run.outcomes for key in each.by_partition)}:
+            leader = run.leaders.get(partition, NO_ONE_LEADER)
+            partitions.setdefault(leader, set()).add(partition)
+            counts.setdefault(leader, []).extend(each.by_partition.get(str(partition), []) for each in run.outcomes)
+    seconds, latencies = sum(run.seconds for run in runs), {name: Latencies(counts[name]) for name in sorted(counts)}
+    return {
+        name: LeaderFigures(sorted(partitions[name]), each.count / seconds, each.p99_ms())
+        for name, each in latencies.items()
+    }
+
+
 @dataclass(frozen=True, slots=True)
 class Findings:
     """The results of a benchmark. `settings`: its options; `machine`: the machine's load before it.
@@ -161,6 +189,8 @@ class Findings:
     latencies: Mapping[str, Histogram]
     per_run: Sequence[Mapping[str, Histogram]]
     failures: Mapping[str, int]
+    leaders: Mapping[str, LeaderFigures] = field(default_factory=dict)
+    timeline: Sequence[Point] = ()
 
     @property
     def is_clean(self) -> bool:
@@ -180,6 +210,11 @@ def findings_of(
     for run in runs:
         failures.update({name: count for name, count in run.notes.items() if name in DATA_FAILURES and count})
     figures = [figures_of(run) for run in runs]
+    # A run in which nothing succeeded has a rate too.
+    rates = dict.fromkeys(name for each in figures for name in each if name.endswith(RATE))
+    for each in figures:
+        for name in rates or [f"{workload if workload in ('command', 'read') else 'append'}s {RATE}"]:
+            each.setdefault(name, 0.0)
     spreads = spreads_of(figures)
     per_run = [run.latencies() for run in runs]
     return Findings(
@@ -192,6 +227,8 @@ def findings_of(
         latencies=totals(per_run),
         per_run=per_run,
         failures=failures,
+        leaders=_by_leader(runs),
+        timeline=[point for run in runs for point in run.timeline],
     )
 
 

@@ -7,12 +7,13 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
 from rewind.bench.tasks import Task, TaskResult, task_line
+from rewind.bench.timeline import Interval
 from rewind.errors import RewindError
 
 PROGRAM = (sys.executable, "-P", "-m", "rewind.bench.worker")
@@ -53,13 +54,19 @@ class ClientProcess:
 
     def wait_ready(self) -> None:
         """Wait until the process reports that it is ready."""
-        self._receive("said")
+        answer = self._receive()
+        assert "said" in answer
 
     def outcome(self) -> TaskResult:
         """Wait for the result of the process's task."""
-        return TaskResult(**self._receive("outcome"))
+        return TaskResult(**self._receive()["outcome"])
 
-    def _receive(self, what: str) -> Any:
+    def report(self) -> Interval | TaskResult:
+        """Wait for the next interval of the process's task, or for its result."""
+        answer = self._receive()
+        return Interval(*answer["interval"]) if "interval" in answer else TaskResult(**answer["outcome"])
+
+    def _receive(self) -> Mapping[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
@@ -67,7 +74,7 @@ class ClientProcess:
         answer: Mapping[str, Any] = json.loads(line)
         if "error" in answer:
             raise BenchError(f"a client process gave up: {answer['error']}")
-        return answer[what]
+        return answer
 
     def dismiss(self) -> None:
         """Close its standard input, which makes it exit."""
@@ -112,12 +119,19 @@ class Fleet:
     ) -> None:
         self.end(EXIT_TIMEOUT_S if error is None else 0.0)
 
-    def do(self, tasks: Sequence[Task]) -> list[TaskResult]:
-        """Give each process its task and wait for all outcomes."""
+    def do(
+        self, tasks: Sequence[Task], on_interval: Callable[[list[Interval]], None] | None = None
+    ) -> list[TaskResult]:
+        """Give each process its task and wait for all outcomes. `on_interval` gets their intervals side by side."""
         assert len(tasks) == len(self.processes)
         for process, task in zip(self.processes, tasks, strict=True):
             process.give(task)
-        return [process.outcome() for process in self.processes]
+        outcomes: dict[ClientProcess, TaskResult] = {}
+        while reports := {process: process.report() for process in self.processes if process not in outcomes}:
+            outcomes |= {process: each for process, each in reports.items() if isinstance(each, TaskResult)}
+            if on_interval and (intervals := [each for each in reports.values() if isinstance(each, Interval)]):
+                on_interval(intervals)
+        return [outcomes[process] for process in self.processes]
 
     def prepare(self, tasks: Sequence[Task]) -> None:
         """Give each process a task that is not measured, and wait until all are ready."""

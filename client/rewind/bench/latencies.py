@@ -14,6 +14,8 @@ FIGURES = 3  # significant digits
 KEPT_BITS = 11  # Latencies are rounded to the histogram's precision, so that the counters fit into the CPU cache.
 QUANTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 
+Counts = list[tuple[int, int]]  # latencies in microseconds, each with its count
+
 
 class Histogram:
     """A histogram of latencies."""
@@ -57,8 +59,28 @@ class Latencies:
 
     __slots__ = ("_counts",)
 
-    def __init__(self) -> None:
+    def __init__(self, parts: Iterable[Counts] = ()) -> None:
         self._counts: dict[int, int] = {}
+        for part in parts:
+            for us, count in part:
+                self._counts[us] = self._counts.get(us, 0) + count
+
+    @property
+    def count(self) -> int:
+        """The number of latencies."""
+        return sum(self._counts.values())
+
+    def counts(self) -> Counts:
+        """Return the counts, for JSON."""
+        return list(self._counts.items())
+
+    def p99_ms(self) -> float | None:
+        """Return the 99th percentile, or None without any latency."""
+        above = self.count // 100
+        for us in sorted(self._counts, reverse=True):
+            if (above := above - self._counts[us]) < 0:
+                return us / 1000
+        return None
 
     def add(self, seconds: float) -> None:
         """Count one latency."""

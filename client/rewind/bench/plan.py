@@ -14,7 +14,7 @@ WRITERS = 8
 TIMEOUT_DEFAULT_S = 30.0  # a call's timeout; longer than any failover, so that a slow answer is measured
 IN_FLIGHT_MAX = 16_384  # above this, the client's own backpressure applies
 CLIENTS_MAX = 64  # processes: more than a usual machine has CPUs
-PROCESS_CONNECTIONS_MAX = 32  # with three nodes they fit into the usual limit of 1,024 open files
+PROCESS_CONNECTIONS_MAX = 32  # With more, the process would be the bottleneck.
 # A run ends after a time or after a number of operations. The unused limit is set to one of these.
 ENDLESS_S = 1e9
 ENDLESS = 1 << 62
@@ -75,6 +75,8 @@ class LoadPlan:
     shell: Shell = "asyncio"
     connections: int | None = None
     readers: Readers = field(default_factory=Readers)
+    hot_percent: float = 0.0
+    hot_stream: str = ""
 
     def __post_init__(self) -> None:
         if self.connections is not None and self.connections % self.clients:
@@ -134,10 +136,14 @@ class LoadPlan:
         appends = -(-(self.events or 0) // self.events_per_append)
         return appends // self.clients + (number < appends % self.clients)
 
-    def events_of(self, tag: str) -> EventSpec:
-        """Return what one process appends. `tag` is the prefix of its streams' names."""
-        streams = max(1, self.streams // self.clients)
-        return EventSpec(tag, self.event_bytes, self.events_per_append, self.expected, streams)
+    def events_of(self, tag: str, number: int = 0) -> EventSpec:
+        """Return what the process `number` appends. Those that expect any version share the streams of `tag`."""
+        if self.expected == "any":
+            streams, first = self.streams, number * self.streams // self.clients
+        else:
+            tag, streams, first = f"{tag}-{number}", len(range(number, self.streams, self.clients)), 0
+        size = self.event_bytes, self.events_per_append
+        return EventSpec(tag, *size, self.expected, streams, first, self.hot_stream, self.hot_percent)
 
 
 @dataclass(frozen=True, slots=True)

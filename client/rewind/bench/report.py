@@ -1,6 +1,6 @@
 """The output of findings: a table for people, one JSON object for programs."""
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from typing import Any
 
 from rich.console import Console
@@ -8,6 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from rewind.bench.figures import Findings, Spread
+from rewind.bench.steps import Step, highest_held
 from rewind.cli.output import escape_text, result_table
 
 SMALL = 100  # Smaller figures are shown with decimals.
@@ -26,6 +27,21 @@ def as_json(found: Findings) -> dict[str, Any]:
         "latency_ms": {kind: histogram.quantiles_ms() for kind, histogram in found.latencies.items()},
         "histograms": {kind: histogram.encoded() for kind, histogram in found.latencies.items()},
         "runs": [dict(run) for run in found.runs],
+        "leaders": {name: each._asdict() for name, each in found.leaders.items()},
+        "timeline": [point._asdict() for point in found.timeline],
+    }
+
+
+def steps_as_json(steps: Sequence[Step]) -> dict[str, Any]:
+    """Return the fields that steps of load add."""
+    best = highest_held(steps)
+    return {
+        "highest_rate": best and best.rate,
+        "steps": [
+            {"rate": step.rate, "reached": step.reached, "p99_ms": step.p99_ms, "held": not step.objection}
+            | {"objection": step.objection, **as_json(step.found)}
+            for step in steps
+        ],
     }
 
 
@@ -39,7 +55,12 @@ def show(found: Findings, console: Console) -> None:
     summary = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
     console.print(Text(escape_text(f"{found.workload}: {summary}")))
     console.print()
-    console.print(_table(found.spreads, len(found.runs), plain=plain))
+    figures = [(name, each.median, each.lowest, each.highest) for name, each in found.spreads.items()]
+    console.print(_table(("FIGURE", f"MEDIAN OF {len(found.runs)}", "LOWEST", "HIGHEST"), figures, plain=plain))
+    if leaders := [(name, len(each.partitions), each.rate, each.p99_ms) for name, each in found.leaders.items()]:
+        console.print()
+        console.print(_table(("LEADER", "PARTITIONS", "A SECOND", "P99, MS"), leaders, plain=plain))
+        console.print()
     for kind, histogram in found.latencies.items():
         quantiles = ", ".join(f"{name} {format_figure(value)}" for name, value in histogram.quantiles_ms().items())
         console.print(Text(f"{kind}, all runs together, ms: {quantiles or 'none'}"))
@@ -49,19 +70,28 @@ def show(found: Findings, console: Console) -> None:
         console.print(Text(escape_text(f"attention: {warning}"), style="" if plain else "bold yellow"))
 
 
-def _table(spreads: Mapping[str, Spread], runs: int, *, plain: bool) -> Table:
+def show_steps(steps: Sequence[Step], console: Console) -> None:
+    """Print a row for each rate, and the highest that held."""
+    rows = [(s.rate, s.reached, s.p99_ms, f"no: {s.objection}" if s.objection else "yes") for s in steps]
+    console.print()
+    console.print(_table(("RATE", "REACHED", "P99, MS", "HELD"), rows, plain=not console.is_terminal))
+    best = highest_held(steps)
+    console.print(Text(f"the highest rate that held: {format_figure(best.rate)} a second" if best else "no rate held"))
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str | float | None]], *, plain: bool) -> Table:
     table = result_table(plain=plain)
-    table.add_column("FIGURE", overflow="fold")
-    for column in (f"MEDIAN OF {runs}", "LOWEST", "HIGHEST"):
-        table.add_column(column, justify="right")
-    for name, spread in spreads.items():
-        table.add_row(
-            Text(escape_text(name)),
-            format_figure(spread.median),
-            format_figure(spread.lowest),
-            format_figure(spread.highest),
-        )
+    for column, first in zip(columns, rows[0], strict=True):
+        table.add_column(column, justify="left" if isinstance(first, str) else "right", overflow="fold")
+    for row in rows:
+        table.add_row(*map(_cell, row))
     return table
+
+
+def _cell(value: str | float | None) -> Text:
+    if value is None:
+        return Text("-")
+    return Text(escape_text(value) if isinstance(value, str) else format_figure(value))
 
 
 def format_figure(value: float) -> str:

@@ -12,6 +12,7 @@ from itertools import accumulate, count
 from random import Random
 from typing import Any, Literal
 
+from rewind.bench.latencies import Counts
 from rewind.urls import Target, parse_target
 
 HISTORY = 20  # A command reads this many events by default.
@@ -22,7 +23,11 @@ Shell = Literal["asyncio", "blocking"]
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """A client process's connection settings. `paced`: its tasks keep a rate, so it needs finer timers."""
+    """A client process's connection settings.
+
+    `paced`: its tasks keep a rate, so it needs finer timers. `has_timeline`: it reports a load's intervals, and its
+    latencies by partition.
+    """
 
     servers: str
     context: str
@@ -30,6 +35,7 @@ class ClientSpec:
     paced: bool = False
     credentials: str | None = field(default=None, repr=False)
     connections: int = 1
+    has_timeline: bool = False
 
     @property
     def target(self) -> Target:
@@ -74,6 +80,8 @@ class EventSpec:
 
     With `expected` "none", each append begins a new stream. With "any", appends go to `streams` streams in turn.
     "exact" does the same, but each append expects its stream's version. `tag` is a unique prefix of the streams' names.
+    Processes that share their streams begin at different ones, `first_stream`. `hot_percent` of the appends go to
+    `hot_stream` instead, and expect any version.
     """
 
     tag: str
@@ -81,6 +89,9 @@ class EventSpec:
     events_per_append: int
     expected: Expected
     streams: int
+    first_stream: int = 0
+    hot_stream: str = ""
+    hot_percent: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +185,7 @@ class TaskResult:
     not_begun: int = 0
     heads: dict[str, int] = field(default_factory=dict)
     position_times: dict[str, list[str]] = field(default_factory=dict)
+    by_partition: dict[str, Counts] = field(default_factory=dict)  # the latencies of all kinds
 
 
 def task_line(task: Task) -> str:

@@ -7,7 +7,7 @@ import asyncio
 import json
 import time
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -29,8 +29,10 @@ from rewind.bench.tasks import (
     TaskResult,
     parse_task,
 )
-from rewind.bench.worker_channel import Lines, first_line, send_outcome, send_ready, serve
+from rewind.bench.timeline import Recorder
+from rewind.bench.worker_channel import Lines, first_line, send_interval, send_outcome, send_ready, serve
 from rewind.blocking.store import Store
+from rewind.events import AppendResult
 from rewind.urls import Target
 
 SELECT_CONNECTIONS_MAX = 8  # `select` takes only descriptors below 1,024, and a connection has several for each node
@@ -58,15 +60,28 @@ async def _work(client: ClientSpec, lines: Lines) -> None:
             if isinstance(task, FillTask):
                 await commands.fill(task)
                 send_ready()
-            elif isinstance(task, CommandTask):
-                cpu_before_s = time.process_time()
-                send_outcome((await commands.run(task.pace)).outcome(cpu_before_s))
+            elif isinstance(task, ReadTask):
+                send_outcome(read(target, task))
+            elif isinstance(task, SubscribeTask):
+                send_outcome(await _listen(task, stores[0], target, lines))
             else:
-                send_outcome(await _do(task, stores, target, lines))
+                recorder = Recorder(partial(_partition_of, stores[0])) if client.has_timeline else None
+                with recorder.reporting(task.pace.begin_s, send_interval) if recorder else nullcontext():
+                    outcome = await _load(task, stores, target, commands, recorder)
+                send_outcome(outcome)
 
 
-async def _do(
-    task: AppendTask | MixedTask | ReadTask | SubscribeTask, stores: Sequence[AsyncStore], target: Target, lines: Lines
+def _partition_of(store: AsyncStore, result: AppendResult | str) -> int:
+    """Return the partition of an append, or of the stream that a read or a command has returned."""
+    return store.partition_of(result) if isinstance(result, str) else result.partition
+
+
+async def _load(
+    task: AppendTask | MixedTask | CommandTask,
+    stores: Sequence[AsyncStore],
+    target: Target,
+    commands: Commands,
+    recorder: Recorder | None,
 ) -> TaskResult:
     cpu_before_s = time.process_time()
     match task:
@@ -74,17 +89,15 @@ async def _do(
             if task.shell == "blocking":
                 with Store(target) as blocking:
                     blocking.open_context()
-                    stats, appends = append_one_by_one(blocking, task)
+                    stats, appends = append_one_by_one(blocking, task, recorder)
                 return _outcome(stats, cpu_before_s, appends.heads, {})
-            stats, appends, position_times = await append(stores, task)
+            stats, appends, position_times = await append(stores, task, recorder)
             return _outcome(stats, cpu_before_s, appends.heads, position_times.encoded())
         case MixedTask():
-            stats, appends = await mix(stores, task)
+            stats, appends = await mix(stores, task, recorder)
             return _outcome(stats, cpu_before_s, appends.heads, {})
-        case ReadTask():
-            return read(target, task)
-        case SubscribeTask():
-            return await _listen(task, stores[0], target, lines)
+        case CommandTask():
+            return (await commands.run(task.pace, recorder)).outcome(cpu_before_s)
 
 
 async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> TaskResult:

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 
 from rewind.bench.tasks import TaskResult
+from rewind.bench.timeline import Interval
 from rewind.errors import RewindError
 
 EXIT_TIMEOUT_S = 3.0  # The time allowed for closing a store. The parent waits a little longer.
@@ -63,6 +64,11 @@ async def _guarded(work: Callable[[Lines], Awaitable[None]], lines: Lines) -> No
 def send_ready() -> None:
     """Report that this process is ready for the next line."""
     _send({"said": "ready"})
+
+
+def send_interval(interval: Interval) -> None:
+    """Report an interval of a running load."""
+    _send({"interval": interval})
 
 
 def send_outcome(outcome: TaskResult) -> None:

@@ -1,45 +1,83 @@
 """The workloads: the tasks that client processes get in each run, and the results that are kept.
 
 Each function that is named after a subcommand of `rewind bench` starts the processes (a `Fleet`), warms up, and
-returns the measured runs.
+adds the measured runs to `Bench.finished`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 
 from rewind.bench.figures import RATE, MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, ClientProcess, Fleet, next_start_s
 from rewind.bench.live_readers import live_readers
-from rewind.bench.nodes import LocalNode, local_nodes, usage_of
+from rewind.bench.nodes import LocalNode, leaders_of, local_nodes, usage_of
 from rewind.bench.plan import LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Target, new_tag
 from rewind.bench.position_times import decoded, delays
 from rewind.bench.tasks import AppendTask, CommandTask, FillTask, MixedTask, ReadTask, SubscribeTask, Task, TaskResult
+from rewind.bench.timeline import Timeline
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
+from rewind.errors import RewindError
+from rewind_cluster.util.open_files import raise_open_files_limit
+
+STATUS_TIMEOUT_S = 3.0  # A run goes on without the leaders' names if the cluster does not give them.
+LINK_DESCRIPTORS = 4  # A connection has so many for each node,
+OTHER_DESCRIPTORS = 100  # and a process at most so many more.
+SELECT_DESCRIPTORS_MAX = 1024  # The fine timers of a paced load take no higher ones.
 
 Say = Callable[[str], None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Bench:
-    """The shared state of a workload: the cluster, a store for queries, the local nodes, and a progress callback."""
+    """The shared state of a workload: the cluster, a store for queries, the local nodes, and a progress callback.
+
+    `stopped_by` is the interrupt or error that has ended it early, and that is raised once the results are printed.
+    """
 
     target: Target
     store: Store
     nodes: Sequence[LocalNode]
+    cluster_size: int
     runs: Runs
     say: Say
+    timeline: Timeline
+    finished: list[MeasuredRun] = field(default_factory=list)
+    stopped_by: BaseException | None = None
 
-    def measure(self, once: Callable[[], MeasuredRun]) -> list[MeasuredRun]:
+    def measure(self, once: Callable[[], MeasuredRun]) -> None:
         """Perform the planned number of runs, and report the rates of each."""
-        found = []
         for number in range(1, self.runs.count + 1):
-            run = once()
-            found.append(run)
-            rates = ", ".join(f"{value:,.0f} {name}" for name, value in figures_of(run).items() if name.endswith(RATE))
-            self.say(f"run {number} of {self.runs.count}: {rates}")
-        return found
+            self.finished.append(run := once())
+            rates = [f"{value:,.0f} {name}" for name, value in figures_of(run).items() if name.endswith(RATE)]
+            failures = [f"{run.failures.total():,} failed"] if run.failures else []
+            self.say(f"run {number} of {self.runs.count}: {', '.join(rates + failures)}")
+
+    def run_load(self, fleet: Fleet, tasks: Callable[[float, None], list[Task]], event_bytes: int) -> MeasuredRun:
+        """Perform one run of a load, with a line for each interval."""
+        timeline, first = self.timeline, len(self.timeline.points)
+        timeline.run += 1
+        leaders, before = self._leaders(), usage_of(self.nodes)
+        outcomes = fleet.do(tasks(next_start_s(), None), timeline.add)
+        after, kept = usage_of(self.nodes), dict(leaders & self._leaders())
+        return MeasuredRun(outcomes, before, after, event_bytes, leaders=kept, timeline=timeline.points[first:])
+
+    def _leaders(self) -> set[tuple[int, str]]:
+        with suppress(RewindError):
+            leaders = leaders_of(self.store.status(timeout=STATUS_TIMEOUT_S))
+            return {(partition, name) for partition, name in leaders.items() if name}
+        return set()
+
+    @contextmanager
+    def keeping(self, results: Sequence[object]) -> Iterator[None]:
+        """Put off an interrupt or an error if there are results by then."""
+        try:
+            yield
+        except (KeyboardInterrupt, RewindError) as error:
+            if not results:
+                raise
+            self.stopped_by = error
 
 
 @contextmanager
@@ -50,57 +88,63 @@ def opened(target: Target, runs: Runs, say: Say) -> Iterator[Bench]:
         if target.context is None:
             store.create_context(client.context)
         store.open_context()
-        yield Bench(target, store, local_nodes(store.status()), runs, say)
+        status = store.status()
+        yield Bench(target, store, local_nodes(status), len(status["nodes"]), runs, say, Timeline(say))
 
 
-def append(bench: Bench, plan: LoadPlan) -> list[MeasuredRun]:
+def append(bench: Bench, plan: LoadPlan) -> None:
     """Append as planned."""
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
         tag = new_tag("append")
         return [
-            AppendTask(plan.pace(number, begin_s, seconds), plan.events_of(f"{tag}-{number}"), plan.shell)
+            AppendTask(plan.pace(number, begin_s, seconds), plan.events_of(tag, number), plan.shell)
             for number in range(plan.clients)
         ]
 
-    return _load(bench, plan, tasks)
+    _load(bench, plan, tasks)
 
 
-def mixed(bench: Bench, plan: MixedPlan) -> list[MeasuredRun]:
+def mixed(bench: Bench, plan: MixedPlan) -> None:
     """Append and read back as planned."""
     load = plan.load
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
         tag = new_tag("mixed")
         return [
-            MixedTask(
-                load.pace(number, begin_s, seconds), load.events_of(f"{tag}-{number}"), plan.reads_percent, number
-            )
+            MixedTask(load.pace(number, begin_s, seconds), load.events_of(tag, number), plan.reads_percent, number)
             for number in range(load.clients)
         ]
 
-    return _load(bench, load, tasks)
+    _load(bench, load, tasks)
 
 
-def command(bench: Bench, plan: LoadPlan, history: int) -> list[MeasuredRun]:
+def command(bench: Bench, plan: LoadPlan, history: int) -> None:
     """Fill the streams with `history` events each, then run commands on them as planned."""
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
         return [CommandTask(plan.pace(number, begin_s, seconds)) for number in range(plan.clients)]
 
     bench.say(f"filling {plan.streams:,} streams")
-    fill = [FillTask(plan.events_of(new_tag("command")), history) for _ in range(plan.clients)]
-    return _load(bench, plan, tasks, fill)
+    fill = [FillTask(plan.events_of(new_tag("command"), number), history) for number in range(plan.clients)]
+    _load(bench, plan, tasks, fill)
 
 
 def _clients(bench: Bench, plan: LoadPlan) -> Fleet:
-    client = bench.target.client(paced=plan.rate is not None, connections=plan.process_connections)
-    return Fleet(client.line(), plan.clients)
+    descriptors = OTHER_DESCRIPTORS + LINK_DESCRIPTORS * plan.process_connections * bench.cluster_size
+    if raise_open_files_limit(2 * descriptors) < descriptors:
+        raise BenchError(
+            f"a client process needs {descriptors:,} open files for {bench.cluster_size} nodes; "
+            "raise `ulimit -Hn` or --clients, or lower --connections"
+        )
+    is_paced = plan.rate is not None and descriptors < SELECT_DESCRIPTORS_MAX
+    client = bench.target.client(paced=is_paced, connections=plan.process_connections)
+    return Fleet(replace(client, has_timeline=True).line(), plan.clients)
 
 
 def _load(
     bench: Bench, plan: LoadPlan, tasks: Callable[[float, float | None], list[Task]], fill: Sequence[Task] = ()
-) -> list[MeasuredRun]:
+) -> None:
     """Start the client processes, give them the `fill` tasks, warm up, and measure the runs.
 
     `tasks(begin_s, seconds)` returns one task per process. `seconds` is a warm-up's length, or None for a measured run.
@@ -110,13 +154,7 @@ def _load(
             fleet.prepare(fill)
         with live_readers(bench.target.client(), plan.readers) as readers:
             readers.catch_up(_warm_up(bench, fleet, tasks))
-
-            def once() -> MeasuredRun:
-                before = usage_of(bench.nodes)
-                outcomes = fleet.do(tasks(next_start_s(), None))
-                return readers.added_to(MeasuredRun(outcomes, before, usage_of(bench.nodes), plan.event_bytes))
-
-            return bench.measure(once)
+            bench.measure(lambda: readers.added_to(bench.run_load(fleet, tasks, plan.event_bytes)))
 
 
 def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], list[Task]]) -> list[TaskResult]:
@@ -127,7 +165,7 @@ def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], 
     return fleet.do(tasks(next_start_s(), bench.runs.warm_up_s))
 
 
-def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
+def read(bench: Bench, plan: ReadPlan) -> None:
     """Append the events that the context lacks, then read as planned. Each run has processes of its own."""
     _fill(bench, plan)
     if bench.runs.warm_up_s > 0:
@@ -142,7 +180,7 @@ def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
             outcomes, before, usage_of(bench.nodes), notes={"events missing": missing} if missing else {}
         )
 
-    return bench.measure(once)
+    bench.measure(once)
 
 
 def _read_once(bench: Bench, plan: ReadPlan) -> list[TaskResult]:
@@ -180,14 +218,14 @@ def count_events(store: Store) -> int:
     return sum(int(pair.partition(":")[2]) for pair in pairs.split(",") if pair)
 
 
-def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
+def subscribe(bench: Bench, plan: SubscribePlan) -> None:
     """Append as planned while another process subscribes, and compare acknowledgement and delivery times."""
     load = plan.load
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
         tag = new_tag("subscribe")
         return [
-            AppendTask(load.pace(number, begin_s, seconds), load.events_of(f"{tag}-{number}"), position_times=True)
+            AppendTask(load.pace(number, begin_s, seconds), load.events_of(tag, number), position_times=True)
             for number in range(load.clients)
         ]
 
@@ -201,12 +239,10 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
         def once() -> MeasuredRun:
             listener.give(SubscribeTask(plan.shell, plan.from_leaders, plan.ordered))
             listener.wait_ready()
-            before = usage_of(bench.nodes)
-            outcomes = fleet.do(tasks(next_start_s(), None))
-            run = MeasuredRun(outcomes, before, usage_of(bench.nodes), load.event_bytes)
-            return _delivered(run, _stop(listener, outcomes))
+            run = bench.run_load(fleet, tasks, load.event_bytes)
+            return _delivered(run, _stop(listener, run.outcomes))
 
-        return bench.measure(once)
+        bench.measure(once)
 
 
 def _stop(listener: ClientProcess, outcomes: Sequence[TaskResult]) -> TaskResult:

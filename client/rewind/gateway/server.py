@@ -9,7 +9,6 @@ import logging
 import math
 import signal
 import socket
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +24,7 @@ from rewind.gateway.limits import Limits
 from rewind.gateway.stores import Stores
 from rewind.urls import Target
 from rewind_cluster.access.tls import Certificate
+from rewind_cluster.util.open_files import raise_open_files_limit
 
 ACCEPT_RETRY_S = 0.05  # The pause while all connections are busy, or the system has no descriptor left.
 TICK_S = 1.0
@@ -186,16 +186,6 @@ def run_gateway(
 
     # Uvicorn warns of each malformed request and each offer of HTTP/2, so any caller could fill the log.
     logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
-    _raise_descriptor_limit()
+    raise_open_files_limit(DESCRIPTORS_WANTED)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows has another loop by default.
         runner.run(serve())
-
-
-def _raise_descriptor_limit() -> None:
-    if sys.platform != "win32":
-        import resource  # noqa: PLC0415 - Windows has no such module.
-
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(DESCRIPTORS_WANTED, hard)
-        with suppress(ValueError, OSError):  # macOS refuses limits that it reports as allowed.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))

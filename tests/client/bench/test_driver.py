@@ -105,6 +105,7 @@ def test_an_unacknowledged_operation_counts_only_as_a_failure(error: RewindError
     stats = drive(Pace(begin_s=0.0, seconds=1e9, operations=5, in_flight=2), lambda _: 0.01, error)
 
     assert stats.failures == {type(error).__name__: 5}
+    assert stats.ended_s > stats.began_s
     assert not stats.done
     assert not stats.events
     assert not stats.latencies

@@ -65,3 +65,20 @@ def test_an_append_that_waits_does_not_hold_up_other_greenlets(served: RealClust
             process.kill()
             for node in served.nodes:
                 served.signal(node, signal.SIGCONT)
+
+
+STOPPED_USER = """
+import sys, locust.env, gevent, rewind_user
+environment, rewind_user.RewindUser.host = locust.env.Environment(), sys.argv[1]
+environment.events.request.add_listener(lambda name, exception, **_: print(name, exception))
+user = rewind_user.RewindUser(environment)
+for name, rewind_user.UNANSWERED_S in ("short", 1000), ("long", 0):
+    gevent.spawn(user._measure, "append", name, lambda: gevent.getcurrent().kill(), bool).join()
+rewind_user.close_stores()
+"""
+
+
+def test_a_call_whose_user_is_stopped_is_no_success(served):
+    output = subprocess.check_output([sys.executable, "-c", STOPPED_USER, served.servers], cwd=LOAD, text=True)
+
+    assert output == "long unanswered when its user was stopped\n"

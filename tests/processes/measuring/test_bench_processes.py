@@ -102,6 +102,56 @@ def test_appends_may_expect_nothing_anything_or_a_version(
     assert len(streams) == (500 if expected == "none" else 40)
 
 
+def test_processes_share_their_streams_and_a_hot_one_shows_at_its_leader(bench, served, context):
+    flags = ["--expected", "any", "--streams", "1", "--hot", "80", "--events", "200", "--runs", "1", "--warm-up", "0"]
+
+    found = bench("append", *flags)
+
+    with rewind.connect(served.servers, context=context) as store:
+        other, hot = store.streams("append"), next(iter(store.streams("hot")))
+        assert (list(map(store.version, other)), store.version(hot)) == ([40], 160)
+        (leader,) = (each for each in found["leaders"].values() if store.partition_of(hot) in each["partitions"])
+    assert round(leader["rate"] * found["runs"][0]["seconds"]) in (160, 200)
+    assert any(point["p99_ms"] for point in found["timeline"])
+
+
+@pytest.mark.parametrize(("p99", "code", "highest"), [("60000", 0, 0.02), ("0.001", 1, None)])
+def test_steps_name_the_highest_rate_that_held(served, context, p99, code, highest):
+    flags = [
+        "--rate",
+        "0.01,0.02,1e9",
+        "--p99",
+        p99,
+        "--events",
+        "1",
+        "--clients",
+        "1",
+        "--runs",
+        "1",
+        "--warm-up",
+        "0",
+    ]
+
+    result = subprocess.run(command(served, "append", *flags, context=context), stdout=subprocess.PIPE, check=False)
+
+    found = json.loads(result.stdout)
+    assert (result.returncode, found["highest_rate"], found["settings"]["rate"]) == (code, highest, highest or 0.01)
+    assert [step["held"] for step in found["steps"]] == [not code, not code, False]
+
+
+def test_an_interrupt_keeps_the_finished_runs_and_the_limit_of_open_files_is_raised(served, context):
+    flags = ["--clients", "1", "--connections", "16", "--events", "16", "--runs", "1000", "--warm-up", "0"]
+    words = ["prlimit", "--nofile=128:", *command(served, "append", *flags, context=context)]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        assert any(line.startswith("run 2 ") for line in process.stderr)
+        process.send_signal(signal.SIGINT)
+
+        found = json.loads(process.communicate(timeout=WAIT_MAX_S)[0])
+
+    assert process.returncode == 130
+    assert merged([found["histograms"]["append"]]).count == 16 * len(found["runs"]) >= 32
+
+
 def test_the_blocking_client_is_measured_one_append_after_the_other(
     bench: Run, served: RealCluster, context: str
 ) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from typing import Any
 
 import click
 
@@ -137,7 +138,8 @@ async def _warn_of_groups(store: AsyncStore, named: set[str]) -> set[str]:
 @contextmanager
 def _on_signal(action: Callable[[], object]) -> Iterator[None]:
     """Run an action in the event loop at the first Ctrl-C or SIGTERM. Further ones go to the handlers before."""
-    loop, before = asyncio.get_running_loop(), {}
+    loop = asyncio.get_running_loop()
+    before: dict[signal.Signals, Any] = {}
 
     def restore() -> None:
         for number, handler in before.items():

@@ -68,6 +68,16 @@ def test_a_poll_that_only_answers_creates_no_group(store, worker):
     assert store.groups() == []
 
 
+def test_a_list_that_is_null_counts_as_empty(store, caller, worker):
+    fill(store, ["a"])
+    unused = dict.fromkeys(["ack", "nack", "park", "release", "extend"])
+
+    assert worker.answer(**unused) == worker.answer(**unused | {"ack": receipts(worker.page())}) == []
+    assert len(caller.get("/v1/read-all", query='[{"types": ["T"], "tags": null}]').json["events"]) == 1
+    assert caller.post("/v1/append-many", {"appends": None, "marks": {"m": 1}}).status == 200
+    wait_for_lag(store, 0)
+
+
 def test_after_only_starts_a_new_group(store, worker):
     fill(store, ["a"], 2)
     checkpoint = worker.caller.get("/v1/read-all", limit=1).json["checkpoint"]
@@ -247,7 +257,8 @@ def test_after_a_reset_a_stream_waits_for_its_old_lease_whose_receipt_is_stale(s
     store.reset_group("g", None)
 
     assert places(worker.page()) == [(free, 1, 1)]
-    assert worker.answer(extend=held) == worker.answer(ack=held) == held
+    assert worker.poll({"extend": held}, limit=0).json == {"events": [], "stale": held}
+    assert worker.answer(ack=held) == held
     assert places(worker.page()) == [(busy, 1, 1)]
 
 
@@ -260,6 +271,7 @@ def test_a_partition_moves_to_a_python_member_only_after_its_leases_and_without_
     with store.group("g") as member:
         eventually(lambda: bool(worker.poll({"extend": list(held)}, limit=0, lease=8).json["stale"]), "one is revoked")
         [refused] = worker.answer(extend=list(held))
+        assert list(worker.poll({"extend": list(held)}, limit=0).json["expiring"]) == [refused]
         meanwhile = member.poll(timeout=0)
         [delivery] = member.poll(timeout=60)
 
@@ -389,16 +401,18 @@ def test_a_stopping_gateway_ends_waiting_polls_takes_answers_and_leaves(memory, 
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         worker = Worker(Caller(stack.enter_context(in_thread(memory.url)), context))
         first, second = receipts(worker.take(2))
+        worker.poll({"extend": [second]}, limit=0, lease=300)
         with closing(worker.caller.send("POST", "/v1/poll", json.dumps({"ack": [first]}), JSON, group="g")) as waiting:
             wait_for_lag(store, 1)
             stopped = pool.submit(stack.pop_all().close)
             ended = answer_of(waiting.getresponse(), "POST", "/v1/poll").json
         new = worker.poll().problem
-        extension, last = worker.answer(extend=[second]), worker.poll({"ack": [second]}).json
+        extension, last = worker.poll({"extend": [second]}, limit=0).json, worker.poll({"ack": [second]}).json
         stopped.result()
 
     assert ended == last == {"events": [], "stale": []}
-    assert (new, extension) == ((503, "Unavailable"), [second])
+    assert (new, extension["stale"]) == ((503, "Unavailable"), [second])
+    assert 0 < extension["expiring"][second] < 60, "the end of answers counts, and not that of the lease"
     status = store.group_status("g")
     assert (status.lag, list(status.members)) == (0, [])
 

@@ -129,20 +129,21 @@ class AppendBody(WriteBody, kw_only=True):
 class AppendManyBody(Struct, forbid_unknown_fields=True):
     """An atomic append to several streams."""
 
-    appends: list[AppendBody]
+    appends: list[AppendBody] | None  # Go writes an empty list as null.
     marks: Raw = ABSENT
     condition: Raw = ABSENT
 
     def arguments(self) -> tuple[list[tuple[str, list[NewEvent], int]], dict[str, int] | None]:
         """Return the appends and the marks."""
-        _check_count(sum(len(each.events) or 1 for each in self.appends))
-        if any(each.idempotent for each in self.appends):
+        appends = self.appends or []
+        _check_count(sum(len(each.events) or 1 for each in appends))
+        if any(each.idempotent for each in appends):
             raise InvalidArgument("idempotent is for /v1/append only; here, give expected or a mark")
-        if any(map(condition_of, self.appends)):
+        if any(map(condition_of, appends)):
             raise InvalidArgument(
                 "a condition holds for the whole request; put it beside appends, not into one of them"
             )
-        return [each.arguments() for each in self.appends], _marks(self.marks)
+        return [each.arguments() for each in appends], _marks(self.marks)
 
 
 class DeleteBody(WriteBody, kw_only=True):

@@ -16,11 +16,11 @@ QUERY_FORM = '[{"types": ["Joined"], "tags": ["course:7"]}]'
 
 
 class _MatchFields(Struct, forbid_unknown_fields=True):
-    types: Sequence[str] = ()
-    tags: Sequence[str] = ()
+    types: Sequence[str] | None = None
+    tags: Sequence[str] | None = None
 
     def match(self) -> Match:
-        return Match(types=self.types, tags=self.tags)
+        return Match(types=self.types or (), tags=self.tags or ())
 
 
 class _ConditionFields(Struct, forbid_unknown_fields=True):

@@ -67,6 +67,11 @@ class _Lease:
         else:
             self.nack(0)
 
+    def is_claim_held(self, now_us: int) -> bool:
+        if self.held is None or self.source.deliveries.ended:
+            return False
+        return not self.held.claim.lost and self.held.claim.is_ours(now_us)
+
     @property
     def is_claim_kept(self) -> bool:
         return self.held is not None and not self.held.claim.lost and self.held.claim.stop_by_us is None
@@ -95,14 +100,16 @@ class Leases:
 
     def settle(self, scope: Scope, answers: Answers) -> set[str]:
         """Apply all answers but `extend`, and return the receipts of those that took effect."""
-        settled = {each for each in answers.ack if (lease := self._take(scope, each)) and lease.ack()}
-        for nack in answers.nack:
+        settled = {each for each in answers.ack or () if (lease := self._take(scope, each)) and lease.ack()}
+        for nack in answers.nack or ():
             if (lease := self._take(scope, nack.receipt)) and lease.nack(nack.retry_after):
                 settled.add(nack.receipt)
-        for park in answers.park:
+        for park in answers.park or ():
             if (lease := self._take(scope, park.receipt)) and lease.park(park.reason):
                 settled.add(park.receipt)
-        return settled | {each for each in answers.release if (lease := self._take(scope, each)) and lease.release()}
+        return settled | {
+            each for each in answers.release or () if (lease := self._take(scope, each)) and lease.release()
+        }
 
     def extend(
         self, scope: Scope, receipts: Iterable[str], length_s: int | None, now_s: float, *, is_stopping: bool
@@ -122,6 +129,11 @@ class Leases:
                 lease.ends_s = now_s + lease.length_s
                 extended.add(receipt)
         return extended
+
+    def ends_s(self, scope: Scope, receipts: Iterable[str], now_us: int) -> dict[str, float]:
+        """Return when leases end, but only those whose partition no other member can have yet."""
+        leases = {each: self._find(scope, each) for each in receipts}
+        return {receipt: lease.ends_s for receipt, lease in leases.items() if lease and lease.is_claim_held(now_us)}
 
     def expire(self, now_s: float) -> None:
         """End the leases whose time is over."""

@@ -5,6 +5,7 @@ back at once, without a failed attempt.
 """
 
 import asyncio
+import math
 import time
 from contextlib import suppress
 
@@ -14,6 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from rewind.aio.store import AsyncStore
 from rewind.arguments import check_group
 from rewind.core.groups.claim import HeldEvent
+from rewind.engine.clock import now_us
 from rewind.errors import InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.bodies import parse_body
 from rewind.gateway.event_json import encode
@@ -54,6 +56,7 @@ class Poll:
         self.answers: Answers | None = parse_body(body, Answers)  # It is None once they are applied.
         self.has_answers = bool(self.answers.receipts())
         self.stale = Raw(b"[]")  # As JSON it is no larger than the body, which the quota has counted.
+        self.unextended: list[str] = []  # The receipts of the running leases that it could not extend.
         self.receipts: list[str] = []
         self.page: Page | None = None
 
@@ -72,6 +75,7 @@ class Polls:
         self._subscribers = subscribers
         self._stopping = stopping
         self._leases = Leases()
+        self._answers_end_s = 0.0  # A stopping gateway accepts answers until this time.
         self._memberships: dict[object, Membership] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         # The other half of the requests is left for answers, appends and reads.
@@ -91,7 +95,15 @@ class Polls:
             finally:
                 if membership.has_ended:
                     self._leave(poll.membership_key, membership)
-        return (poll.page or Page(store, base64=False)).finish(stale=poll.stale)
+        now_s = time.monotonic()
+        last_s = self._answers_end_s if self._stopping.is_set() else math.inf
+        expiring = {
+            receipt: left_s
+            for receipt, ends_s in self._leases.ends_s(poll.scope, poll.unextended, now_us()).items()
+            if (left_s := round(min(ends_s, last_s) - now_s, 3)) > 0
+        }
+        page = poll.page or Page(store, base64=False)
+        return page.finish(stale=poll.stale, **({"expiring": expiring} if expiring else {}))
 
     def take_back(self, poll: Poll) -> None:
         """Release the events of a page that the worker has not got."""
@@ -100,10 +112,12 @@ class Polls:
     def _answer(self, poll: Poll) -> None:
         answers, poll.answers = poll.answers, None
         if answers is not None:
+            extend = answers.extend or ()
             applied = self._leases.settle(poll.scope, answers)
             applied |= self._leases.extend(
-                poll.scope, answers.extend, poll.extension_s, time.monotonic(), is_stopping=self._stopping.is_set()
+                poll.scope, extend, poll.extension_s, time.monotonic(), is_stopping=self._stopping.is_set()
             )
+            poll.unextended = list(self._leases.ends_s(poll.scope, set(extend) - applied, now_us()))
             poll.stale = Raw(encode([each for each in dict.fromkeys(answers.receipts()) if each not in applied]))
 
     async def _fill(self, store: AsyncStore, poll: Poll, membership: Membership, request: Request) -> None:
@@ -211,6 +225,7 @@ class Polls:
 
     async def wait_for_answers(self, timeout_s: float) -> None:
         """Wait until no worker holds an event."""
+        self._answers_end_s = time.monotonic() + timeout_s
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self._leases.counts:  # noqa: ASYNC110 - Any of many requests may end the wait.

@@ -39,18 +39,18 @@ class Park(Struct, forbid_unknown_fields=True, gc=False):
 
 
 class Answers(Struct, forbid_unknown_fields=True):
-    """The body of a poll."""
+    """The body of a poll. A list may be null, which is how Go writes an unused one."""
 
-    ack: Annotated[list[Receipt], Meta(max_length=PAGE_EVENTS_MAX)] = []
-    nack: Annotated[list[Nack], Meta(max_length=PAGE_EVENTS_MAX)] = []
-    park: Annotated[list[Park], Meta(max_length=PAGE_EVENTS_MAX)] = []
-    release: Annotated[list[Receipt], Meta(max_length=PAGE_EVENTS_MAX)] = []
-    extend: Annotated[list[Receipt], Meta(max_length=PAGE_EVENTS_MAX)] = []
+    ack: Annotated[list[Receipt], Meta(max_length=PAGE_EVENTS_MAX)] | None = None
+    nack: Annotated[list[Nack], Meta(max_length=PAGE_EVENTS_MAX)] | None = None
+    park: Annotated[list[Park], Meta(max_length=PAGE_EVENTS_MAX)] | None = None
+    release: Annotated[list[Receipt], Meta(max_length=PAGE_EVENTS_MAX)] | None = None
+    extend: Annotated[list[Receipt], Meta(max_length=PAGE_EVENTS_MAX)] | None = None
 
     def receipts(self) -> list[str]:
         """Return all receipts, with those of `extend` last."""
-        nacked, parked = [each.receipt for each in self.nack], [each.receipt for each in self.park]
-        return [*self.ack, *nacked, *parked, *self.release, *self.extend]
+        nacked, parked = [each.receipt for each in self.nack or ()], [each.receipt for each in self.park or ()]
+        return [*(self.ack or ()), *nacked, *parked, *(self.release or ()), *(self.extend or ())]
 
 
 class Receipts:
@@ -70,7 +70,7 @@ class Receipts:
         receipts = answers.receipts()
         if not receipts or any(each.startswith(self._prefix) for each in receipts):
             return
-        only_extends = len(receipts) == len(answers.extend)
+        only_extends = len(receipts) == len(answers.extend or ())
         first_s, last_s = self._refused.pop((receipts[0], only_extends), (now_s, now_s))
         if only_extends and now_s - last_s > EXTENSION_PAUSE_S:
             first_s = now_s

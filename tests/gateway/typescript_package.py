@@ -60,6 +60,12 @@ stop.abort();
 await readers;
 console.log(JSON.stringify({ written, followed }));
 """
+COMMONJS = """
+const required = require("rewind-eventstore");
+Promise.all([import("rewind-eventstore"), import("./node_modules/rewind-eventstore/dist/index.js")]).then(
+  ([imported, bundled]) => console.log(Object.keys(bundled).filter((n) => !required[n] || required[n] !== imported[n])),
+);
+"""
 WITH_KEY = """
 import { connect } from "rewind-eventstore";
 for (const key of [undefined, "ab".repeat(32), `${process.argv[2]}\\n`]) {
@@ -136,6 +142,15 @@ def test_the_tarball_has_the_version_of_rewind_and_no_dependencies(shop):
 
     assert (manifest["version"], manifest.get("dependencies")) == (version("rewind-eventstore"), None)
     assert {each.name for each in installed.iterdir()} == {"dist", "LICENSE", "package.json", "README.md"}
+
+
+def test_require_gives_the_same_classes_as_import_and_has_types(shop):
+    (shop / "mixed.cjs").write_text(COMMONJS, "utf-8")
+    (shop / "typed.cts").write_text('export { connect } from "rewind-eventstore";', "utf-8")
+
+    run(shop, "npx tsc --strict --noEmit --module node16 typed.cts")
+
+    assert run(shop, "node mixed.cjs") == "[]\n"
 
 
 def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway):

@@ -2,7 +2,7 @@
 // 12 bytes of a hash of the stream and the ID, 2 of the event's index, and 2 of the number of events.
 
 import { InvalidArgument } from "./errors.js";
-import { LONE_SURROGATE } from "./gateways.js";
+import { LONE_SURROGATE } from "./json.js";
 
 const NIL = "00000000-0000-0000-0000-000000000000";
 

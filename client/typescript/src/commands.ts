@@ -1,8 +1,10 @@
 import { eventId, eventsAfter, keyOf } from "./command-ids.js";
 import { DeadlineExceeded, EventsDeleted, InvalidArgument, WrongExpectedVersion } from "./errors.js";
-import { type AnyEvent, type ErasedEvent, type NewEvent, type RecordedEvent, toJson } from "./events.js";
+import { type AnyEvent, dataToFold, type ErasedEvent, type NewEvent, type RecordedEvent } from "./events.js";
 import { type CallOptions, type Gateways, refuseUnknown } from "./gateways.js";
+import { kindOf, toJson } from "./json.js";
 import { streamPages } from "./reading.js";
+import type { StreamLocks } from "./semaphore.js";
 import { checkDuration, pause, TRY_SHARE_MIN } from "./time.js";
 import { type AppendResult, appendCall } from "./writing.js";
 
@@ -15,8 +17,10 @@ export interface Command<State, E extends AnyEvent = AnyEvent, Erased extends bo
   initial: () => State;
   /** Returns the state after an event. */
   evolve: (state: State, event: FoldedEvent<E, Erased>) => State;
-  /** Returns the events to append, or refuses by throwing. After a conflict it is called again. */
+  /** Returns the events to append, or refuses by throwing. It may run again, and must not change the state. */
   decide: (state: State) => readonly NewEvent<E>[] | Promise<readonly NewEvent<E>[]>;
+  /** The version that the caller has seen, as in a form or an ETag. Leave it out to accept any. */
+  expected?: number | undefined;
   /** Makes a repetition, from any process and from Python too, return the first outcome. */
   id?: string | undefined;
   /** Accepts a stream whose beginning is deleted or has expired. */
@@ -30,6 +34,15 @@ export interface Outcome<State, E extends AnyEvent = AnyEvent> {
   events: E[];
   state: State;
   version: number;
+  /** Give it to a read as `atLeast`, to see this version even on a follower. */
+  token: string;
+}
+
+interface Loaded<State> {
+  outcome: Outcome<State>;
+  isRepetition: boolean;
+  /** The version after which there are only `$timers` events, which leave the state as it is. */
+  changedAt: number;
 }
 
 /** One call of `handle`: read, fold, decide, append, and start over after a conflict. */
@@ -40,28 +53,54 @@ export class Execution<State> {
 
   constructor(
     private readonly gateways: Gateways,
+    private readonly locks: StreamLocks,
     private readonly stream: string,
     private readonly command: Command<State>,
   ) {
-    const { initial, evolve, decide, id, partial, erased, signal, timeout = gateways.timeout, ...unknown } = command;
+    const { initial, evolve, decide, expected, id, partial, erased, signal, timeout, ...unknown } = command;
     refuseUnknown(unknown);
-    this.#deadline = performance.now() + checkDuration("timeout", timeout);
+    if (expected !== undefined && !(Number.isSafeInteger(expected) && expected >= 0)) {
+      const way = "give a version as a number, 0 for a new stream, or leave it out to accept any";
+      throw new InvalidArgument(`expected is the ${typeof expected} ${expected}; ${way}`);
+    }
+    this.#deadline = performance.now() + checkDuration("timeout", timeout === undefined ? gateways.timeout : timeout);
   }
 
   async run(): Promise<Outcome<State>> {
-    const { id, signal } = this.command;
+    const { id, expected, signal } = this.command;
     this.#key = id === undefined ? undefined : await keyOf(this.stream, id);
-    for (let conflicts = 0; ; conflicts++) {
-      const loaded = await this.#load();
-      const outcome = loaded?.isRepetition ? loaded.outcome : loaded && (await this.#decide(loaded.outcome));
-      if (outcome) return outcome;
-      await pause(conflicts, signal, this.#timeLeft());
+    let mayQueue = expected === undefined; // Otherwise a conflict nearly always ends the command.
+    let unlock: (() => void) | undefined;
+    try {
+      for (let conflicts = 0; ; conflicts++) {
+        const loaded = await this.#load();
+        if (loaded?.isRepetition) return loaded.outcome;
+        if (loaded && expected !== undefined) this.#checkExpected(expected, loaded);
+        const outcome = loaded && (await this.#decide(loaded.outcome));
+        if (outcome) return outcome;
+        if (loaded && mayQueue) {
+          // Only after a conflict, and not for ever: the lock's holder may be a `decide` that awaits this command.
+          mayQueue = false;
+          unlock = await this.locks.acquire(this.stream, this.#timeLeft() / 2, signal);
+        } else {
+          await pause(conflicts, signal, this.#timeLeft());
+        }
+      }
+    } finally {
+      unlock?.();
     }
   }
 
+  #checkExpected(expected: number, { changedAt, outcome: { version: actual } }: Loaded<State>): void {
+    if (changedAt <= expected && expected <= actual) return;
+    const error = new WrongExpectedVersion(`stream ${this.stream} is at version ${actual}, not ${expected}`);
+    throw Object.assign(error, { stream: this.stream, expected, actual });
+  }
+
   /** Folds the stream, or up to the command's own events if it has run before. Returns nothing to start over. */
-  async #load(): Promise<{ outcome: Outcome<State>; isRepetition: boolean } | undefined> {
-    const outcome: Outcome<State> = { events: [], state: this.command.initial(), version: 0 };
+  async #load(): Promise<Loaded<State> | undefined> {
+    const outcome: Outcome<State> = { events: [], state: this.command.initial(), version: 0, token: "" };
+    let changedAt = 0;
     let ownLastVersion = 0;
     let isOutdated = false;
     const pages = streamPages(this.gateways, this.stream, { after: "start", signal: this.command.signal }, () =>
@@ -72,23 +111,28 @@ export class Execution<State> {
         if (!(error instanceof EventsDeleted && outcome.version)) throw error;
       });
       if (!page) return undefined;
-      if (page.done) return isOutdated ? undefined : { outcome, isRepetition: ownLastVersion > 0 };
+      if (page.done) return isOutdated ? undefined : { outcome, isRepetition: ownLastVersion > 0, changedAt };
       // A new tombstone may cover events of earlier pages, which are folded already.
       const tombstone = page.value.events.filter((event) => event.is_tombstone).at(-1)?.position ?? 0;
       isOutdated ||= outcome.version > 0 && tombstone > this.#knownTombstone;
       this.#knownTombstone = Math.max(this.#knownTombstone, tombstone);
       if (isOutdated) continue; // Learn of all tombstones, so that one restart is enough.
+      outcome.token = page.value.token as string;
       for (const event of page.value.events) {
+        if (event.type !== "$timers") changedAt = event.version;
+        else if (!outcome.version) changedAt = event.version - 1;
         const isOwn = this.#key !== undefined && event.id.startsWith(this.#key);
         if (isOwn) ownLastVersion = event.version + eventsAfter(event.id);
         this.#fold(outcome, event, isOwn);
-        if (event.version === ownLastVersion) return { outcome, isRepetition: true };
+        if (event.version === ownLastVersion) {
+          return { outcome: { ...outcome, token: tokenOf(event, outcome.token) }, isRepetition: true, changedAt };
+        }
       }
     }
   }
 
   #fold(outcome: Outcome<State>, event: RecordedEvent, isOwn: boolean): void {
-    const { partial, erased, evolve } = this.command;
+    const { partial, erased } = this.command;
     if (!partial && ((!outcome.version && event.version > 1) || isImportedCut(event))) {
       throw new EventsDeleted(`stream ${this.stream} has lost its beginning; give partial: true if the rest is enough`);
     }
@@ -98,17 +142,18 @@ export class Execution<State> {
       const text = `event ${event.version} of stream ${this.stream} is erased`;
       throw new EventsDeleted(`${text}; give erased: true, and handle such events in evolve`);
     }
-    const { type, data } = event;
-    if (isOwn) outcome.events.push({ type, data: structuredClone(data) });
-    outcome.state = evolve(outcome.state, event.erased ? { type, erased: true } : { type, data });
+    const { type } = event;
+    const data = dataToFold(event);
+    if (isOwn) outcome.events.push({ type, data: event.data ? JSON.parse(JSON.stringify(data)) : data });
+    outcome.state = this.command.evolve(outcome.state, event.erased ? { type, erased: true } : { type, data });
   }
 
   /** Appends the decision, and returns the outcome, or nothing after a conflict. */
-  async #decide({ state, version }: Outcome<State>): Promise<Outcome<State> | undefined> {
+  async #decide({ state, version, token }: Outcome<State>): Promise<Outcome<State> | undefined> {
     const decided = await this.command.decide(state);
     if (!Array.isArray(decided)) throw new InvalidArgument("decide must return an array of events, which may be empty");
-    if (!decided.length) return { events: [], state, version };
-    if (decided.some((event) => event.data instanceof Uint8Array || (this.#key && event.id))) {
+    if (!decided.length) return { events: [], state, version, token };
+    if (decided.some((event) => kindOf(event.data) === "Uint8Array" || (this.#key && event.id))) {
       throw new InvalidArgument("the events of a command have JSON as data, and get their IDs from the command's id");
     }
     const key = this.#key;
@@ -123,7 +168,7 @@ export class Execution<State> {
         timeout: this.#timeLeft(),
         signal: this.command.signal,
       });
-      return { events: JSON.parse(json), state: next, version: result.version };
+      return { events: JSON.parse(json), state: next, version: result.version, token: result.token };
     } catch (error) {
       // The latter is a conflict with an event that is deleted by now.
       if (error instanceof WrongExpectedVersion || error instanceof EventsDeleted) return undefined;
@@ -138,6 +183,11 @@ export class Execution<State> {
     const causes = "other writers, a long history or a slow decide";
     throw new DeadlineExceeded(`the command on ${this.stream} wrote nothing in time, for ${causes}; raise its timeout`);
   }
+}
+
+/** Returns the token of the append that ended with this event. `other` is any token of its context. */
+function tokenOf({ partition, position }: RecordedEvent, other: string): string {
+  return `${other.slice(0, other.lastIndexOf("/"))}/${partition}:${position}`;
 }
 
 /** An import numbers a stream from 1, so only the copied tombstone shows that its beginning is lost. */

@@ -3,6 +3,7 @@ import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
 import type { Gateways } from "./gateways.js";
 import { isTransient, NoAnswer } from "./problems.js";
 import { type Filter, filterQuery } from "./reading.js";
+import { onAbort } from "./signals.js";
 import { checkDuration, pause } from "./time.js";
 
 /** Throw it from a handler to park the event at once. An operator can list it with this reason, and replay it. */
@@ -22,7 +23,7 @@ export type Handler<E extends AnyEvent = AnyEvent> = (event: RecordedEvent<E>, d
 
 /** All workers of a group need the same filter: what one leaves out is skipped for the whole group. */
 export interface ConsumeOptions extends Pick<Filter, "types" | "prefix" | "skipExpired"> {
-  /** Where a new group begins: after a checkpoint or a time, or `"now"`. The default is the start. */
+  /** Where a new group begins: after a checkpoint or a time, or `"now"`, which is its first poll. The default is the start. */
   after?: string | Date | undefined;
   /** How many handlers run at once, each on another stream. The default is 1. */
   concurrency?: number | undefined;
@@ -46,7 +47,12 @@ type Answers = Partial<Record<"ack" | "nack" | "park" | "release" | "extend", un
 interface Polled {
   events: Delivered[];
   stale: string[];
+  /** Of the leases that were not extended, those whose answers still count, and for how many seconds. */
+  expiring?: Record<string, number>;
 }
+
+/** A gateway's reply to answers, and when the try that got it was sent. */
+type Reply = Omit<Polled, "events"> & { sent: number };
 
 const WAIT_S = 20;
 // After an abort, a poll stays open this long. A page that is on its way would otherwise wait for its leases to end.
@@ -60,6 +66,7 @@ export class Consumer {
   readonly #query: object;
   readonly #settings;
   readonly #running = new Set<Promise<void>>();
+  readonly #answering = new Set<Promise<void>>();
   readonly #hangUp = new AbortController();
   #onFreeSlot = () => {};
 
@@ -86,7 +93,7 @@ export class Consumer {
     const hangUpSoon = () => {
       timer = setTimeout(() => this.#hangUp.abort(), HANG_UP_AFTER);
     };
-    signal?.addEventListener("abort", hangUpSoon);
+    const stopListening = onAbort(signal, hangUpSoon);
     try {
       while (!signal?.aborted) {
         const { url, events } = await this.#poll(Math.min(concurrency - this.#running.size, PAGE_EVENTS_MAX));
@@ -95,16 +102,17 @@ export class Consumer {
           if (events.length) await leases.answer({ release: events.map((event) => event.receipt) });
           break;
         }
-        const started = events.map((event) => this.#start(event, leases));
+        const started = events.map((event) => this.#start(event, leases, url));
         // If a new event crashed the process, the one on its last attempt would be parked for it.
         if (events.some((event) => event.attempt >= maxAttempts)) await Promise.all(started);
         // With `Promise.race`, a slow handler's promise would keep memory for each event that passes it.
         if (this.#running.size >= concurrency) await new Promise<void>((resolve) => (this.#onFreeSlot = resolve));
       }
     } finally {
-      signal?.removeEventListener("abort", hangUpSoon);
+      stopListening();
       clearTimeout(timer);
       await Promise.all(this.#running);
+      await Promise.all(this.#answering);
     }
   }
 
@@ -112,6 +120,7 @@ export class Consumer {
   async #poll(limit: number): Promise<{ url: string; events: Delivered[] }> {
     const { gateways } = this;
     const { signal } = this.#settings;
+    const unrouted = new Set<string>();
     for (let failures = 0; !signal?.aborted; failures++) {
       const query = { ...this.#query, limit, wait: WAIT_S };
       const exchange = gateways.exchange({ path: "poll", query, body: "{}" }, this.#hangUp.signal);
@@ -121,34 +130,34 @@ export class Consumer {
         return { url: exchange.url, events: isBase64 ? (withBytes(events) as Delivered[]) : events };
       } catch (error) {
         if (signal?.aborted) break;
-        if (!isTransient(error as RewindError)) throw error;
+        if (!gateways.failOver(exchange.url, error, unrouted)) throw error;
         if (!failures) gateways.onError(error);
-        gateways.failed(exchange.url);
         await pause(failures, signal);
       }
     }
     return { url: "", events: [] };
   }
 
-  /** Sends answers to the gateway that delivered their events, and returns the receipts that had no effect. */
-  async #send(url: string, answers: Answers): Promise<string[]> {
+  /** Sends answers to the gateway that delivered their events. */
+  async #send(url: string, answers: Answers): Promise<Reply> {
     const request = { path: "poll", query: { ...this.#query, limit: 0 }, body: JSON.stringify(answers) };
     const deadline = performance.now() + this.#settings.lease;
     for (let failures = 0; ; failures++) {
       try {
         const exchange = this.gateways.exchange(request, undefined, url);
-        return (await exchange.json<Polled>(Math.min(this.gateways.timeout, this.#settings.lease / 3))).stale;
+        const sent = performance.now();
+        return { ...(await exchange.json<Polled>(Math.min(this.gateways.timeout, this.#settings.lease / 3))), sent };
       } catch (error) {
         const isGone = error instanceof NoAnswer && !error.wasSent; // Its receipts have ended with it.
-        if (isGone || !isTransient(error as RewindError) || performance.now() > deadline) throw error;
+        if (isGone || !isTransient(error) || performance.now() > deadline) throw error;
         // Behind a balancer, the next try may well reach the right gateway.
         await pause((error as RewindError).status === 421 ? 0 : failures);
       }
     }
   }
 
-  #start(event: Delivered, leases: Leases): Promise<void> {
-    const task = this.#process(event, leases).finally(() => {
+  #start(event: Delivered, leases: Leases, url: string): Promise<void> {
+    const task = this.#process(event, leases, url).finally(() => {
       this.#running.delete(task);
       this.#onFreeSlot();
     });
@@ -156,7 +165,7 @@ export class Consumer {
     return task;
   }
 
-  async #process({ receipt, attempt, ...event }: Delivered, leases: Leases): Promise<void> {
+  async #process({ receipt, attempt, ...event }: Delivered, leases: Leases, url: string): Promise<void> {
     const { handlerTimeout, retryAfter } = this.#settings;
     const controller = new AbortController();
     const { signal } = controller;
@@ -182,20 +191,37 @@ export class Consumer {
       leases.drop(receipt);
     }
     if (signal.aborted) this.gateways.onError(new Error(`${name} was aborted`, { cause: signal.reason }));
-    else await leases.answer(answer);
+    else await this.#awaitAnswer(leases.answer(answer), url);
+  }
+
+  /** Waits for a call's time at most. Then the worker goes on at the next gateway, while the answer is still sent. */
+  #awaitAnswer(sending: Promise<void>, url: string): Promise<void> {
+    this.#answering.add(sending);
+    return new Promise((resolve) => {
+      const timer = setTimeout(() => {
+        this.gateways.failed(url);
+        resolve();
+      }, this.gateways.timeout);
+      sending.then(() => {
+        this.#answering.delete(sending);
+        clearTimeout(timer);
+        resolve();
+      });
+    });
   }
 }
 
 /** The leases of one page. Its receipts go in requests of their own, because only one gateway knows them. */
 class Leases {
   readonly #held = new Map<string, AbortController>();
+  readonly #expiring = new Map<string, ReturnType<typeof setTimeout>>();
   #extension: ReturnType<typeof setTimeout> | undefined;
   #expiry: ReturnType<typeof setTimeout> | undefined;
   #unsent: Answers | undefined;
   #sent: Promise<void> = Promise.resolve();
 
   constructor(
-    private readonly send: (answers: Answers) => Promise<string[]>,
+    private readonly send: (answers: Answers) => Promise<Reply>,
     private readonly duration: number,
     private readonly onError: (error: unknown) => void,
   ) {}
@@ -208,6 +234,7 @@ class Leases {
 
   drop(receipt: string): void {
     this.#held.delete(receipt);
+    clearTimeout(this.#expiring.get(receipt));
     if (!this.#held.size) this.#clearTimers();
   }
 
@@ -221,7 +248,7 @@ class Leases {
       this.#unsent = answers;
       this.#sent = this.#sent.then(async () => {
         this.#unsent = undefined;
-        await this.send(answers).then((stale) => this.#reportStale(stale), this.onError); // Their events come again.
+        await this.send(answers).then(({ stale }) => this.#reportStale(stale), this.onError); // Their events come again.
       });
     }
     return this.#sent;
@@ -243,7 +270,16 @@ class Leases {
   async #extend(): Promise<void> {
     const began = performance.now();
     const receipts = [...this.#held.keys()];
-    this.#lose(await this.send({ extend: receipts }).catch(() => receipts));
+    const failed: Reply = { stale: receipts, sent: began };
+    const { stale, expiring = {}, sent } = await this.send({ extend: receipts }).catch(() => failed);
+    this.#lose(stale.filter((receipt) => !(receipt in expiring)));
+    // These stay in later extensions, which tell if the partition is lost before their time is over.
+    for (const [receipt, seconds] of Object.entries(expiring)) {
+      if (!this.#held.has(receipt)) continue;
+      const timer = setTimeout(() => this.#lose([receipt]), Math.max(0, sent + seconds * 1000 - performance.now()));
+      clearTimeout(this.#expiring.get(receipt));
+      this.#expiring.set(receipt, timer);
+    }
     if (this.#held.size) this.#renewed(began);
   }
 

@@ -1,4 +1,5 @@
-import { InvalidArgument } from "./errors.js";
+import { InvalidArgument, RewindError } from "./errors.js";
+import { kindOf } from "./json.js";
 
 /** The shape of an event. Give `connect` a union of your own such types, and calls are checked against it. */
 export interface AnyEvent {
@@ -72,7 +73,7 @@ export interface Condition {
 /** Returns an event as the gateway takes it. Its ID is drawn here, once for all tries. */
 export function encodeEvent({ id = crypto.randomUUID(), data, ...fields }: NewEvent): object {
   if (data === undefined) throw new InvalidArgument(`the event ${fields.type} has no data; give {} or null`);
-  return { id, ...fields, ...(data instanceof Uint8Array ? { data_base64: toBase64(data) } : { data }) };
+  return { id, ...fields, ...(kindOf(data) === "Uint8Array" ? { data_base64: toBase64(data) } : { data }) };
 }
 
 /** Gives the events of a page that was asked for in base64 their bytes as `data`. */
@@ -82,23 +83,26 @@ export function withBytes(events: RecordedEvent[]): RecordedEvent[] {
   );
 }
 
-/** Like `JSON.stringify`, but it refuses what that would silently turn into `null` or `{}`. */
-export function toJson(value: unknown): string {
-  function check(this: Record<string, unknown>, key: string, converted: unknown): unknown {
-    const given = this[key];
-    const isLost =
-      typeof converted === "bigint" ||
-      (typeof converted === "number" && !Number.isFinite(converted)) ||
-      (given instanceof Date && converted === null) ||
-      [Map, Set, Promise, RegExp, ArrayBuffer].some((kind) => converted instanceof kind) ||
-      ArrayBuffer.isView(given);
-    if (isLost) throw new InvalidArgument(`JSON cannot hold the field "${key}" (${given}); convert it first`);
-    return converted;
-  }
+/**
+ * Returns an event's data for `evolve`. What was meant as a JSON object but is none, such as Python's with `NaN`, throws
+ * when it is looked into. As `undefined`, `{ ...state, ...data }` would pass over it.
+ */
+export function dataToFold({ data, data_base64, stream, version }: RecordedEvent): unknown {
+  if (!data_base64 || !looksLikeObject(data_base64)) return data;
+  const refuse = () => {
+    const way = "read it with bytes: true, and erase it or let evolve ignore its type";
+    throw new RewindError(`the data of event ${version} of stream ${stream} is not valid JSON; ${way}`);
+  };
+  return new Proxy({}, { get: refuse, has: refuse, ownKeys: refuse, getOwnPropertyDescriptor: refuse });
+}
+
+function looksLikeObject(base64: string): boolean {
+  if (!atob(base64.slice(0, 4)).startsWith('{"')) return false;
   try {
-    return JSON.stringify(value, check);
-  } catch (cause) {
-    throw cause instanceof InvalidArgument ? cause : new InvalidArgument(`the data is not JSON: ${cause}`, { cause });
+    new TextDecoder("utf-8", { fatal: true }).decode(fromBase64(base64));
+    return true;
+  } catch {
+    return false;
   }
 }
 

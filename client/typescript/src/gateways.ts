@@ -1,5 +1,16 @@
-import { InvalidArgument, OutcomeUnknown, RewindError, WrongExpectedVersion } from "./errors.js";
-import { connectionError, isTransient, leavesOutcomeOpen, NoAnswer, responseError } from "./problems.js";
+import { DeadlineExceeded, InvalidArgument, OutcomeUnknown, RewindError, WrongExpectedVersion } from "./errors.js";
+import { kindOf, LONE_SURROGATE } from "./json.js";
+import {
+  connectionError,
+  isRenderingSignal,
+  isTransient,
+  isUnrouted,
+  leavesOutcomeOpen,
+  NoAnswer,
+  responseError,
+} from "./problems.js";
+import { Semaphore } from "./semaphore.js";
+import { onAbort } from "./signals.js";
 import { checkDuration, pause, TRY_SHARE_MIN } from "./time.js";
 
 export interface ConnectOptions {
@@ -35,23 +46,27 @@ export interface Call extends Request, CallOptions {
 }
 
 const TIMEOUT = 10_000;
-export const LONE_SURROGATE = /\p{Surrogate}/u;
+// Node opens up to two connections for each request in flight, and a gateway has 1,024 for all its callers.
+const REQUESTS_MAX = 256;
+// Next.js 14 otherwise caches answers, also to a POST. `cache: "no-store"` would throw in older Cloudflare Workers.
+const UNCACHED = { next: { revalidate: 0 } };
 
 /** One try of a request. It has its own controller, because `fetch` leaks listeners on a long-lived signal. */
 export class Exchange {
   readonly #controller = new AbortController();
-  readonly #abort = () => this.#controller.abort();
+  readonly #stopListening: () => void;
   readonly #target: string;
 
   constructor(
     readonly url: string,
     readonly request: Request,
     private readonly headers: Record<string, string>,
-    private readonly signal?: AbortSignal,
+    private readonly onReached: () => void,
+    signal?: AbortSignal,
   ) {
     signal?.throwIfAborted();
     this.#target = `${url}/v1/${request.path}?${queryText(request.query)}`;
-    signal?.addEventListener("abort", this.#abort);
+    this.#stopListening = onAbort(signal, () => this.#controller.abort());
   }
 
   /** Sends the request, and returns its response if that has status 200 and this media type. */
@@ -59,20 +74,25 @@ export class Exchange {
     const { body } = this.request;
     const response = await fetch(this.#target, {
       ...(body === undefined ? { headers: this.headers } : post(body, this.headers)),
+      ...UNCACHED,
       redirect: "manual", // A redirection could turn a POST into a GET.
       signal: this.#controller.signal,
     });
-    if (response.status === 200 && response.headers.get("content-type")?.startsWith(mediaType)) return response;
-    throw await responseError(this.url, response);
+    const isExpected = response.status === 200 && response.headers.get("content-type")?.startsWith(mediaType);
+    const error = isExpected ? undefined : await responseError(this.url, response);
+    if (!(error instanceof NoAnswer)) this.onReached();
+    if (error) throw error;
+    return response;
   }
 
-  /** Waits for a step of the exchange, for a time at most. It throws only a `RewindError`. */
+  /** Waits for a step of the exchange, for a time at most. Each failure is a `RewindError`. */
   async within<T>(milliseconds: number, step: Promise<T>): Promise<T> {
     const silence = () => new NoAnswer(`${this.url} did not answer within ${Math.round(milliseconds)} ms`);
     const timer = setTimeout(() => this.#controller.abort(silence()), milliseconds);
     try {
       return await step;
     } catch (error) {
+      if (isRenderingSignal(error)) throw error;
       const cause = this.#controller.signal.reason ?? error;
       throw cause instanceof RewindError ? cause : connectionError(this.url, error);
     } finally {
@@ -83,7 +103,8 @@ export class Exchange {
   /** Sends the request, returns the JSON of its response, and closes the exchange. */
   async json<T>(milliseconds: number): Promise<T> {
     try {
-      const parsed = this.send("application/json").then((response) => response.json());
+      // Under Jest, `response.json()` gives objects of another realm, which `toStrictEqual` rejects.
+      const parsed = this.send("application/json").then(async (response) => JSON.parse(await response.text()));
       return await this.within(milliseconds, parsed);
     } finally {
       this.close();
@@ -91,8 +112,8 @@ export class Exchange {
   }
 
   close(): void {
-    this.signal?.removeEventListener("abort", this.#abort);
-    this.#abort();
+    this.#stopListening();
+    this.#controller.abort();
   }
 }
 
@@ -109,6 +130,8 @@ export class Gateways {
   readonly #urls: string[];
   readonly #headers: Record<string, string> = {};
   readonly #context: string | undefined;
+  readonly #requests = new Semaphore(REQUESTS_MAX);
+  #wasReached = false;
 
   constructor({ urls, key, context, timeout = TIMEOUT, onError = warn, ...unknown }: ConnectOptions) {
     refuseUnknown(unknown);
@@ -128,12 +151,24 @@ export class Gateways {
 
   exchange(request: Request, signal?: AbortSignal, url = this.#urls[0] as string): Exchange {
     const query = { context: this.#context, ...request.query };
-    return new Exchange(url, { ...request, query }, this.#headers, signal);
+    return new Exchange(url, { ...request, query }, this.#headers, () => (this.#wasReached = true), signal);
   }
 
   /** Goes on to the next gateway, unless a concurrent request has done so already. */
   failed(url: string): void {
     if (this.#urls[0] === url) this.#urls.push(this.#urls.shift() as string);
+  }
+
+  /**
+   * Returns whether another try may cure an error, and if so goes on to the next gateway. `unrouted` collects the URLs
+   * that have given the caller a bare 404. If that is all of them and none has ever worked, they are taken as mistyped.
+   */
+  failOver(url: string, error: unknown, unrouted: Set<string>): boolean {
+    if (isUnrouted(error)) unrouted.add(url);
+    else unrouted.delete(url);
+    if (!isTransient(error) || (!this.#wasReached && unrouted.size === this.#urls.length)) return false;
+    this.failed(url);
+    return true;
   }
 
   /** Sends a request until it has an answer, its time is over, or a repetition could write twice. */
@@ -146,27 +181,35 @@ export class Gateways {
     // A silent gateway must leave time for the next one.
     const tryTime = isRepeatable && this.#urls.length > 1 ? timeout / 2 : timeout;
     const isWrite = request.body !== undefined;
+    const timeToBegin = () => deadline - timeout * TRY_SHARE_MIN - performance.now();
+    const unrouted = new Set<string>();
     let mayBeWritten = false;
-    for (let failures = 0; ; failures++) {
-      const exchange = this.exchange(request, signal);
+    let error: RewindError | undefined;
+    for (let failures = 0; await this.#requests.acquire(timeToBegin(), signal); failures++) {
+      let exchange: Exchange | undefined;
       try {
+        if (signal?.aborted || timeToBegin() <= 0) break;
+        exchange = this.exchange(request, signal);
         return await exchange.json<T>(Math.min(tryTime, Math.max(1, deadline - performance.now())));
       } catch (thrown) {
-        const error = thrown as RewindError;
-        mayBeWritten ||= isWrite && leavesOutcomeOpen(error);
-        if (isTransient(error) && !signal?.aborted) {
-          this.failed(exchange.url);
-          if (isRepeatable || !mayBeWritten) {
-            await pause(failures, signal, deadline - performance.now());
-            if (!signal?.aborted && deadline - performance.now() > timeout * TRY_SHARE_MIN) continue;
-          }
-        }
-        if (mayBeWritten && !isFinalConflict(error)) throw outcomeUnknown(error, isRepeatable);
-        signal?.throwIfAborted();
-        throw error;
+        if (!exchange) throw thrown;
+        error = thrown as RewindError;
+      } finally {
+        this.#requests.release();
       }
+      mayBeWritten ||= isWrite && leavesOutcomeOpen(error);
+      if (signal?.aborted || !this.failOver(exchange.url, error, unrouted) || (mayBeWritten && !isRepeatable)) break;
+      await pause(failures, signal, deadline - performance.now());
     }
+    if (error && mayBeWritten && !isFinalConflict(error)) throw outcomeUnknown(error, isRepeatable);
+    signal?.throwIfAborted();
+    throw error ?? neverSent();
   }
+}
+
+function neverSent(): DeadlineExceeded {
+  const cause = `a store sends ${REQUESTS_MAX} requests at once, and this call's time ended before its turn`;
+  return new DeadlineExceeded(`nothing was sent: ${cause}; start fewer calls at once, or raise their timeout`);
 }
 
 /** Whether `fetch` is a browser's, which repeats even a POST after a broken connection. Test tools imitate the rest. */
@@ -208,7 +251,10 @@ function queryText(query: object = {}): string {
   const parameters = new URLSearchParams();
   for (const [name, given] of Object.entries(query)) {
     for (const value of [given ?? []].flat()) {
-      const text = value instanceof Date ? String(value.toJSON()) : String(value);
+      const text = kindOf(value) === "Date" ? String(value.toJSON()) : String(value);
+      if (typeof value === "object" && text.startsWith("[object ")) {
+        throw new InvalidArgument(`${name} is ${text}, which would match nothing; give text, or an array for a list`);
+      }
       // `URLSearchParams` would replace it, and so ask for another name.
       if (LONE_SURROGATE.test(text)) throw new InvalidArgument(`${name} has half of a character, a lone surrogate`);
       parameters.append(

@@ -45,15 +45,31 @@ export async function responseError(url: string, response: Response): Promise<er
     const problem = await response.json();
     if (typeof problem?.code === "string" && problem.status === response.status) return errorOf(problem);
   }
+  if (response.status === 413) {
+    const text = `a proxy at ${url} refused the request as too large; send less, or raise the proxy's limit`;
+    return Object.assign(new errors.TooLarge(text), { status: response.status });
+  }
   const text = `${url} answered with status ${response.status}, but not as a Rewind gateway does`;
   return Object.assign(new NoAnswer(`${text}; check the URL and the proxy`), { status: response.status });
 }
 
+/** Whether a proxy has no route to the gateway, as during a deployment, or the URL's path is wrong. */
+export function isUnrouted(error: unknown): boolean {
+  return error instanceof NoAnswer && error.status === 404;
+}
+
+/** Whether Next.js has thrown this from `fetch` to stop prerendering. Its build fails unless it gets it back. */
+export function isRenderingSignal(thrown: unknown): boolean {
+  return typeof (thrown as { digest?: unknown } | undefined)?.digest === "string";
+}
+
 /** Whether the same request may succeed later, or at another gateway. */
-export function isTransient({ code, status }: errors.RewindError): boolean {
+export function isTransient(error: unknown): boolean {
+  if (!(error instanceof errors.RewindError)) return false;
+  const { code, status } = error;
   if (code === errors.BadRequest.code) return false; // Its status is 421 if the gateway does not serve the host name.
   if (code === errors.GroupBehind.code) return false; // The gateway has waited for the groups already.
-  return status === undefined || status >= 500 || [408, 421, 429].includes(status);
+  return status === undefined || status >= 500 || [408, 421, 429].includes(status) || isUnrouted(error);
 }
 
 /** Whether a write may have taken effect in spite of this error. */

@@ -1,6 +1,7 @@
 import { InvalidArgument } from "./errors.js";
-import { type AnyEvent, type Condition, type Match, type RecordedEvent, toJson, withBytes } from "./events.js";
+import { type AnyEvent, type Condition, type Match, type RecordedEvent, withBytes } from "./events.js";
 import type { CallOptions, Gateways } from "./gateways.js";
+import { toJson } from "./json.js";
 
 const PAGE_EVENTS = 1000;
 

@@ -3,6 +3,7 @@ import { type ConsumeOptions, Consumer, type Handler } from "./consumer.js";
 import type { AnyEvent, BinaryEvent, NewEvent, RecordedEvent } from "./events.js";
 import { type CallOptions, type ConnectOptions, Gateways } from "./gateways.js";
 import { ContextReader, type ReadAllOptions, type ReadOptions, streamPages } from "./reading.js";
+import { StreamLocks } from "./semaphore.js";
 import { type Page, type SubscribeOptions, subscribe } from "./subscription.js";
 import {
   type Append,
@@ -38,6 +39,7 @@ export function connect<E extends AnyEvent = AnyEvent>(options: ConnectOptions):
 /** One context of a Rewind cluster. A call retries by itself, but only where its write takes effect once. */
 export class Store<E extends AnyEvent = AnyEvent> {
   readonly #gateways: Gateways;
+  readonly #locks = new StreamLocks();
 
   constructor(options: ConnectOptions) {
     this.#gateways = new Gateways(options);
@@ -61,6 +63,7 @@ export class Store<E extends AnyEvent = AnyEvent> {
   /**
    * Executes a command: folds the stream into a state, appends what `decide` returns, and starts over after a conflict.
    *
+   * @throws `WrongExpectedVersion` if more than timers has changed since `expected`.
    * @throws `EventsDeleted` if a part of the stream is gone, unless `partial` or `erased` allows that.
    * @throws `OutcomeUnknown` if the events may have been written. Repeat the call with the same `id`.
    */
@@ -68,7 +71,7 @@ export class Store<E extends AnyEvent = AnyEvent> {
     stream: string,
     command: Command<State, E, Erased>,
   ): Promise<Outcome<State, E>> {
-    return new Execution(this.#gateways, stream, command as unknown as Command<State>).run() as Promise<
+    return new Execution(this.#gateways, this.#locks, stream, command as unknown as Command<State>).run() as Promise<
       Outcome<State, E>
     >;
   }

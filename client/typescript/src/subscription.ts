@@ -1,7 +1,6 @@
-import { RewindError } from "./errors.js";
 import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
 import type { Exchange, Gateways } from "./gateways.js";
-import { errorOf, isTransient, NoAnswer } from "./problems.js";
+import { errorOf, NoAnswer } from "./problems.js";
 import { type Filter, filterQuery } from "./reading.js";
 import { pause } from "./time.js";
 
@@ -10,7 +9,10 @@ const SILENCE = 30_000; // The gateway sends a page every 10 s at least.
 export interface SubscribeOptions extends Filter {
   /** Follows this stream alone, instead of a filter. */
   stream?: string | undefined;
-  /** Begins after a page's `checkpoint`, a time, a stream's version, or `"now"`. The default is the start. */
+  /**
+   * Begins after a page's `checkpoint`, a time, a stream's version, or `"now"`. The default is the start. `"now"` is
+   * fixed only with the first page, so await that before you cause the events that you wait for.
+   */
   after?: string | number | Date | undefined;
   /** With false, only each stream's events are in order, and they come sooner. */
   ordered?: boolean | undefined;
@@ -30,6 +32,7 @@ export interface Page<E extends AnyEvent = AnyEvent> {
 
 export async function* subscribe(gateways: Gateways, { signal, ...options }: SubscribeOptions): AsyncGenerator<Page> {
   const query = filterQuery(options);
+  const unrouted = new Set<string>();
   for (let failures = 0; !signal?.aborted; ) {
     const exchange = gateways.exchange({ path: "subscribe", query }, signal);
     try {
@@ -42,12 +45,11 @@ export async function* subscribe(gateways: Gateways, { signal, ...options }: Sub
       }
     } catch (error) {
       if (signal?.aborted) return;
-      if (!(error instanceof RewindError && isTransient(error))) throw error;
+      if (!gateways.failOver(exchange.url, error, unrouted)) throw error;
       if (!failures) gateways.onError(error);
     } finally {
       exchange.close();
     }
-    gateways.failed(exchange.url);
     await pause(failures++, signal);
   }
 }

@@ -1,4 +1,5 @@
 import { InvalidArgument } from "./errors.js";
+import { onAbort } from "./signals.js";
 
 const DURATION_MAX = 2 ** 31 - 1; // `setTimeout` fires at once for more.
 const PAUSE_MIN = 20;
@@ -18,11 +19,11 @@ export function pause(failures: number, signal?: AbortSignal, limit = PAUSE_MAX)
   return new Promise((resolve) => {
     const end = () => {
       clearTimeout(timer);
-      signal?.removeEventListener("abort", end);
+      stopListening();
       resolve();
     };
     const timer = setTimeout(end, (longest * (1 + Math.random())) / 2);
-    signal?.addEventListener("abort", end);
+    const stopListening = onAbort(signal, end);
     if (signal?.aborted) end();
   });
 }

@@ -1,6 +1,7 @@
 import { InvalidArgument } from "./errors.js";
-import { type AnyEvent, type Condition, encodeEvent, type NewEvent, toJson } from "./events.js";
+import { type AnyEvent, type Condition, encodeEvent, type NewEvent } from "./events.js";
 import type { Call, CallOptions } from "./gateways.js";
+import { kindOf, toJson } from "./json.js";
 
 /** The version that a stream must have: 0 for a new one, or `"any"` to write without that check. */
 export type Expected = number | "any";
@@ -55,6 +56,7 @@ export function appendCall(stream: string, events: readonly NewEvent[], options:
 
 export function appendManyCall(appends: readonly Append[], options: AppendManyOptions): Call {
   const { timeout, signal, ...fields } = options;
+  if (kindOf(fields.marks) === "Map") throw new InvalidArgument("marks is a Map; give Object.fromEntries(marks)");
   const marks = Object.fromEntries(Object.entries(fields.marks ?? {}).map(encodeMark));
   const body = toJson({ appends: appends.map(encodeAppend), ...fields, marks });
   return { path: "append-many", body, timeout, signal, isRepeatable: isRepeatable(appends, fields) };

@@ -219,3 +219,38 @@ test("an abort ends a waiting poll, and wrong options are thrown", async (t) => 
   await consume(assert.fail);
   await rejects(store.consume("group", assert.fail, { tags: ["a"] }), InvalidArgument, /tag/);
 });
+
+test("an answer that does not get through frees its slot, and is still sent before consume returns", async (t) => {
+  const [stop, receipts, acked] = [new AbortController(), ["a", "b"], []];
+  t.mock.method(globalThis, "fetch", async (_, { body }) => {
+    const { ack } = JSON.parse(body);
+    if (ack?.includes("a") && !acked.length) return new Response("", { status: 502 });
+    acked.push(...(ack ?? []));
+    return Response.json({ events: ack ? [] : [{ receipt: receipts.shift(), attempt: 1 }], stale: [] });
+  });
+
+  await connect({ urls: gateways, timeout: 50 }).consume("g", () => receipts.length || stop.abort(), {
+    signal: stop.signal,
+  });
+
+  assert.deepEqual(acked, ["b", "a"]);
+});
+
+test("without an extension, a handler goes on only while the gateway accepts its answer", async (t) => {
+  const [stop, ended, acked, aborted] = [new AbortController(), deferred(), [], []];
+  const events = ["kept", "short", "lost"].map((receipt) => ({ receipt, data: receipt, attempt: 1 }));
+  t.mock.method(globalThis, "fetch", async (_, { body }) => {
+    const { ack = [], extend = [] } = JSON.parse(body);
+    acked.push(...ack);
+    return Response.json({ events: events.splice(0), stale: extend, expiring: { kept: 60, short: 0.05 } });
+  });
+  const handler = ({ data }, { signal }) => {
+    stop.abort();
+    signal.onabort = () => aborted.push(data) === 2 && ended.resolve();
+    return ended.promise;
+  };
+
+  await store.consume("g", handler, { lease: 3000, concurrency: 3, signal: stop.signal });
+
+  assert.deepEqual([aborted, acked], [["lost", "short"], ["kept"]]);
+});

@@ -173,7 +173,7 @@ test("a repeated command returns its first outcome, also after later events", as
   await store.append(stream, [event(100)], { expected: 1001 });
 
   assert.deepEqual(await store.handle(stream, { ...command, decide: assert.fail }), first);
-  assert.deepEqual(first, { events: [event(1), event(2)], state: 499_503, version: 1001 });
+  assert.deepEqual(first, { events: [event(1), event(2)], state: 499_503, version: 1001, token: first.token });
   for (const id of ["", null, "\ud83d", "00000000-0000-0000-0000-000000000000"]) {
     await rejects(store.handle(stream, { ...command, id }), InvalidArgument);
   }
@@ -186,7 +186,8 @@ test("new events are folded as a reader gets them, and not written if that fails
   await rejects(store.handle(stream, { ...command, evolve: (_, each) => each.data.getTime() }), TypeError);
   await rejects(store.handle(stream, { ...command, decide: () => {} }), InvalidArgument, /array/);
 
-  assert.deepEqual(await store.handle(stream, command), {
+  const { token, ...outcome } = await store.handle(stream, command);
+  assert.deepEqual(outcome, {
     events: [event("1970-01-01T00:00:00.000Z")],
     state: "1970-01-01T00:00:00.000Z",
     version: 1,
@@ -206,7 +207,8 @@ test("a command folds no part of a stream unasked", async () => {
     [imported, "partial"],
   ]) {
     await rejects(store.handle(stream, sum), EventsDeleted, new RegExp(`${option}: true`));
-    assert.deepEqual(await store.handle(stream, { ...sum, [option]: true }), { events: [], state: 5, version: 4 });
+    const { token, ...outcome } = await store.handle(stream, { ...sum, [option]: true });
+    assert.deepEqual(outcome, { events: [], state: 5, version: 4 });
   }
 });
 

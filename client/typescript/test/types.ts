@@ -31,9 +31,10 @@ const outcome = await store.handle("order-1", {
   evolve: (cents, event) => (event.type === "Paid" ? cents + event.data.cents : cents),
   decide: (cents) => (cents ? [] : [{ type: "Paid", data: { cents: 1 } }]),
 });
-is<number>(outcome.state);
+is<[number, string]>([outcome.state, outcome.token]);
 await store.handle("order-1", {
   erased: true,
+  expected: outcome.version,
   initial: () => 0,
   // @ts-expect-error it may be erased
   evolve: (cents, event) => (event.type === "Paid" ? cents + event.data.cents : cents),

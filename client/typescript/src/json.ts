@@ -1,0 +1,58 @@
+import { InvalidArgument } from "./errors.js";
+
+export const LONE_SURROGATE = /\p{Surrogate}/u;
+
+const OPAQUE = /^((Weak)?(Map|Set)|Promise|RegExp|(Shared)?ArrayBuffer|(Async)?Generator|.*Iterator( Helper)?)$/;
+
+/** Returns the name of a value's built-in class. `instanceof` fails for one from another realm, as under Jest. */
+export function kindOf(value: unknown): string {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
+}
+
+/** Like `JSON.stringify`, but it refuses what that would silently turn into `null` or `{}`. */
+export function toJson(value: unknown): string {
+  try {
+    return JSON.stringify(value, replace);
+  } catch (cause) {
+    throw cause instanceof InvalidArgument ? cause : new InvalidArgument(`the data is not JSON: ${cause}`, { cause });
+  }
+}
+
+function replace(this: Record<string, unknown>, key: string, converted: unknown): unknown {
+  const given = this[key];
+  const kind = typeof converted === "object" ? kindOf(converted) : "";
+  const isLost =
+    typeof converted === "bigint" ||
+    (typeof converted === "number" && !Number.isFinite(converted)) ||
+    (converted === null && kindOf(given) === "Date") ||
+    [Map, Set, Promise].some((base) => converted instanceof base) || // A subclass may name another kind.
+    OPAQUE.test(kind) ||
+    ArrayBuffer.isView(given) ||
+    // The errors of HTTP libraries carry such objects, and a refusal in a `catch` block would lose the whole event.
+    (hasHiddenContent(kind, converted) && !isError(this));
+  if (isLost) {
+    const shown = kind ? kindOf(given) : given; // An object's text may have a password.
+    throw new InvalidArgument(`JSON cannot hold the field "${key}" (${shown}); convert it first`);
+  }
+  if (!kind || !isError(converted) || JSON.stringify(converted) !== "{}") return converted;
+  return { name: converted.name, message: String(converted.message).split(LONE_SURROGATE).join("\ufffd") };
+}
+
+/** Whether the value is an object of the Fetch API with content, none of which JSON sees. */
+function hasHiddenContent(kind: string, value: unknown): boolean {
+  switch (kind) {
+    case "FormData":
+    case "Headers":
+    case "URLSearchParams":
+      return Array.from(value as Iterable<unknown>).length > 0;
+    case "Blob":
+    case "File":
+      return (value as Blob).size > 0;
+    default:
+      return kind === "Request" || kind === "Response" || kind === "ReadableStream";
+  }
+}
+
+function isError(value: unknown): value is Error {
+  return value instanceof Error || ["Error", "DOMException"].includes(kindOf(value));
+}

@@ -13,7 +13,7 @@ from real_kubernetes.namespace import HUB, SCRIPT, Namespace, cluster
 from real_kubernetes.writer import Writer
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 
-OLD_RELEASE = "f33f73d3517e550c7b645794a87d3720ff8c1c7f"  # 0.5.0
+OLD_RELEASE = "d81bf0da0202b201198245ac70af1acf5fa89d8b"  # 0.4.0
 KUBE_HOME = Path(os.environ.get("KUBE_HOME", "/var/tmp/rewind-kubernetes"))  # noqa: S108 - as in kubernetes.sh
 
 

@@ -19,6 +19,7 @@ from rewind.core.copies.read import LeasedRead, StreamPage
 from rewind.core.order.read import OrderedRead
 from rewind.core.reading.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.clock import now_ns
+from rewind.engine.interrupts import GuardedReader
 from rewind.engine.loop import LoopEngine
 from rewind.events import Event
 from rewind.queries import Condition
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from rewind.engine.replies import AsyncReply
 
 
-class AsyncEventReader(AsyncIterator[Event]):
+class AsyncEventReader(GuardedReader, AsyncIterator[Event]):
     """An async iterator over events. It prefetches the next chunk while one is consumed."""
 
     def __init__(self, engine: LoopEngine, read: StreamRead, old: OldTokens | None) -> None:
@@ -50,33 +51,39 @@ class AsyncEventReader(AsyncIterator[Event]):
         request = self._read.next_request()
         self._next = None if request is None else self._engine.prefetch(request)
 
-    async def __anext__(self) -> Event:
+    async def __anext__(self) -> Event:  # noqa: C901 - A second coroutine would slow every read.
         page, called_ns = self._page, now_ns()
-        if page.events:
-            if called_ns < page.until_ns:
-                return page.events.popleft()
-            page.put_back()
-            self._next = None
-        while not page.events:
-            if self._old is not None and self._old.needs_verification:
-                await run_steps_async(self._old.verify(), self._engine)
-            if self._next is None and not self._read.has_ended:
-                self._prefetch()
-            if (reply := self._next) is None:
-                raise StopAsyncIteration
-            self._engine.check_loop()
-            try:
-                await reply.result()
-                page.accept(reply.request, called_ns, now_ns())
-            finally:
-                if reply.done:  # otherwise the caller was cancelled, and its next call gets this chunk
-                    self._next = None
-            if not self._read.has_ended:
-                self._prefetch()
-        return page.events.popleft()
+        if self._interrupt:
+            raise self._refusal()
+        try:
+            if page.events:
+                if called_ns < page.until_ns:
+                    return page.events.popleft()
+                page.put_back()
+                self._next = None
+            while not page.events:
+                if self._old is not None and self._old.needs_verification:
+                    await run_steps_async(self._old.verify(), self._engine)
+                if self._next is None and not self._read.has_ended:
+                    self._prefetch()
+                if (reply := self._next) is None:
+                    raise StopAsyncIteration
+                self._engine.check_loop()
+                try:
+                    await reply.result()
+                    page.accept(reply.request, called_ns, now_ns())
+                finally:
+                    if reply.done:  # otherwise the caller was cancelled, and its next call gets this chunk
+                        self._next = None
+                if not self._read.has_ended:
+                    self._prefetch()
+            return page.events.popleft()
+        except BaseException as error:
+            self._failed(error)
+            raise
 
 
-class AsyncContextReader(AsyncIterator[Event]):
+class AsyncContextReader(GuardedReader, AsyncIterator[Event]):
     """An async iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
     def __init__(self, engine: LoopEngine, read: ContextRead | OrderedRead, old: OldTokens) -> None:
@@ -112,24 +119,30 @@ class AsyncContextReader(AsyncIterator[Event]):
                 raise
 
     async def __anext__(self) -> Event:
-        if (event := next(self._leased.at_hand, None)) is not None:
-            return event
-        while (event := self._leased.pop()) is None:
-            if (request := self._leased.reread_request()) is not None:
-                await self._engine.start(request)
-                self._leased.accept_reread(request)
-                continue
-            if self._leased.replace_skipped():
-                continue
-            if self._old.needs_verification:
-                await run_steps_async(self._old.verify(), self._engine)
-            self._prefetch()
-            if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
-                self._leased.has_ended = True
-                raise StopAsyncIteration
-            self._engine.check_loop()
-            await self._accept_next()
-            self._prefetch()
+        if self._interrupt:
+            raise self._refusal()
+        try:
+            if (event := next(self._leased.at_hand, None)) is not None:
+                return event
+            while (event := self._leased.pop()) is None:
+                if (request := self._leased.reread_request()) is not None:
+                    await self._engine.start(request)
+                    self._leased.accept_reread(request)
+                    continue
+                if self._leased.replace_skipped():
+                    continue
+                if self._old.needs_verification:
+                    await run_steps_async(self._old.verify(), self._engine)
+                self._prefetch()
+                if not self._replies or self._read.full:  # `full` means that the read's `limit` is reached.
+                    self._leased.has_ended = True
+                    raise StopAsyncIteration
+                self._engine.check_loop()
+                await self._accept_next()
+                self._prefetch()
+        except BaseException as error:
+            self._failed(error)
+            raise
         return event
 
     async def _accept_next(self) -> None:
@@ -145,7 +158,7 @@ class AsyncContextReader(AsyncIterator[Event]):
         self._replies.popleft()
 
 
-class AsyncNameReader(AsyncIterator[str]):
+class AsyncNameReader(GuardedReader, AsyncIterator[str]):
     """An async iterator over the names of streams."""
 
     def __init__(self, engine: LoopEngine, listing: StreamList) -> None:
@@ -154,11 +167,17 @@ class AsyncNameReader(AsyncIterator[str]):
         self._names: deque[str] = deque()
 
     async def __anext__(self) -> str:
-        while not self._names:
-            chunks = await self._engine.execute_all(dict(self._listing.requests()))
-            for partition, chunk in chunks.items():
-                self._listing.accept(partition, chunk)
-            self._names.extend(self._listing.pop())
-            if not self._names and not chunks:
-                raise StopAsyncIteration
-        return self._names.popleft()
+        if self._interrupt:
+            raise self._refusal()
+        try:
+            while not self._names:
+                chunks = await self._engine.execute_all(dict(self._listing.requests()))
+                for partition, chunk in chunks.items():
+                    self._listing.accept(partition, chunk)
+                self._names.extend(self._listing.pop())
+                if not self._names and not chunks:
+                    raise StopAsyncIteration
+            return self._names.popleft()
+        except BaseException as error:
+            self._failed(error)
+            raise

@@ -18,6 +18,7 @@ from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import Batch, StartPosition, SubscriptionState
 from rewind.core.receiving.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
+from rewind.engine.interrupts import subscription_error
 from rewind.engine.loop import LoopEngine
 from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
@@ -197,7 +198,12 @@ class _AsyncBuffer:
         """Return the buffered events, waiting until the deadline at most for the first."""
         left_us = deadline_us - now_us()
         while not self.inner.ended:
-            if events := self.inner.poll(max_events):
+            try:
+                events = self.inner.poll(max_events)
+            except BaseException as error:
+                self.end(subscription_error(error))
+                raise
+            if events:
                 return events
             if reread_us := self.inner.reread_wait_us(now_us()):
                 await self._wait(reread_us)
@@ -227,7 +233,11 @@ class _AsyncBuffer:
     async def take(self) -> Event | None:
         """Wait for the next event and return it, or None at the end."""
         while not self.inner.ended:
-            event = self.inner.pop()
+            try:
+                event = self.inner.pop()
+            except BaseException as error:
+                self.end(subscription_error(error))
+                raise
             if event is not None:
                 return event
             await self._wait(self.inner.wait_us(now_us()))

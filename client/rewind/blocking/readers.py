@@ -4,7 +4,7 @@ A reader sends the requests that its `read` or `listing` asks for, and passes th
 `rewind.core` does no I/O, and keeps the position.
 
 An error does not end a reader. The next call repeats the failed request and continues, so a failed read never looks
-complete.
+complete. For interrupts, see `rewind.engine.interrupts`.
 """
 
 from collections import deque
@@ -16,6 +16,7 @@ from rewind.core.copies.read import LeasedRead, StreamPage
 from rewind.core.order.read import OrderedRead
 from rewind.core.reading.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.clock import now_ns
+from rewind.engine.interrupts import GuardedReader
 from rewind.engine.thread import Engine
 from rewind.events import Event
 from rewind.queries import Condition
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from rewind.engine.replies import Reply
 
 
-class EventReader(Iterator[Event]):
+class EventReader(GuardedReader, Iterator[Event]):
     """An iterator over events. It prefetches the next chunk while one is consumed."""
 
     def __init__(self, engine: Engine, read: StreamRead) -> None:
@@ -45,28 +46,34 @@ class EventReader(Iterator[Event]):
 
     def __next__(self) -> Event:
         page, called_ns = self._page, now_ns()
-        if page.events:
-            if called_ns < page.until_ns:
-                return page.events.popleft()
-            page.put_back()
-            self._next = None
-        while not page.events:
-            if self._next is None and not self._read.has_ended:
-                self._prefetch()
-            if (reply := self._next) is None:
-                raise StopIteration
-            try:
-                self._engine.wait(reply)
-                page.accept(reply.request, called_ns, now_ns())
-            finally:
-                if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
-                    self._next = None
-            if not self._read.has_ended:
-                self._prefetch()
-        return page.events.popleft()
+        if self._interrupt:
+            raise self._refusal()
+        try:
+            if page.events:
+                if called_ns < page.until_ns:
+                    return page.events.popleft()
+                page.put_back()
+                self._next = None
+            while not page.events:
+                if self._next is None and not self._read.has_ended:
+                    self._prefetch()
+                if (reply := self._next) is None:
+                    raise StopIteration
+                try:
+                    self._waiting(self._engine.wait, reply)
+                    page.accept(reply.request, called_ns, now_ns())
+                finally:
+                    if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
+                        self._next = None
+                if not self._read.has_ended:
+                    self._prefetch()
+            return page.events.popleft()
+        except BaseException as error:
+            self._failed(error)
+            raise
 
 
-class ContextReader(Iterator[Event]):
+class ContextReader(GuardedReader, Iterator[Event]):
     """An iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
     def __init__(self, engine: Engine, read: ContextRead | OrderedRead) -> None:
@@ -106,20 +113,32 @@ class ContextReader(Iterator[Event]):
         return chain.from_iterable(self._batches())
 
     def _batches(self) -> Iterator[Iterable[Event]]:
-        yield from self._leased.rest()
-        while self._receive_next():
+        if self._interrupt:
+            raise self._refusal()
+        try:
             yield from self._leased.rest()
+            while self._receive_next():
+                yield from self._leased.rest()
+        except BaseException as error:
+            self._failed(error)
+            raise
 
     def __next__(self) -> Event:
-        while (event := self._leased.pop()) is None:
-            if not self._receive_next():
-                raise StopIteration
+        if self._interrupt:
+            raise self._refusal()
+        try:
+            while (event := self._leased.pop()) is None:
+                if not self._receive_next():
+                    raise StopIteration
+        except BaseException as error:
+            self._failed(error)
+            raise
         return event
 
     def _receive_next(self) -> bool:
         """Receive the next chunk; return False at the end."""
         if (request := self._leased.reread_request()) is not None:
-            self._engine.execute(request)
+            self._waiting(self._engine.execute, request)
             self._leased.accept_reread(request)
             return True
         if self._leased.replace_skipped():
@@ -130,7 +149,7 @@ class ContextReader(Iterator[Event]):
             return False
         partition, reply = self._replies[0]
         try:
-            self._engine.wait(reply)
+            self._waiting(self._engine.wait, reply)
             self._leased.accept(partition, reply.request)
         except BaseException:
             if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
@@ -142,7 +161,7 @@ class ContextReader(Iterator[Event]):
         return True
 
 
-class NameReader(Iterator[str]):
+class NameReader(GuardedReader, Iterator[str]):
     """An iterator over the names of streams."""
 
     def __init__(self, engine: Engine, listing: StreamList) -> None:
@@ -151,11 +170,17 @@ class NameReader(Iterator[str]):
         self._names: deque[str] = deque()
 
     def __next__(self) -> str:
-        while not self._names:
-            chunks = self._engine.execute_all(dict(self._listing.requests()))
-            for partition, chunk in chunks.items():
-                self._listing.accept(partition, chunk)
-            self._names.extend(self._listing.pop())
-            if not self._names and not chunks:
-                raise StopIteration
-        return self._names.popleft()
+        if self._interrupt:
+            raise self._refusal()
+        try:
+            while not self._names:
+                chunks = self._waiting(self._engine.execute_all, dict(self._listing.requests()))
+                for partition, chunk in chunks.items():
+                    self._listing.accept(partition, chunk)
+                self._names.extend(self._listing.pop())
+                if not self._names and not chunks:
+                    raise StopIteration
+            return self._names.popleft()
+        except BaseException as error:
+            self._failed(error)
+            raise

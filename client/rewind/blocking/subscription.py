@@ -10,6 +10,7 @@ from typing import Self
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.receiving.receive_buffer import check_poll
+from rewind.engine.interrupts import subscription_error
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -137,7 +138,12 @@ class _BlockingBuffer:
         with self._changed:
             inner.check_open()
             while not inner.ended:
-                if events := inner.poll(max_events):
+                try:
+                    events = inner.poll(max_events)
+                except BaseException as error:
+                    self.end(subscription_error(error))
+                    raise
+                if events:
                     return events
                 if reread_us := inner.reread_wait_us(now_us()):
                     self._changed.wait(reread_us / 1e6)
@@ -158,7 +164,11 @@ class _BlockingBuffer:
         """Wait for the next event and return it, or None at the end."""
         with self._changed:
             while not self._inner.ended:
-                event = self._inner.pop()
+                try:
+                    event = self._inner.pop()
+                except BaseException as error:
+                    self.end(subscription_error(error))
+                    raise
                 if event is not None:
                     return event
                 wait_us = self._inner.wait_us(now_us())

@@ -28,18 +28,24 @@ class _ThreadIdentity:
     """A thread's identity. Its ID would not do, because the system reuses that after the thread exits."""
 
 
-class _ThreadLocal(threading.local):
-    def __init__(self) -> None:
-        self.thread = _ThreadIdentity()
+_local = threading.local()
 
 
-_local = _ThreadLocal()
+def _follow_monkey_patch() -> None:
+    """Tell greenlets apart even if gevent has patched `threading` after this module was imported."""
+    global _local  # noqa: PLW0603 - cheaper than a check in each append
+    if type(_local) is not threading.local:
+        _local = threading.local()
 
 
 def this_caller() -> object:
     """Return the current task, or the current thread's identity if there is no task."""
     loop = _get_running_loop()  # on the hot path: `get_running_loop` raises, which takes five times as long
-    return _local.thread if loop is None else current_task(loop) or _local.thread
+    try:
+        return _local.thread if loop is None else current_task(loop) or _local.thread
+    except AttributeError:
+        _local.thread = _ThreadIdentity()
+        return _local.thread
 
 
 class RetryDeduplicator:
@@ -50,6 +56,7 @@ class RetryDeduplicator:
     """
 
     def __init__(self) -> None:
+        _follow_monkey_patch()
         self.has_attempts = False
         self._queue: deque[AppendAttempt] = deque()
         self._lock = threading.RLock()  # It guards the index, which is the next two fields.

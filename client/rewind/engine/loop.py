@@ -9,6 +9,9 @@ message.
 
 A program can block its event loop with work that does not await, and then the engine stalls and logs a warning.
 Consumer groups therefore run on a thread, because nodes would otherwise consider their members dead.
+
+A signal's handler can raise in the middle of a step, when events have left the core and not reached their consumer. So
+every way into the core closes the store at any exception. Each has its own `try`, which unlike a wrapper costs nothing.
 """
 
 import asyncio
@@ -105,27 +108,35 @@ class LoopEngine:
 
     def start(self, request: Request[Result]) -> "asyncio.Future[Result]":
         """Begin a request and return its future."""
-        self._begin(request)
-        self._schedule()
+        self.check_open()
         future = request.future = self._loop.create_future()
+        try:
+            self._pending.calls.add(request)
+            self.core.request(request, now_us())
+            self._schedule()
+        except BaseException as error:
+            future.cancel()  # Nobody will await it.
+            self._abort(error)
+            raise
         return future
 
     def prefetch(self, request: Request) -> AsyncReply:
         """Begin a reader's request and return its reply, which nobody has to wait for."""
-        self._begin(request)
-        reply = AsyncReply(request, self._loop)
-        # The store's only call is sent at once, which saves a turn of the event loop. An iteration that checks timeouts
-        # has to wait, because the links may have messages.
-        if len(self._pending.calls) == 1 and not self._is_scheduled and now_us() < self.core.wake_us:
-            self._iterate()
-        else:
-            self._schedule()
-        return reply
-
-    def _begin(self, request: Request) -> None:
         self.check_open()
-        self._pending.calls.add(request)
-        self.core.request(request, now_us())
+        reply = AsyncReply(request, self._loop)
+        try:
+            self._pending.calls.add(request)
+            self.core.request(request, now_us())
+            # The store's only call is sent at once, which saves a turn of the event loop. An iteration that checks
+            # timeouts has to wait, because the links may have messages.
+            if len(self._pending.calls) == 1 and not self._is_scheduled and now_us() < self.core.wake_us:
+                self._iterate()
+            else:
+                self._schedule()
+        except BaseException as error:
+            self._abort(error)
+            raise
+        return reply
 
     async def execute(self, call: Call[Result]) -> Result:
         """Make a call and return its result. An append waits for the in-flight limit first."""
@@ -145,19 +156,28 @@ class LoopEngine:
     def append(self, append: Append[Result]) -> "asyncio.Future[Result]":
         """Start an append that `in_flight_limit` has admitted and return its future. The store must be open."""
         future = append.future = self._loop.create_future()
-        self._pending.calls.add(append)
-        # Not deferred to the next iteration, although that would save clock reads, because a program can block its loop
-        # for a long time, and the call's timeout must run meanwhile.
-        self.core.append(append, now_us())
-        if not self._is_scheduled:
-            self._schedule()
+        try:
+            self._pending.calls.add(append)
+            # Not deferred to the next iteration, although that would save clock reads, because a program can block its
+            # loop for a long time, and the call's timeout must run meanwhile.
+            self.core.append(append, now_us())
+            if not self._is_scheduled:
+                self._schedule()
+        except BaseException as error:
+            future.cancel()  # Nobody will await it.
+            self._abort(error)
+            raise
         return future
 
     def run_in_core(self, callback: Callable[[int], None]) -> None:
         """Call `callback` with the current time, unless the store has closed."""
-        if not self._closed_reason and self.is_ours:
-            callback(now_us())
-            self._schedule()
+        try:
+            if not self._closed_reason and self.is_ours:
+                callback(now_us())
+                self._schedule()
+        except BaseException as error:
+            self._abort(error)
+            raise
 
     def run_in_core_soon(self, callback: Callable[[int], None]) -> None:
         """Schedule `run_in_core` on the event loop. For finalizers, which can run at any point and in any thread."""
@@ -221,26 +241,29 @@ class LoopEngine:
     def _stop(self) -> None:
         if self._sockets.closed:
             return
-        self._run_guarded(self._abandon)
+        try:
+            self.core.abandon()
+            self._deliver(self.core.take(now_us()))
+            self._end_all()
+        except BaseException as error:
+            self._abort(error)
+            if not isinstance(error, Exception):
+                raise
+
+    def _abort(self, error: BaseException) -> None:
+        """Close the store, because an exception has cut a step short."""
+        if isinstance(error, Exception):
+            logger.error("the client broke down; its store is closed", exc_info=error)
+            self._closed_reason = "the store broke down, see the log; connect again"
+        else:
+            self._closed_reason = (
+                f"the store was interrupted by {type(error).__name__}, and has closed; connect again, and handle "
+                "signals with loop.add_signal_handler, which interrupts nothing"
+            )
         self._end_all()
 
-    def _abandon(self) -> None:
-        self.core.abandon()
-        self._deliver(self.core.take(now_us()))
-
-    def _run_guarded(self, step: Callable[..., None], *arguments: object) -> None:
-        """Run a step that uses the core, and close the store if it raises."""
-        try:
-            step(*arguments)
-        except Exception:
-            logger.exception("the client broke down; its store is closed")
-            self._closed_reason = "the store broke down, see the log; connect again"
-            self._end_all()
-
     def _end_all(self) -> None:
-        """Fail all pending calls and close all sockets, without relying on the core's state."""
-        if self._sockets.closed:
-            return
+        """Fail all pending calls and close all sockets, without relying on the core's state. It can be repeated."""
         try:
             self._pending.end_all(self._closed_reason)
             self._wake_capacity_waiters()
@@ -254,15 +277,15 @@ class LoopEngine:
     def _close_all(self) -> None:
         self._sockets.close()
         if self._group_engine is not None:
-            self._group_engine.close(0)
+            self._group_engine.close(0, self._closed_reason)
 
     # ── on the loop ─────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _schedule(self) -> None:
         # Deferred, so that the appends of all tasks that run in this loop iteration are sent together.
         if not self._is_scheduled:
-            self._is_scheduled = True
             self._loop.call_soon(self._iterate)
+            self._is_scheduled = True  # set last, or an interrupt could prevent all further iterations
 
     def _wake(self) -> None:
         """Schedule an iteration, from any thread."""
@@ -273,9 +296,14 @@ class LoopEngine:
         self._is_scheduled = False
         if self._sockets.closed:
             return
-        self._run_guarded(self._step)
-        if self._is_forgotten and not self.core.writing:
-            self._stop()
+        try:
+            self._step()
+            if self._is_forgotten and not self.core.writing:
+                self._stop()
+        except BaseException as error:
+            self._abort(error)
+            if not isinstance(error, Exception):
+                raise
 
     def _step(self) -> None:
         time_us = now_us()
@@ -285,7 +313,8 @@ class LoopEngine:
         self._sockets.perform(work)
         if work.send:
             for link in self._sockets.readable_after_send(work):
-                self._poll(link)
+                self._poll_once(link)
+                self._schedule()
         self._deliver(work)
         self._set_timer(time_us)
         if self._drained is not None and not self._drained.done() and not self.core.writing:
@@ -307,13 +336,18 @@ class LoopEngine:
         """Receive a link's messages. If they answer all calls, run the next iteration at once."""
         if link not in self._links:
             return
-        time_us = now_us()
-        self._run_guarded(self._receive, link, time_us)
-        # An iteration that checks timeouts has to wait, because other links may have messages too.
-        if self.core.all_answered and not self._is_scheduled and time_us < self.core.wake_us:
-            self._iterate()
-        else:
-            self._schedule()
+        try:
+            time_us = now_us()
+            self._receive(link, time_us)
+            # An iteration that checks timeouts has to wait, because other links may have messages too.
+            if self.core.all_answered and not self._is_scheduled and time_us < self.core.wake_us:
+                self._iterate()
+            else:
+                self._schedule()
+        except BaseException as error:
+            self._abort(error)
+            if not isinstance(error, Exception):
+                raise
 
     def _receive(self, link: Link, time_us: int) -> None:
         """Receive a limited number of messages. ZeroMQ will not signal the rest, so schedule a poll for them."""
@@ -323,8 +357,13 @@ class LoopEngine:
     def _poll(self, link: Link) -> None:
         if link not in self._links:
             return
-        self._run_guarded(self._poll_once, link)
-        self._schedule()
+        try:
+            self._poll_once(link)
+            self._schedule()
+        except BaseException as error:
+            self._abort(error)
+            if not isinstance(error, Exception):
+                raise
 
     def _poll_once(self, link: Link) -> None:
         """Like `_receive`, but also handle an event of the link's monitor, which reports (dis)connections."""
@@ -347,7 +386,11 @@ class LoopEngine:
 
     def _timer_expired(self) -> None:
         self._timer = None
-        self._schedule()
+        try:
+            self._schedule()
+        except BaseException as error:
+            self._abort(error)
+            raise
 
     def _deliver(self, work: Work) -> None:
         if work.batches or work.ended:
@@ -360,10 +403,10 @@ class LoopEngine:
 
     def _wake_capacity_waiters(self) -> None:
         # Wake all of them: each checks again, and waits again if it is not admitted.
-        while self._capacity_waiters:
-            waiter = self._capacity_waiters.popleft()
+        for waiter in self._capacity_waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        self._capacity_waiters.clear()
 
     def _opened(self, link: Link) -> None:
         self._links.add(link)

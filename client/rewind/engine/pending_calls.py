@@ -100,7 +100,6 @@ class PendingCalls:
         releases them one after another.
         """
         for call in completed:
-            self.calls.discard(call)
             try:
                 if call.trace is not None:
                     call.end_trace(call.error)
@@ -111,16 +110,27 @@ class PendingCalls:
                     if self.relay.locks:
                         self.relay.wake_all()  # the future's callbacks may be slow, or wait for one of those threads
                     _complete_future(call)
+                self.calls.discard(call)  # last, so that `end_all` finds the call after an interrupt
 
     def end_all(self, reason: str) -> None:
         """Fail all remaining calls and consumers, because the store has closed."""
         for call in list(self.calls):
-            call.error = _unanswered(call, reason)
+            if self._is_notified(call):
+                self.calls.discard(call)
+                continue
+            if call.error is None and call.result is None:
+                call.error = _unanswered(call, reason)
             try:
                 self.complete([call])
             except Exception:
                 logger.exception("%s: could not be completed cleanly", call.describe())
         self.end_consumers(reason)
+
+    def _is_notified(self, call: Call) -> bool:
+        """Return whether an interrupted `complete` has woken the caller. A standard future ignores a second outcome."""
+        if call.done_lock is not None:
+            return call.done_lock in self.relay.locks or not call.done_lock.locked()
+        return call.future is None  # A reply detaches itself.
 
     def end_consumers(self, reason: str) -> None:
         """End all subscriptions and groups with `Closed`."""

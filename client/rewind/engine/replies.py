@@ -6,7 +6,7 @@ and `set_exception`. Both ignore their argument, because the outcome is stored i
 """
 
 import asyncio
-from threading import Lock
+import threading
 from typing import Any
 
 from rewind.core.base.requests import Request
@@ -24,7 +24,7 @@ class Reply:
         self.request = request
         self._watchdog = watchdog
         self._deadline_us = now_us() + request.timeout_us
-        self._lock = Lock()
+        self._lock = threading.Lock()
         self._lock.acquire()
         request.future = self
 
@@ -66,11 +66,11 @@ class AsyncReply:
 
     def set_result(self, _: object) -> None:
         """Wake the waiting tasks: the request has its result or its error."""
-        self.request.future = None  # a cycle would keep the chunk until the next garbage collection
         self.done = True
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        self.request.future = None  # a cycle would keep the chunk until the next garbage collection
 
     set_exception = set_result
 

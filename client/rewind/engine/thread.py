@@ -42,6 +42,7 @@ from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
 from rewind.engine.relay import RELAY_US
 from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
+from rewind.engine.thread_cleanup import close_thread_connections
 from rewind.errors import Closed, InvalidArgument
 
 __all__ = ["PROGRAM", "Engine", "deliver_to_consumers", "now_us"]
@@ -235,12 +236,12 @@ class Engine:
         if threading.get_ident() == self._thread_id:
             raise InvalidArgument(WAITS_FOR_ITSELF)
 
-    def close(self, timeout_us: int) -> None:
+    def close(self, timeout_us: int, reason: str = "the store is closed; connect again") -> None:
         """Reject new calls, wait for writes in flight, and stop."""
         if not self.is_ours:
             return  # the parent's thread and sockets are not ours to close
         if not self._closed_reason:
-            self._reject_new_calls("the store is closed; connect again")
+            self._reject_new_calls(reason)
             self._stop_us = now_us() + timeout_us
         self._wake()
         if self.is_current:
@@ -302,6 +303,7 @@ class Engine:
             logger.exception("the client's thread broke down; its store is closed")
         finally:
             self._end_all()
+            close_thread_connections()  # The callbacks of futures have run here.
 
     def _end_all(self) -> None:
         """Fail all pending calls and close all sockets, without relying on the core's state."""
@@ -353,15 +355,18 @@ class Engine:
     def _accept_calls(self, time_us: int) -> None:
         queue, calls = self._queue, self._pending.calls
         for _ in range(len(queue)):  # Calls that are queued meanwhile wait, so that this loop always ends.
-            call = queue.popleft()
+            call = queue[0]  # It stays until it is in `calls`. With gevent, signals interrupt this thread too.
             if type(call) is Append:
                 calls.add(call)
+                del queue[0]
                 self.core.append(call, time_us)
             elif isinstance(call, Request):
                 calls.add(call)
+                del queue[0]
                 self.core.request(call, time_us)
             else:
                 assert not isinstance(call, Call)
+                del queue[0]
                 call(time_us)
 
     def _may_stop(self) -> bool:
@@ -393,7 +398,7 @@ class Engine:
     def _fail_queued(self) -> None:
         while self._queue:
             call = self._queue.popleft()
-            if isinstance(call, Call):
+            if isinstance(call, Call) and call.error is None:
                 call.error = Closed(f"{call.describe()}: {self._closed_reason}; nothing was sent")
                 self._pending.complete([call])
 

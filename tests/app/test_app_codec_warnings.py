@@ -200,3 +200,18 @@ def test_a_recursive_model_with_a_deferred_schema_is_inspected(caplog):
     [value] = read(Node, '{"default":1,"children":[{"default":50}]}')
 
     assert (value.children[0].default, len(caplog.messages)) == (20, 1)
+
+
+@pytest.mark.parametrize(("days_back", "days_ahead"), [(None, 0), (None, 365), (7, 0), (0, 30)])
+def test_a_range_of_dates_draws_a_warning_only_if_its_start_moves(days_back, days_ahead, caplog):
+    def check(value):
+        today = current_day()
+        first = date(2020, 1, 1) if days_back is None else today - timedelta(days_back + 1)
+        assert first <= value <= today + timedelta(days_ahead)
+        return value
+
+    cls = model(Annotated[date, AfterValidator(check)])
+
+    Codec(cls).encode(cls(held=current_day() + timedelta(days_ahead)))
+
+    assert ("unreadable" in caplog.text) == (days_back is not None)

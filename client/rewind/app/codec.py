@@ -150,7 +150,8 @@ class Codec(Generic[E]):
             raise InvalidArgument(
                 f"field {lost} of {type(value).__name__} would be read back with another value or class: JSON keeps no "
                 "infinity, NaN, secret, subclass of the declared class, or field with an alias for one direction only, "
-                "and the classes of a union need a field that tells them apart"
+                "and the classes of a union need a field that tells them apart. If it is of a subclass, convert it to "
+                "the declared class"
             )
         return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value)), copy
 

@@ -8,6 +8,7 @@ import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Any
 from weakref import WeakSet
@@ -24,6 +25,7 @@ log = logging.getLogger("rewind.app")
 
 CONVERSIONS_CHECKED = 16  # A function in `old` is run twice for this many events, to see whether its result varies.
 YEARS_AHEAD = 28  # Weekdays and leap years repeat after this many years.
+WEEKS_RECENT = 5  # A limit that refuses dates of this age moves with the clock. A fixed one is rarely so recent.
 DATES_MAX = 16  # A class is tried ahead of time once for each number of dates in an event, up to this number.
 
 _VARIES = "depends on when the event is read: give it a constant default, or derive it from the stored values in `old`"
@@ -35,7 +37,7 @@ _EXPIRES = (
     "has a validator that compares a time with the clock, so its events become unreadable when that time has passed: "
     "check the time in the command instead"
 )
-_YEAR = re.compile(rb'(?<=")(?:19|2\d)\d\d(?=-\d\d-\d\d["T ])')
+_DATE = re.compile(rb'(?<=")(?:19|2\d)\d\d-(?:0[1-9]|1[0-2])-[0-3]\d(?=["T ])')
 _parse = msgspec.json.Decoder(float_hook=Decimal).decode
 _warned: WeakSet[type] = WeakSet()
 
@@ -110,15 +112,26 @@ class ClassDecoder:
 
     def _expires(self, data: bytes) -> bool:
         """Return whether data will be refused later. Moving its dates back is like moving the clock forward."""
-        earlier, count = _YEAR.subn(lambda year: b"%04d" % (int(year[0]) - YEARS_AHEAD), data)
-        if not count or min(count, DATES_MAX) in self._date_counts:
+        dates = _DATE.findall(data)
+        if not dates or min(len(dates), DATES_MAX) in self._date_counts:
             return False
-        self._date_counts.add(min(count, DATES_MAX))
-        try:
-            self._decode(earlier)
-        except Exception:  # noqa: BLE001 - validators may raise anything
+        self._date_counts.add(min(len(dates), DATES_MAX))
+        if self._accepts(data, lambda day: day.replace(year=day.year - YEARS_AHEAD)):
+            return False
+        if self._accepts(data, lambda day: day.replace(year=day.year + YEARS_AHEAD)):
             return True
-        return False
+        # Of two limits, the clock may set only the upper one, as in "since 2020, and not in the future".
+        weeks = (date.fromisoformat(max(dates).decode()) - datetime.now(UTC).date()).days // 7 + WEEKS_RECENT
+        recent = datetime.now(UTC).date() - timedelta(weeks=WEEKS_RECENT)
+        return not self._accepts(data, lambda day: day - timedelta(weeks=weeks) if day > recent else day)
+
+    def _accepts(self, data: bytes, move: Callable[[date], date]) -> bool:
+        moved = _DATE.sub(lambda found: move(date.fromisoformat(found[0].decode())).isoformat().encode(), data)
+        try:
+            self._decode(moved)
+        except Exception:  # noqa: BLE001 - validators may raise anything
+            return False
+        return True
 
 
 class FunctionDecoder:

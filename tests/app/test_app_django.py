@@ -1,22 +1,25 @@
 """Read models in Django's ORM, on SQLite and on PostgreSQL."""
 
+import os
 import re
+import signal
 import sqlite3
-from contextlib import closing, suppress
-from datetime import timedelta
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
 import django
 import psycopg
 import pytest
-from app_examples.domain import CODEC, WAIT_S, Added, append, refuse, until
+from app_examples.domain import CODEC, WAIT_S, Added, append, commands_on, refuse, until
 from django.conf import settings
 from django.db import IntegrityError, connections, models, transaction
+from django.db.backends.signals import connection_created
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import AsyncProjection, Projection, ProjectionFailed, django_atomic
+from rewind.app import AsyncProjection, Projection, ProjectionFailed, Reactor, Timer, Timers, django_atomic
 
 BOTH = pytest.mark.parametrize("vendor", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
 
@@ -47,9 +50,10 @@ def lines(request, model, vendor, tmp_path, monkeypatch):
     """Make an empty database the default one, and return the model's manager."""
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "shop.db"}
     database["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
-    if vendor == "postgresql":
+    if vendor != "sqlite":
         host = request.getfixturevalue("server").partition("host=")[2]
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "test", "HOST": host}
+        database["OPTIONS"] = {"pool": {"min_size": 1}} if vendor == "pool of one" else {}
     monkeypatch.setitem(
         connections.settings, "default", connections.configure_settings({"default": database})["default"]
     )
@@ -60,6 +64,8 @@ def lines(request, model, vendor, tmp_path, monkeypatch):
         editor.create_model(model)
     yield model.objects
     connection.close()
+    if vendor == "pool of one":
+        connection.close_pool()
     del connections["default"]
 
 
@@ -220,3 +226,78 @@ async def test_asyncio_is_refused(url):
     async with rewind.connect_async(url) as awaited:
         with pytest.raises(InvalidArgument, match="use Projection"):
             AsyncProjection(awaited, "lines", CODEC, django_atomic(), refuse)
+
+
+@pytest.fixture
+def opened(lines):  # noqa: ARG001
+    """Collect the connections that are opened from now on."""
+    found = []
+
+    def collect(connection, **_):
+        found.append(connection)
+
+    connection_created.connect(collect)
+    yield found
+    connection_created.disconnect(collect)
+
+
+def test_no_thread_of_ours_leaves_a_connection_behind(store, lines, opened, tmp_path):
+    @contextmanager
+    def begin():
+        with transaction.atomic():
+            yield connections["default"].connection
+
+    def decide(*_):
+        return [Added(lines.count())]
+
+    commands, now, own = commands_on(store), datetime.now(UTC), connections["default"].connection
+    token = commands.execute("s", lambda _: [Added(1), Timer("t", now)]).token
+
+    assert Timers(commands, {"t": decide}, tmp_path / "timers.db", prefix="s").fire_due(now) == 1
+    with Reactor(commands, "r", CODEC, lambda *_: {"target": decide}, after=None, prefix="s") as reactor:
+        reactor.catch_up()
+    with Projection(store, "lines", CODEC, begin, decide) as view:
+        view.wait_for(token, timeout=WAIT_S)
+
+    assert {each.connection for each in opened} == {None}
+    assert connections["default"].connection is own
+
+
+@BOTH
+def test_a_wait_in_a_snapshot_is_refused_with_its_cause(store, make, vendor):
+    with transaction.atomic(), connections["default"].cursor() as cursor:
+        if vendor == "postgresql":
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        with pytest.raises(rewind.DeadlineExceeded, match=r"on_commit.*non_atomic_requests"):
+            make().wait_for(append(store, "s", 1).token)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", ["postgresql"])
+def test_a_wait_goes_on_with_read_committed_and_opens_few_connections(store, make, opened):
+    token = append(store, "s", 1).token
+
+    with transaction.atomic(), pytest.raises(rewind.DeadlineExceeded, match="is behind"):
+        make().wait_for(token, timeout=0.1)
+    with pytest.raises(rewind.DeadlineExceeded, match="is behind"):
+        make().wait_for(token, timeout=1)
+
+    assert len(opened) <= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", ["pool of one"])
+def test_a_caller_reads_on_its_pooled_connection_and_loses_it_only_if_it_hangs(store, lines, make):
+    token, view, own = append(store, "s", 1).token, make(), connections["default"].connection
+    view.catch_up()
+
+    view.wait_for(token)
+    assert (view.lag(), connections["default"].connection) == (timedelta(0), own)
+    os.kill(backend := own.info.backend_pid, signal.SIGSTOP)
+    try:
+        with pytest.raises(rewind.DeadlineExceeded, match="database has not answered"):
+            view.lag(timeout=0.1)
+    finally:
+        os.kill(backend, signal.SIGCONT)
+
+    assert numbers(lines) == [1]

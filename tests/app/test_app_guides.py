@@ -3,7 +3,10 @@
 import inspect
 import re
 import runpy
+import subprocess
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -29,9 +32,34 @@ def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("page.py").write_text("".join(blocks), "utf-8")
 
-    runpy.run_path("page.py", {"store": store})
+    page = runpy.run_path("page.py", {"store": store, "CartOrdered": SimpleNamespace, "reserve_many": dict})
 
     assert [event.type for event in store.read("payment-order-1")] == ["Charged"]
+    cart = SimpleNamespace(lines=[SimpleNamespace(item="pen", count=count) for count in (5, 1)])
+    assert page["react_to_lines"](cart, None)["stock-pen"]() == {"count": 6}
+    assert page["react_to_lines"](app.Tombstone("$erased", {1}), None) == {}
+    assert page["finish"]("GaveUp") == [page["RefundRequested"]()]
+
+
+@pytest.mark.slow
+def test_the_django_test_of_the_manual_passes(tmp_path):
+    page = (ROOT / "docs/develop/testing.md").read_text("utf-8")
+    files = dict(re.findall(r'title="shop/(.*?)"\n(.*?)```', page, re.DOTALL)) | {
+        "__init__.py": "",
+        "models.py": "from django.db.models import *\nclass Invoice(Model): cents = IntegerField()",
+        "urls.py": "from django.urls import path\nfrom shop.views import place\n"
+        "urlpatterns = [path('orders/<number>', place)]",
+        "settings.py": "INSTALLED_APPS, ROOT_URLCONF, SECRET_KEY = ['shop'], 'shop.urls', 'test'\n"
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3'}}",
+    }
+    (tmp_path / "shop").mkdir()
+    for name, text in files.items():
+        (tmp_path / "shop" / name).write_text(text, "utf-8")
+
+    command = [sys.executable, "-m", "django", "test", "--settings=shop.settings"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert (result.returncode, "Ran 1 test" in result.stderr) == (0, True), result.stderr
 
 
 @pytest.mark.slow

@@ -242,3 +242,10 @@ async def test_rival_tasks_with_handlers_that_suspend_apply_each_event_once(stor
 
     with memory() as model:
         assert sorted(model) == logged(database) == stored(store)
+
+
+def test_a_wait_that_keeps_the_runner_from_its_memory_is_refused(store):
+    memory = Memory(list)
+
+    with memory(), pytest.raises(rewind.DeadlineExceeded, match="has locked its Memory"):
+        Projection(store, "log", CODEC, memory, print).wait_for(append(store, "s", 1).token)

@@ -25,6 +25,7 @@ from app_examples.domain import (
 import rewind
 from rewind import InvalidArgument
 from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer, reactor_worker, stream_commands
+from rewind.app.runtimes import resolve
 from rewind_node.core import retention
 
 TIMER = Timer("t", datetime(2999, 1, 1, tzinfo=UTC))
@@ -326,3 +327,54 @@ def test_mistakes_are_refused_at_the_start(store, mistake):
         pass
 
     assert store.groups() == []
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_catching_up_raises_a_failure_without_using_an_attempt_and_then_goes_on(url, store, is_async):
+    failing, threads = [2, 2], set()
+
+    def react(value, event):
+        threads.add(threading.current_thread())
+        return refuse(failing.pop()) if value.n in failing else copy(value, event)
+
+    append(store, "source", 1, 2, 3)
+    append(store, "other", 9)
+    async with rewind.connect_async(url) as awaited:
+        commands = AsyncCommands(awaited, CODEC, list, evolve) if is_async else commands_on(store)
+        kind = AsyncReactor if is_async else Reactor
+        reactor = kind(commands, "r", CODEC, react, after=None, prefix="source", max_attempts=1)
+
+        for _ in range(2):
+            with pytest.raises(RefusedError, match="event 2 of stream 'source'"):
+                await resolve(reactor.catch_up())
+            assert target(store) == [1]
+        await resolve(reactor.catch_up())
+
+    assert (target(store), threads) == ([1, 2, 3], {threading.current_thread()})
+
+
+def test_catching_up_waits_for_a_running_reactor_and_raises_its_failure(store):
+    may_go_on = threading.Event()
+
+    def react(value, event):
+        return may_go_on.wait(WAIT_S) and (copy if value.n else refuse)(value, event)
+
+    with Reactor(commands_on(store), "r", CODEC, react, after=rewind.NOW, prefix="source") as reactor:
+        append(store, "source", 1, 2)
+        with pytest.raises(rewind.DeadlineExceeded, match="holds events"):
+            reactor.catch_up(timeout=0.1)
+        may_go_on.set()
+        reactor.catch_up()
+        assert target(store) == [1, 2]
+        append(store, "source", 0)
+        with pytest.raises(RefusedError):
+            reactor.catch_up()
+
+
+def test_catching_up_ends_although_the_reactor_feeds_itself(store):
+    append(store, "target", 1)
+
+    Reactor(commands_on(store), "r", CODEC, copy, after=None).catch_up()
+
+    assert target(store)[:2] == [1, 1]

@@ -50,6 +50,7 @@ def mistakes(store: Store) -> None:
     assert_type(orders.load("s").state, int)
     assert_type(orders.execute("s", lambda _: [Paid(1)], expected=3).version, int)
     with Reactor(orders, "r", codec, lambda _, event: {event.stream: lambda _: [Paid(1)]}, after=NOW) as reactor:
+        reactor.catch_up(timeout=5)
         assert_type(reactor.error, Exception | None)
 
     codec.encode(Foreign())  # type: ignore[arg-type]

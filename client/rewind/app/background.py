@@ -5,7 +5,7 @@ import threading
 from typing import Protocol, Self
 
 from rewind.app.runner import describe, log
-from rewind.app.runtimes import run_blocking
+from rewind.app.runtimes import run_blocking, run_in_own_thread
 from rewind.errors import InvalidArgument, RewindError
 
 
@@ -81,7 +81,9 @@ class InThread(_Stoppable):
         run_blocking(self._runner.check())
         self._start()
         name = f"rewind {self._runner.name}"
-        self._thread = threading.Thread(target=run_blocking, args=[self._run_in_background()], name=name, daemon=True)
+        self._thread = threading.Thread(
+            target=run_in_own_thread, args=[self._run_in_background()], name=name, daemon=True
+        )
         self._thread.start()
         return self
 

@@ -112,7 +112,7 @@ class MemoryContent(Generic[T]):
     model: T
     rows: dict[str, tuple[str, str]] = field(default_factory=dict)
     failure: Exception | None = None
-    lock: "threading.RLock" = field(default_factory=threading.RLock)
+    lock: "threading.RLock" = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108 - gevent replaces it
     has_writer: bool = False  # The lock does not separate the tasks of one thread.
 
 

@@ -13,7 +13,7 @@ from rewind.app.checkpoints.drivers import first_line, is_outage
 from rewind.app.checkpoints.time_limits import TimeLimits
 from rewind.app.codec import Codec, Tombstone
 from rewind.app.deadline import REQUEST_MIN_S
-from rewind.app.runner import Apply, ProjectionFailed, Runner, log, origin_of
+from rewind.app.runner import Apply, ProjectionFailed, Runner, log, origin_of, present_checkpoint
 from rewind.app.runtimes import Blocking, Runtime, now_s, resolve
 from rewind.arguments import check_flag, check_timeout
 from rewind.core.order.cuts import CutRequest
@@ -31,6 +31,11 @@ WAIT_MAX_S = 0.05
 def _left_s(deadline_s: float) -> float:
     """Return the time for the next request. A last one still gets enough to be answered."""
     return max(deadline_s - now_s(), REQUEST_MIN_S)
+
+
+def _is_behind(stored: str, token: str) -> bool:
+    """Return whether a checkpoint surely lacks a token. One from before a restore cannot be compared."""
+    return not stored or (origin_of(stored) == origin_of(token) and not has_reached(stored, token))
 
 
 class ProjectionWorker(Runner):
@@ -139,13 +144,7 @@ class ProjectionWorker(Runner):
             return
         cluster_id, is_converted = origin_of(token).cluster_id, False
         while True:
-            stored, cause = "", self.error
-            try:
-                stored = await self._stored(deadline_s)
-            except Exception as error:  # noqa: BLE001 - the database may come back in time
-                cause = error
-            if cause and self._is_permanent(cause):
-                raise cause
+            stored, cause, why_frozen = await self._look(token, deadline_s, is_converted=is_converted)
             if stored and origin_of(stored).cluster_id == cluster_id:
                 if has_reached(stored, token):
                     break
@@ -153,6 +152,10 @@ class ProjectionWorker(Runner):
                 convert = partial(self._in_this_cluster, stored, token, _left_s(deadline_s))
                 token = await self._limits.run(convert, _left_s(deadline_s), "the cluster")
                 cluster_id, is_converted = origin_of(token).cluster_id, True
+            if why_frozen:
+                raise DeadlineExceeded(
+                    f"projection {self.name!r} has not reached the token, and {why_frozen}"
+                ) from cause
             if now_s() >= deadline_s:
                 text = f"projection {self.name!r} has not reached the token in {timeout_s:g} s"
                 raise DeadlineExceeded(f"{text}: it is behind, has failed, or is not running") from cause
@@ -162,11 +165,24 @@ class ProjectionWorker(Runner):
         if self._checkpoint.needs_purge:
             await self._limits.run(self._checkpoint.purge, _left_s(deadline_s), "the database")
 
+    async def _look(self, token: str, deadline_s: float, *, is_converted: bool) -> tuple[str, Exception | None, str]:
+        """Return the stored checkpoint, an error that may pass, and the reason if waiting cannot help."""
+        stored, cause, why_frozen = "", self.error, ""
+        try:
+            stored = await self._stored(deadline_s, token)
+            if is_converted or _is_behind(stored, token):
+                why_frozen = self._checkpoint.why_frozen()
+        except Exception as error:  # noqa: BLE001 - the database may come back in time
+            cause = error
+        if cause and self._is_permanent(cause):
+            raise cause
+        return stored, cause, why_frozen
+
     async def _in_this_cluster(self, stored: str, token: str, timeout_s: float) -> str:
         """Return a token that includes this one. The read refuses what is foreign, or was lost in a restore."""
         reader = self._runtime.store.read_all(after=stored, at_least=token, limit=0, timeout=timeout_s)
         await self._runtime.consume(reader, bool)
-        return await self._present_checkpoint()
+        return await present_checkpoint(self._runtime)
 
     async def lag(self, timeout_s: float) -> timedelta:
         """Return the age of the oldest event that the stored checkpoint lacks, or zero."""
@@ -198,12 +214,28 @@ class ProjectionWorker(Runner):
         cut: Any = await resolve(store._engine.execute(request))  # noqa: SLF001 - no public call returns that clock
         return max(time_of(cut.timestamp) - first[0].time, MICROSECOND)
 
-    async def _stored(self, deadline_s: float) -> str:
+    async def _stored(self, deadline_s: float, awaited: str = "") -> str:
         """Return the stored checkpoint in time, even if the driver would wait for ever."""
         read = partial(self._checkpoint.read, min(_left_s(deadline_s), LOCK_WAIT_S))
+        limit_s = _left_s(deadline_s)
+        if awaited and self._checkpoint.connects_for_each_read:
+            read = partial(self._read_until, awaited, deadline_s)
+            limit_s = _left_s(deadline_s + REQUEST_MIN_S)  # Its last read begins at the deadline.
         if not self._checkpoint.is_bound_to_thread:
             try:
-                return await self._limits.run(read, _left_s(deadline_s), "the database") or ""
+                return await self._limits.run(read, limit_s, "the database") or ""
             except (sqlite3.ProgrammingError, AttributeError):  # `begin` has a connection for the caller's thread only.
                 pass
-        return await read() or ""
+        return await self._checkpoint.read_in_caller(_left_s(deadline_s)) or ""
+
+    async def _read_until(self, token: str, deadline_s: float) -> str | None:
+        """Read on one connection, until there is something for `wait_for` to decide."""
+        pause_s = WAIT_MIN_S
+        async with self._checkpoint.kept_open():
+            while True:
+                stored = await self._checkpoint.read(min(_left_s(deadline_s), LOCK_WAIT_S))
+                has_ended = self.error and self._is_permanent(self.error)
+                if has_ended or not _is_behind(stored or "", token) or now_s() >= deadline_s:
+                    return stored
+                await self._runtime.sleep(pause_s)
+                pause_s = min(1.5 * pause_s, WAIT_MAX_S)

@@ -6,16 +6,17 @@ effect, or with a receipt if there is none. So a redelivery, or a member that ha
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from copy import copy
 from typing import Any, NamedTuple
 
 from rewind.app.codec import Codec, Erased
 from rewind.app.command_ids import key_of
 from rewind.app.deadline import retry_pause_s
-from rewind.app.runner import describe, log
+from rewind.app.runner import describe, log, positions_of, present_checkpoint
 from rewind.app.runtimes import now_s, resolve
 from rewind.app.stream_commands import Executor, on_state
-from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_stream
+from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_stream, check_timeout
 from rewind.blocking.group import postpone
 from rewind.calls.calls import After
 from rewind.core.feed import NOW, Now
@@ -23,6 +24,7 @@ from rewind.errors import (
     AccessDenied,
     Closed,
     ContextNotFound,
+    DeadlineExceeded,
     InvalidArgument,
     OutcomeUnknown,
     ProtocolError,
@@ -33,6 +35,7 @@ from rewind_cluster.protocol.group_messages import Wanted
 
 BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well within the wait of a rebalancing
 POLL_S = 0.1  # the longest delay in noticing `stop`
+CATCH_UP_POLL_S = 0.02  # a fifth of the time in which acknowledgements reach the cluster
 OUTAGE_PAUSE_S = 1.0  # Each try has already waited for its timeout.
 CLAIM_WAIT_S = 5.0  # A healthy cluster answers a new group's claims within milliseconds.
 
@@ -109,6 +112,61 @@ class ReactorWorker:
         finally:
             await self._leave()
 
+    async def catch_up(self, timeout_s: float) -> None:
+        """Return when the group has settled all events that exist now. Unless `run` is at work, join it meanwhile."""
+        check_timeout(timeout_s)
+        if self._group:
+            await self._reach_present(self._watch, timeout_s)
+        else:
+            await copy(self)._catch_up_as_member(timeout_s)  # noqa: SLF001 - a copy, because `run` may begin meanwhile
+
+    async def _catch_up_as_member(self, timeout_s: float) -> None:
+        self._group, self._failures = None, {}
+        await self._join()
+        try:
+            await self._reach_present(self._settle_next, timeout_s)
+        finally:
+            await self._leave()
+
+    async def _reach_present(self, step: Callable[[], Awaitable[Event | None]], timeout_s: float) -> None:
+        """Repeat a step, which returns the event that it has settled, until the group has passed the present."""
+        heads = positions_of(await present_checkpoint(self._runtime))
+        left_before, moved_s = 0, now_s()
+        while True:
+            status = await resolve(self._runtime.store.group_status(self.name))
+            done = {number: each.checkpoint if each.lag else each.head for number, each in status.partitions.items()}
+            left = status.replaying + sum(max(0, head - done.get(number, 0)) for number, head in heads.items())
+            if not left:
+                return
+            if left != left_before:
+                left_before, moved_s = left, now_s()
+            if now_s() - moved_s >= timeout_s:
+                cause = "failed events wait for their retry" if status.waiting else "a member of its group holds events"
+                raise DeadlineExceeded(
+                    f"reactor {self.name!r} has not advanced for {timeout_s:g} s, because {cause}: see the log of "
+                    "its workers, or give a longer timeout"
+                )
+            while (event := await step()) and event.position <= heads[event.partition]:
+                moved_s = now_s()
+
+    async def _watch(self) -> None:
+        if error := self.error:
+            raise error
+        await self._runtime.sleep(CATCH_UP_POLL_S)
+
+    async def _settle_next(self) -> Event | None:
+        """React to one event in the caller's thread, which may have a test's transaction. A failure is no attempt."""
+        if not (deliveries := await resolve(self._group.poll(1, CATCH_UP_POLL_S))):
+            return None
+        event: Event = deliveries[0].event
+        try:
+            await self._handle(deliveries[0])
+        except Exception as error:
+            postpone(deliveries[0], 0)
+            self._note_cause(error, event)
+            raise
+        return event
+
     async def _try_to_join(self) -> None:
         try:
             await self._join()
@@ -171,21 +229,23 @@ class ReactorWorker:
         """React to an event and settle it. Return the error for which it will come again."""
         if self.is_stopping:  # During an outage, a stop would otherwise wait for the timeouts of a whole batch.
             return None
-        event = delivery.event
         try:
-            value = self._decode(event)
-            if type(value) is Erased and not self._codec.accepts_erased:
-                self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
-                return None
-            if value is not None:
-                await self._execute(self._react(value, event), event)
+            await self._handle(delivery)
         except (AccessDenied, Closed, ContextNotFound, ProtocolError):  # The store has failed, and not this event.
             postpone(delivery, 0)
             raise
         except Exception as error:  # noqa: BLE001 - logged and retried
             return self._fail(delivery, error)
-        delivery.ack()
         return None
+
+    async def _handle(self, delivery: Any) -> None:
+        value = self._decode(event := delivery.event)
+        if type(value) is Erased and not self._codec.accepts_erased:
+            self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
+            return
+        if value is not None:
+            await self._execute(self._react(value, event), event)
+        delivery.ack()
 
     def _decode(self, event: Event) -> object:
         # The group has no filter by types, because a new version of the codec could then not join the old one.
@@ -211,8 +271,11 @@ class ReactorWorker:
             return None
         text = "reactor %r will try event %d of stream %r again in %d s: %s"
         log.error(text, self.name, event.version, event.stream, pause_s, describe(error))
-        error.add_note(f"reactor {self.name!r} failed at event {event.version} of stream {event.stream!r}")
+        self._note_cause(error, event)
         return error
+
+    def _note_cause(self, error: Exception, event: Event) -> None:
+        error.add_note(f"reactor {self.name!r} failed at event {event.version} of stream {event.stream!r}")
 
     def _park(self, delivery: Any, reason: str) -> None:
         event = delivery.event

@@ -7,6 +7,7 @@ from rewind.app.background import InTask, InThread
 from rewind.app.codec import Codec, Erased, Tombstone
 from rewind.app.commands import AsyncCommands, Commands
 from rewind.app.reactor_worker import Membership, ReactorWorker
+from rewind.app.runtimes import run_blocking
 from rewind.app.timer_events import Timer
 from rewind.calls.calls import After
 from rewind.core.feed import Now
@@ -33,6 +34,8 @@ class Reactor(InThread):
     An exception is logged, kept in `error`, and retried, while the later events of that source stream wait.
     """
 
+    _runner: ReactorWorker
+
     def __init__(
         self,
         commands: Commands[S, E],
@@ -51,9 +54,19 @@ class Reactor(InThread):
         membership = Membership(after, prefix, max_attempts, skip_expired)
         super().__init__(ReactorWorker(commands._executor, name, codec, react, membership, skip_unknown))  # noqa: SLF001 - of this package
 
+    def catch_up(self, *, timeout: float = 30.0) -> None:
+        """React to all events that exist now, one by one in this thread. If the reactor is running, wait for it.
+
+        It retries nothing, but raises the error of `react` or of a command. Raises `DeadlineExceeded` if the group
+        stands still for `timeout` seconds. A new group with `after=NOW` begins at the first call.
+        """
+        run_blocking(self._runner.catch_up(timeout))
+
 
 class AsyncReactor(InTask):
     """`Reactor` for asyncio. `react` stays a plain function. `async with` runs it in a task."""
+
+    _runner: ReactorWorker
 
     def __init__(
         self,
@@ -72,3 +85,7 @@ class AsyncReactor(InTask):
             raise InvalidArgument(f"AsyncReactor needs AsyncCommands, not {type(commands).__name__}")
         membership = Membership(after, prefix, max_attempts, skip_expired)
         super().__init__(ReactorWorker(commands._executor, name, codec, react, membership, skip_unknown))  # noqa: SLF001 - of this package
+
+    async def catch_up(self, *, timeout: float = 30.0) -> None:
+        """See `Reactor.catch_up`."""
+        await self._runner.catch_up(timeout)

@@ -78,6 +78,14 @@ def positions_of(checkpoint: str) -> dict[int, int]:
     return parse_token("checkpoint", checkpoint)[1]
 
 
+async def present_checkpoint(runtime: Runtime) -> str:
+    """Return a checkpoint that includes all events so far."""
+    subscription: Any = await resolve(runtime.store.subscribe(after=NOW, types=["$deleted"]))
+    checkpoint: str = subscription.checkpoint
+    await resolve(subscription.close())
+    return checkpoint
+
+
 def _includes(checkpoint: str | None, token: str) -> bool:
     if not checkpoint:
         return False
@@ -359,10 +367,3 @@ class Runner(ABC):
         reader = self._runtime.store.read_all(limit=0)  # A subscription's checkpoint would move on before it is read.
         await self._runtime.consume(reader, bool)
         return positions_of(reader.checkpoint)
-
-    async def _present_checkpoint(self) -> str:
-        """Return a checkpoint that includes all events so far."""
-        subscription: Any = await resolve(self._runtime.store.subscribe(after=NOW, types=["$deleted"]))
-        checkpoint: str = subscription.checkpoint
-        await resolve(subscription.close())
-        return checkpoint

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from rewind.aio.store import AsyncStore
 from rewind.blocking.store import Store
 from rewind.engine.clock import now_ns, time_limit
+from rewind.engine.thread_cleanup import close_thread_connections
 from rewind.errors import InvalidArgument
 from rewind.events import Event
 
@@ -42,6 +43,14 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     raise InvalidArgument("a blocking class cannot await a handler or a database: use the class that begins with Async")
 
 
+def run_in_own_thread(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Do what `run_blocking` does, in a thread that Rewind has started, and leave no database connection behind."""
+    try:
+        return run_blocking(coroutine)
+    finally:
+        close_thread_connections()
+
+
 async def resolve(value: Awaitable[T] | T) -> T:
     """Return the result of a blocking call, or await that of an asynchronous one."""
     return await value if inspect.isawaitable(value) else value
@@ -50,12 +59,14 @@ async def resolve(value: Awaitable[T] | T) -> T:
 class Blocking:
     """A blocking store, with threads for concurrency."""
 
-    new_lock = staticmethod(threading.Lock)
-
     def __init__(self, store: Store) -> None:
         if not isinstance(store, Store):
             raise InvalidArgument("give a store from rewind.connect; for asyncio, use the class that begins with Async")
         self.store = store
+
+    def new_lock(self) -> Any:
+        """Return a lock. Its class is looked up now, because gevent may have replaced it since the import."""
+        return threading.Lock()
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""
@@ -86,7 +97,7 @@ class Blocking:
                 while not errors:
                     index, item = waiting.popleft()
                     try:
-                        results[index] = run_blocking(work(item))
+                        results[index] = run_in_own_thread(work(item))
                     except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
                         errors.append(error)
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from rewind.app.cache import Folded
 from rewind.app.deadline import retry_pause_s
-from rewind.app.runner import Apply, Runner, describe, origin_of
+from rewind.app.runner import Apply, Runner, describe, origin_of, present_checkpoint
 from rewind.app.runtimes import now_s
 from rewind.app.stream_commands import TIMEOUT_S, Executor, check_list
 from rewind.app.timer_events import Fired, Timer, timers_to_write
@@ -117,7 +117,7 @@ class TimerWorker(Runner):
         with suppress(InvalidArgument):
             if not (stored := await super().prepare()):
                 return stored
-            present = await self._present_checkpoint()
+            present = await present_checkpoint(self._runtime)
             if origin_of(stored) == origin_of(present) and has_reached(present, stored):
                 return stored
         log.warning("the index of %r is from another context or from before a restore, so it is rebuilt", self.name)

@@ -74,6 +74,19 @@ class Checkpoint(ABC):
         """Whether `purge` has something to do."""
         return False
 
+    @property
+    def connects_for_each_read(self) -> bool:
+        """Whether a series of reads should be `kept_open`, because it takes no connection from a pool."""
+        return False
+
+    def why_frozen(self) -> str:
+        """Return why the caller cannot see the checkpoint move, and the way out, or "" if it can."""
+        return ""
+
+    async def read_in_caller(self, timeout_s: float) -> str | None:
+        """Do what `read` does, and end in time if that is possible without another thread."""
+        return await self.read(min(timeout_s, LOCK_WAIT_S))
+
     @abstractmethod
     async def read(self, wait_s: float = LOCK_WAIT_S) -> str | None:
         """Return the committed checkpoint, or None if there is none."""
@@ -120,6 +133,12 @@ class MemoryCheckpoint(Checkpoint):
     def is_bound_to_thread(self) -> bool:
         """True, because a read never waits, and so needs no other thread."""
         return True
+
+    def why_frozen(self) -> str:
+        """Return a reason if the caller's thread has locked the model. That does not keep another task from it."""
+        if isinstance(self._runtime, Asyncio) or not self._content.lock._is_owned():  # type: ignore[attr-defined]  # noqa: SLF001 - as `Condition` does
+            return ""
+        return "this thread has locked its Memory: call wait_for before `with memory()`"
 
     async def read(self, wait_s: float = LOCK_WAIT_S) -> str:  # noqa: ARG002
         """Return the checkpoint, without waiting for a batch that is being applied."""

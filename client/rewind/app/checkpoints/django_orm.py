@@ -1,7 +1,9 @@
 """Read models in Django's ORM. Django is imported only when `django_atomic` is called."""
 
+import socket
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from importlib import import_module
 from typing import Any
 
@@ -9,7 +11,7 @@ from rewind.app.checkpoints.base import LOCK_WAIT_S
 from rewind.app.checkpoints.drivers import in_pyformat
 from rewind.app.checkpoints.sql import SqlCheckpoint
 from rewind.app.runtimes import Asyncio, Runtime
-from rewind.errors import InvalidArgument
+from rewind.errors import DeadlineExceeded, InvalidArgument
 
 
 def django_atomic(using: str = "default") -> Callable[[], AbstractContextManager[Any]]:
@@ -73,8 +75,43 @@ class DjangoCheckpoint(SqlCheckpoint):
 
     @property
     def is_bound_to_thread(self) -> bool:
-        """Whether the caller has a transaction, as in a `TestCase`, whose changes no other thread would see."""
-        return bool(self._begin.connection.in_atomic_block)
+        """Whether the caller has a transaction, whose changes no other thread would see, or a pooled connection."""
+        return self._begin.connection.in_atomic_block or self._holds_idle_pooled_connection
+
+    @property
+    def _holds_idle_pooled_connection(self) -> bool:
+        """Whether the caller has one outside a transaction. If all callers waited for a second, none would get it."""
+        connection = self._begin.connection
+        is_held = connection.connection is not None and connection.settings_dict["OPTIONS"].get("pool")
+        return bool(is_held and connection.autocommit and connection.connection.info.transaction_status.name == "IDLE")
+
+    @property
+    def connects_for_each_read(self) -> bool:
+        """Whether the database is a server without a pool."""
+        connection = self._begin.connection
+        return connection.vendor == "postgresql" and not connection.settings_dict["OPTIONS"].get("pool")
+
+    def why_frozen(self) -> str:
+        """Return a reason if the caller's transaction reads from one snapshot."""
+        connection = self._begin.connection
+        if not connection.in_atomic_block:
+            return ""
+        if connection.vendor == "postgresql":
+            with connection.cursor() as cursor:
+                cursor.execute("SHOW transaction_isolation")  # Django's settings lack the server's default.
+                if cursor.fetchone()[0] not in ("repeatable read", "serializable"):
+                    return ""
+        return (
+            "this transaction cannot see later commits: call wait_for in transaction.on_commit, or in a view with "
+            "transaction.non_atomic_requests; in a TestCase, call catch_up first"
+        )
+
+    async def read_in_caller(self, timeout_s: float) -> str | None:
+        """Read on the caller's connection. Outside a transaction, give that up if it does not answer in time."""
+        if not self._holds_idle_pooled_connection:
+            return await super().read_in_caller(timeout_s)
+        with _disconnecting_after(timeout_s, self._begin.connection):
+            return await super().read_in_caller(timeout_s / 2)  # A wait for a lock must not cost the connection.
 
     @asynccontextmanager
     async def kept_open(self) -> AsyncIterator[None]:
@@ -92,12 +129,46 @@ class DjangoCheckpoint(SqlCheckpoint):
 
     @asynccontextmanager
     async def _transaction(self, wait_s: float = LOCK_WAIT_S, *, is_read: bool = False) -> AsyncIterator[Any]:  # noqa: ARG002
-        # With the `transaction_mode` IMMEDIATE, a transaction would make a read of SQLite wait for the writer.
-        is_plain = is_read and self._begin.connection.vendor == "sqlite"
-        with self._begin.connected() as connection, nullcontext() if is_plain else self._begin():
-            yield connection
+        with self._begin.connected() as connection:
+            if is_read and connection.vendor == "sqlite":
+                yield connection  # With the `transaction_mode` IMMEDIATE, a transaction would wait for the writer.
+            elif is_read and self._holds_idle_pooled_connection:
+                # If the connection breaks, `atomic` waits for another from the pool before it raises.
+                with connection.wrap_database_errors, connection.connection.transaction():
+                    yield connection
+            else:
+                with self._begin():
+                    yield connection
 
     async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
         with tx.cursor() as cursor:
             cursor.execute(in_pyformat(statement), values if ":" in statement else None)
             return list(cursor.fetchall()) if has_rows else []
+
+
+@contextmanager
+def _disconnecting_after(timeout_s: float, connection: Any) -> Iterator[None]:
+    """End a block that waits too long for PostgreSQL with `DeadlineExceeded`, by shutting its socket down."""
+    expired = threading.Event()
+
+    def expire() -> None:
+        expired.set()
+        with suppress(OSError):
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    # The driver may close its own descriptor, whose number could then belong to another connection.
+    with socket.socket(fileno=socket.dup(connection.connection.fileno())) as duplicate:
+        timer = threading.Timer(timeout_s, expire)
+        try:
+            timer.start()
+            yield
+        except Exception as error:
+            if expired.is_set():
+                raise DeadlineExceeded("the database has not answered in time") from error
+            raise
+        finally:
+            timer.cancel()
+            if timer.is_alive():
+                timer.join()
+            if expired.is_set():
+                connection.close()

@@ -8,7 +8,7 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from rewind.app.runtimes import Asyncio, Runtime, run_blocking
+from rewind.app.runtimes import Asyncio, Runtime, run_in_own_thread
 from rewind.engine.clock import time_limit
 from rewind.errors import DeadlineExceeded
 
@@ -41,7 +41,7 @@ def _in_thread(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> 
 
     def run() -> None:
         try:
-            result.set_result(run_blocking(work()))
+            result.set_result(run_in_own_thread(work()))
         except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
             result.set_exception(error)
 

@@ -115,7 +115,7 @@ class ReactorWorker:
     async def catch_up(self, timeout_s: float) -> None:
         """Return when the group has settled all events that exist now. Unless `run` is at work, join it meanwhile."""
         check_timeout(timeout_s)
-        if self._group:
+        if self._group and not self.is_stopping:
             await self._reach_present(self._watch, timeout_s)
         else:
             await copy(self)._catch_up_as_member(timeout_s)  # noqa: SLF001 - a copy, because `run` may begin meanwhile

@@ -21,7 +21,7 @@ If a seed is prepared for a recovery or a restore, the new cluster inherits the 
 from collections.abc import Callable, Mapping, Sequence
 
 from rewind_cluster import feature_levels
-from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, BootstrapRecord
+from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.lineage import LogReport
 from rewind_cluster.planning.failure_domains import FailureDomains
@@ -126,14 +126,13 @@ class Bootstrapper:
     ) -> BootstrapRecord:
         """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
-        All Rewind versions take the record's first nodes as partition 0's voters, so the nodes are ordered such that
-        the first ones are in different failure domains. `clock` and `wall_us` are needed only if logs are inherited.
+        All Rewind versions put a partition's voters on consecutive nodes of the record, so the nodes are ordered such
+        that their failure domains alternate. `clock` and `wall_us` are needed only if logs are inherited.
         """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
         by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
         domains = FailureDomains(Settings().spread, {node.id: node.labels for node in nodes.values()})
-        order = dict.fromkeys([*domains.most_spread(by_name, CONTROL_VOTERS_MAX), *by_name])
-        ordered = tuple(nodes[node] for node in order)
+        ordered = tuple(nodes[node] for node in domains.most_spread(by_name, len(by_name)))
         empty = BootstrapRecord.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
         seeds = self._prepared_seeds(answers)
         return empty if seeds is None else seeds.with_lineage(empty, clock, wall_us)

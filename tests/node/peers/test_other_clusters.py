@@ -232,3 +232,18 @@ def test_the_bootstrap_record_spreads_the_first_voters_of_partition_0_over_zones
     )
 
     assert set(bootstrap_record.initial_placement(CONTROL).nodes) == {"n1", "n3", "n4"}
+
+
+def test_nodes_that_are_named_after_their_machines_start_with_one_replica_on_each_machine():
+    me, *others = (
+        NodeInfo(name, name, f"{name}:1", f"{name}:2", f"{name}:3", {"host": name[0]})
+        for name in (f"{host}{number}" for host in "abc" for number in range(4))
+    )
+    plan = Plan(tuple(each.peer_address for each in (me, *others)), 12, 3)
+
+    bootstrap_record = Bootstrapper(me, plan).create_record(
+        {each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id"
+    )
+
+    for partition in range(1, 13):
+        assert {name[0] for name in bootstrap_record.initial_placement(partition).nodes} == set("abc")

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.planning.layout import Layout
+from rewind_cluster.planning.teams import Teams
 
 
 class Move(NamedTuple):
@@ -68,17 +69,46 @@ def _spreading_moves(layout: Layout, movable: set[int], targets: Collection[str]
 
 
 def _evening_moves(layout: Layout, movable: set[int], targets: Collection[str]) -> Iterator[Move]:
-    """Yield moves from nodes with many replicas to those with few, after which no more domains are shared."""
+    """Yield moves from nodes with many replicas to those with few, after which no more domains are shared.
+
+    The moves that teams want come first. While replicas are moving, a target makes no other move if such a move is only
+    delayed, or if it has its share and another node lacks its own.
+    """
     counts = {node: len(layout.hosted[node]) for node, state in layout.states.items() if state is NodeState.ACTIVE}
+    teams, rest = Teams(layout, list(counts)), []
+    is_filling = any(counts.get(node, 0) <= teams.share for nodes in layout.incoming.values() for node in nodes)
     targets = sorted(targets, key=lambda node: (counts[node], node))
+    for target in targets:
+        yield from _team_moves(layout, counts, teams, target, movable)
+        is_delayed = layout.moving and any(_team_moves(layout, counts, teams, target, layout.placements))
+        if not is_delayed and not (is_filling and counts[target] >= teams.share):
+            rest.append(target)
     for node in sorted(counts, key=lambda node: (-counts[node], node)):
-        for target in targets:
+        for target in rest:
             if counts[target] > counts[node] - 2:  # With a difference of one, a move would only swap the counts.
                 break
-            for partition in sorted((layout.hosted[node] & movable) - layout.hosted[target]):
-                others = [other for other in layout.placements[partition] if other != node]
-                if layout.domains.shared(target, others) <= layout.domains.shared(node, others):
-                    yield Move(partition, node, target)
+            partitions = (layout.hosted[node] & movable) - layout.hosted[target]
+            mates = teams.of[target] - {node}
+            for _, partition in sorted((len(mates.difference(layout.placements[each])), each) for each in partitions):
+                if _keeps_spread(layout, move := Move(partition, node, target)):
+                    yield move
+
+
+def _team_moves(
+    layout: Layout, counts: Mapping[str, int], teams: Teams, target: str, partitions: Collection[int]
+) -> Iterator[Move]:
+    """Yield the moves of `partitions` that even out replicas, and that the target's team wants."""
+    for partition in teams.wanted_by(target):
+        if partition in partitions and partition not in layout.hosted[target]:
+            for node in sorted(layout.placements[partition], key=lambda node: -counts.get(node, 0)):
+                is_due = node not in teams.of[target] and counts.get(node, 0) >= counts[target] + 2
+                if is_due and _keeps_spread(layout, move := Move(partition, node, target)):
+                    yield move
+
+
+def _keeps_spread(layout: Layout, move: Move) -> bool:
+    others = [other for other in layout.placements[move.partition] if other != move.node]
+    return layout.domains.shared(move.target, others) <= layout.domains.shared(move.node, others)
 
 
 # Leader balancing: each node should lead the same number of partitions.

@@ -40,6 +40,51 @@ def test_a_cluster_that_grows_is_even_after_the_fewest_moves_but_some(seed):
     assert not cluster.map.settings.balance
 
 
+@pytest.mark.parametrize("zones", [0, 3])
+@pytest.mark.parametrize("seed", range(3))
+def test_nodes_that_join_in_threes_take_whole_partitions(seed, zones):
+    cluster = PlacedCluster(*nodes(0, 1, 2, zones=zones), partitions=36)
+
+    for first in (3, 6):
+        cluster.join(*nodes(first, first + 1, first + 2, zones=zones))
+        cluster.run(Random(seed))
+
+    assert len({frozenset(cluster.map.placement(number).nodes) for number in cluster.map.partitions}) == 3
+    assert cluster.copies == 3 * 18 + 3 * 12
+
+
+def test_all_new_nodes_are_filled_at_once():
+    cluster = PlacedCluster(*nodes(*range(12)), partitions=48)
+    cluster.join(*nodes(*range(12, 24)))
+
+    while cluster.step():
+        pass
+
+    assert cluster.copies == 12
+
+
+def test_a_copy_that_never_ends_holds_up_only_its_own_partition_and_target():
+    cluster = PlacedCluster(*nodes(0, 1, 2), partitions=18)
+    cluster.join(*nodes(*range(3, 9)))
+    cluster.step()
+    stuck = set(cluster.map.moving)
+
+    while cluster.step():
+        for partition in set(cluster.map.moving) - stuck:
+            cluster.settle(partition)
+
+    assert sorted(cluster.replicas().values())[:6] == [1, 5, 5, 6, 6, 6]
+
+
+def test_no_replica_moves_only_to_make_fewer_copysets():
+    cluster = PlacedCluster(*nodes(*range(6)), partitions=12)  # Each partition begins one node after the last.
+
+    cluster.write(SettingChange("balance", "yes"))
+    cluster.run(Random(1))
+
+    assert cluster.copies == 0
+
+
 def test_a_node_that_leaves_costs_hardly_more_copies_than_it_has_replicas():
     least = copies = 0
     for seed in range(10):

@@ -141,6 +141,11 @@ class Outbox:
         """Queue one message to a connection without a state."""
         self.messages.append((route, [CLIENT_CODEC.encode(message)]))
 
+    def send_to_all(self, routes: Iterable[bytes], message: object) -> None:
+        """Queue the same message for many connections."""
+        header = CLIENT_CODEC.encode(message)
+        self.messages += [(route, [header]) for route in routes]
+
     def answer(self, send_epoch: SendEpoch, answer: Answer) -> None:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
         # The second item is the code, which is 0 for success.

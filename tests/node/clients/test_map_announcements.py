@@ -1,0 +1,43 @@
+"""Which nodes push the map to their clients after a change."""
+
+import pytest
+
+from rewind_cluster import feature_levels
+from rewind_cluster.control_records import PlacementChange
+from rewind_cluster.names import CONTROL
+from rewind_cluster.protocol.client_messages import CreateContext, MapIs
+
+
+@pytest.fixture
+def client(make_cluster):
+    cluster = make_cluster(6, level=feature_levels.PROGRAM).start()
+    cluster.turns(1500)
+    client = cluster.client()
+    for host in cluster.hosts:
+        client.hello(host)
+    return client
+
+
+def announcers(client):
+    client.cluster.turns(2500)
+    return sorted(host.name for host, message, _ in client.received if isinstance(message, MapIs))
+
+
+def test_a_new_context_is_not_announced(client):
+    client.ask(client.cluster.leader(CONTROL), CreateContext, "shop", False, client.deadline_us)
+
+    assert announcers(client) == []
+
+
+def test_a_move_is_announced_once_by_the_old_and_the_new_nodes(client):
+    move = PlacementChange(1, [host.node_id for host in client.cluster.hosts[1:4]], pinned=True)
+
+    client.cluster.leader(CONTROL).state.control.change(lambda: [move], lambda *_: None)
+
+    assert announcers(client) == ["n1", "n2", "n3", "n4"]
+
+
+def test_a_new_node_is_announced_by_all(client):
+    client.cluster.add_host("n7").start()
+
+    assert len(set(announcers(client))) == 6

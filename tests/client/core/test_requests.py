@@ -7,6 +7,7 @@ import pytest
 from fakes.cluster import NODE_CLOCK_AHEAD_US, FakeCluster
 
 from rewind.core.base import request_types
+from rewind.core.base.connection import Connection
 from rewind.errors import (
     AccessDenied,
     ContextNotFound,
@@ -130,6 +131,15 @@ def test_a_node_that_answers_no_pings_is_dialled_again(lab: Any) -> None:
 
     assert sum(CLIENT_CODEC.decode(frames[0]) == Ping(lab.core.clock.latest) for _, frames in node.held) >= 3
     assert lab.sockets[node.address] != before
+
+
+@pytest.mark.parametrize("now_us", [6_500_000, 7_000_000, 7_499_999])
+def test_connections_of_any_age_ping_at_the_same_moment(now_us: int) -> None:
+    connection = Connection("n1:1", 1)
+
+    connection.ping(now_us, 0)
+
+    assert connection.next_ping_us == 8_000_000
 
 
 def test_an_unasked_answer_counts_as_life(lab: Any) -> None:

@@ -166,7 +166,7 @@ class Connection:
         self._clock_offset_us = self._highest_offset_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
         self._pings_unanswered = 0
-        self.next_ping_us = now_us + self._ping_interval_us
+        self._schedule_ping(now_us)
 
     def refused(self, reason: str, now_us: int) -> None:
         """Record that the node has refused the handshake, which is retried later."""
@@ -200,8 +200,16 @@ class Connection:
             return False
         self.send(now_us, CLIENT_CODEC.encode(Ping(clock)))
         self._pings_unanswered += 1
-        self.next_ping_us = now_us + self._ping_interval_us
+        self._schedule_ping(now_us)
         return True
+
+    def _schedule_ping(self, now_us: int) -> None:
+        """Make the next ping due at the multiple of the interval that is nearest to one interval from now.
+
+        A machine's clients then ping together, and a node answers them in few turns instead of waking for each.
+        """
+        latest_us = now_us + self._ping_interval_us * 3 // 2
+        self.next_ping_us = latest_us - latest_us % self._ping_interval_us
 
     def confirm_level(self, now_us: int) -> bool:
         """Return whether `level` is recent enough to fail a call for it. If it is not, ask the node for a message."""

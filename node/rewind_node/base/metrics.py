@@ -97,6 +97,10 @@ class Metrics:
         default=0,
         metadata=_counter("events_appended_total", "Events that this node took as leader and that are committed."),
     )
+    partition_events: dict[int, int] = field(
+        default_factory=lambda: defaultdict(int),
+        metadata=_counter("partition_events_total", "Events that this node committed as leader.", "partition"),
+    )
     steady_events: int = field(
         default=0,
         metadata=_counter("steady_events_total", "Events that this node logged as leader in the steady state."),
@@ -230,7 +234,7 @@ class Metrics:
                 value = {"buckets": list(value.bounds), "counts": list(value.counts), "sum": value.sum}
             elif definition.label:
                 counts = dict.fromkeys(definition.known, 0) | value
-                value = [[{definition.label: key}, count] for key, count in counts.items()]
+                value = [[{definition.label: str(key)}, count] for key, count in counts.items()]
             snapshot[definition.kind + "s"][definition.name] = value
         return snapshot
 

@@ -236,6 +236,7 @@ class DataPartition(Replica):
         applied = self._appender.apply(entry)
         if entry.term == self._appender.term:  # entries of earlier terms were counted by their own leaders
             self._metrics.events_appended += entry.event_count
+            self._metrics.partition_events[self.partition] += entry.event_count
         if applied.groups and self._group_handler is not None:
             self._group_handler.applied(entry.index, applied.groups)
 

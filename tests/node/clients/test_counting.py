@@ -24,6 +24,8 @@ def test_events_are_counted_once_when_they_are_acknowledged_and_not_when_refused
     cluster.turns(500)
 
     assert appended(cluster) == 2
+    partition = cluster.partition_of("order-1")
+    assert cluster.leader(partition).state.metrics.partition_events[partition] == 2
 
 
 def test_a_new_leader_does_not_count_what_the_one_before_has_counted(cluster, named):

@@ -8,13 +8,13 @@ from pathlib import Path
 from rewind_cluster.clock import CLOCK_MAX, microseconds
 from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND, parse_iso_time
-from rewind_node.config.options import NodeOptions, given_values
+from rewind_node.config.options import NodeOptions, for_instance, given_values
 from rewind_node.exits import UsageError
 
 
 def resolve_offline(flags: Mapping[str, object], environment: Mapping[str, str]) -> NodeOptions:
     """Return the options of `rewind-node run`, of which only the data directory is required."""
-    return NodeOptions(**{"name": "", "seeds": (), **given_values(flags, environment, ("data_dir",))})
+    return for_instance(NodeOptions(**{"name": "", "seeds": (), **given_values(flags, environment, ("data_dir",))}))
 
 
 def check_owner(directory: Path) -> None:

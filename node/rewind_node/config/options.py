@@ -9,9 +9,10 @@ handles the syntax of files, variables and paths.
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from difflib import get_close_matches
 from enum import StrEnum
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,8 @@ from rewind_node.exits import UsageError
 REPLICATION_FACTOR_MAX = 7  # more replicas slow down every append and are rarely worth it
 LABEL_VALUE = re.compile(r"[^\x00-\x1f\x7f-\x9f]{1,255}\Z")
 LABELS_MAX = 32  # all labels are stored in the map, and so in every node's memory
+INSTANCE_MAX = 63  # one for every two cores of a large machine
+INSTANCE_PORT_STEP = 10  # leaves room for a gateway's port behind a node's three
 ELECTION_TIMEOUT_MS_RANGE = (50, 60_000)
 HEARTBEAT_MS_RANGE = (5, 30_000)
 LOG_LEVELS = ("debug", "info", "warning", "error")
@@ -51,6 +54,7 @@ class NodeOptions:
     advertise: str = ""
     peer_advertise: str = ""
     http_advertise: str = ""
+    instance: int | None = None  # The node's number on its machine. The other options already reflect it.
     bootstrap: Bootstrap = Bootstrap.AUTO
     partitions: int = 16
     replication_factor: int = 3
@@ -239,6 +243,12 @@ OPTIONS = (
     _option("peer_advertise", _dialled, "HOST:PORT", "How other nodes reach it. [default: likewise]"),
     _option("http_advertise", _dialled, "HOST:PORT", "How HTTP reaches it. [default: likewise]"),
     _option(
+        "instance",
+        _integer(0, INSTANCE_MAX),
+        "K",
+        "Be this machine's node K, from 0: NAME-K in DIR/K, with ports 10 * K higher and the label host=NAME.",
+    ),
+    _option(
         "bootstrap",
         _bootstrap,
         "WHEN",
@@ -276,9 +286,32 @@ CONFIG_VARIABLE = "REWIND_CONFIG"
 def resolve(flags: Mapping[str, object], environment: Mapping[str, str]) -> NodeOptions:
     """Return the options of a node that is to run."""
     values = given_values(flags, environment, REQUIRED)
-    options = NodeOptions(**values)
+    options = for_instance(NodeOptions(**values))
     _check_combination(options, values)
     return options
+
+
+def for_instance(machine: NodeOptions) -> NodeOptions:
+    """Return the options of one of a machine's nodes, or the machine's own if they name no instance."""
+    number, directory = machine.instance, machine.data_dir
+    has_own_data = os.path.lexists(directory / "shard-0")
+    if number is None:
+        # Such a node would be an empty seed. With those of the other machines it would bootstrap an empty cluster.
+        if not has_own_data and os.path.lexists(directory / "0" / "shard-0"):
+            raise UsageError(f"--instance is missing: {directory} holds the data of a machine's instances")
+        return machine
+    if has_own_data:
+        raise UsageError(f"--instance: {directory} holds a node's data; stop it, and move shard-0 into {directory}/0")
+    own: dict[str, Any] = {"data_dir": directory / str(number)}
+    try:
+        if machine.name:  # `restore` and `recover` need none.
+            own |= {"name": _name(f"{machine.name}-{number}"), "labels": {"host": machine.name} | machine.labels}
+        for name in chain(*LISTENED_AND_ADVERTISED):
+            host, port = addresses.split(getattr(machine, name))
+            own[name] = addresses.join(host, _integer(1, addresses.PORT_MAX)(port + INSTANCE_PORT_STEP * number))
+    except ValueError as error:
+        raise UsageError(f"--instance: {error}") from None
+    return replace(machine, **own)
 
 
 def given_values(

@@ -296,3 +296,28 @@ def test_what_other_machines_can_reach_is_beyond_loopback(listen: str, beyond: b
     options = resolve({**GIVEN, "listen": listen, "advertise": "n1:1", "insecure": True}, {})
 
     assert options.beyond_loopback is beyond
+
+
+def test_an_instance_has_its_own_name_directory_and_ports_and_its_machine_s_label() -> None:
+    machine = {**GIVEN, "name": "a.example", "listen": "0.0.0.0:7070", "insecure": True, "label": ["zone=west"]}
+
+    options = resolve(machine, {"REWIND_INSTANCE": "2"})
+
+    assert (options.name, options.data_dir, options.seeds) == ("a.example-2", Path("/data/2"), ("127.0.0.1:7071",))
+    assert (options.listen, options.advertise) == ("0.0.0.0:7090", "a.example:7090")
+    assert options.peer_listen == options.peer_advertise == "127.0.0.1:7091"
+    assert options.labels == {"zone": "west", "host": "a.example"}
+
+
+def test_an_instance_does_not_start_inside_the_directory_of_a_single_node(tmp_path: Path) -> None:
+    (tmp_path / "shard-0").mkdir()
+
+    with pytest.raises(UsageError, match="move shard-0"):
+        resolve({**GIVEN, "data_dir": str(tmp_path), "instance": "0"}, {})
+
+
+def test_a_single_node_does_not_start_afresh_above_the_directories_of_instances(tmp_path: Path) -> None:
+    (tmp_path / "0" / "shard-0").mkdir(parents=True)
+
+    with pytest.raises(UsageError, match="--instance is missing"):
+        resolve({**GIVEN, "data_dir": str(tmp_path)}, {})

@@ -35,7 +35,7 @@ from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
 from rewind_node.restore.logs import revert_to_finished, stored_entries
-from rewind_node.restore.options import RestoreOptions, Share
+from rewind_node.restore.options import RestoreOptions, Share, hosts_in_turn
 from rewind_node.restore.output import Output
 from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore, read_progress
 from rewind_node.restore.undone import contexts_with_retention
@@ -77,7 +77,8 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
     options = RestoreOptions(
         cluster_id=arguments.cluster,
         only=_parse_only(arguments.only),
-        share=_share_of(node),
+        share=_share_of(node, hosts_in_turn(node.seeds)),
+        former_share=_share_of(node, sorted(node.seeds)),
         force=arguments.force,
         split=arguments.split,
         follow=arguments.follow,
@@ -216,11 +217,11 @@ def _parse_only(text: str | None) -> frozenset[int] | None:
     return None if text is None else frozenset(map(int, text.split(",")))
 
 
-def _share_of(node: NodeOptions) -> Share | None:
+def _share_of(node: NodeOptions, seeds: list[str]) -> Share | None:
     """Return this seed's share of the partitions, or None if it restores them all."""
     if len(node.seeds) <= node.replication_factor or node.peer_advertise not in node.seeds:
         return None
-    return Share(sorted(node.seeds).index(node.peer_advertise), len(node.seeds), node.replication_factor)
+    return Share(seeds.index(node.peer_advertise), len(seeds), node.replication_factor)
 
 
 def _read_keys(path: Path | None) -> tuple[BackupKey, ...]:

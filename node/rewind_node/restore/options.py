@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import groupby, zip_longest
 
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.bootstrap import odd
@@ -15,7 +16,7 @@ from rewind_node.storage.store import Store
 class Share:
     """One seed's share of the partitions, if there are more seeds than replicas of a partition.
 
-    `seeds` is the number of seeds, and `place` is this node's index in their sorted list.
+    `seeds` is the number of seeds, and `place` is this node's index in `hosts_in_turn`.
     """
 
     place: int
@@ -32,6 +33,12 @@ class Share:
         return (self.place - (partition - 1) * replicas) % self.seeds < replicas
 
 
+def hosts_in_turn(seeds: Collection[str]) -> list[str]:
+    """Return each host's first seed, then each one's second, and so on, so that replicas go to different machines."""
+    by_host = [list(own) for _, own in groupby(sorted(seeds), lambda seed: seed.rpartition(":")[0])]
+    return [seed for row in zip_longest(*by_host) for seed in row if seed]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreOptions:
     """The choices of `rewind-node restore`, apart from the time. `only` takes precedence over `share`."""
@@ -40,6 +47,7 @@ class RestoreOptions:
     keys: Sequence[BackupKey] = ()
     only: Collection[int] | None = None
     share: Share | None = None
+    former_share: Share | None = None  # Earlier versions went by the sorted seeds. A store with that share keeps it.
     force: bool = False
     split: int = 1
     follow: bool = False
@@ -64,4 +72,10 @@ class RestoreOptions:
         # After `rewind-node recover`, this node stands in for a lost one. The other seeds keep their logs and restore
         # nothing, so this node ignores its share and takes all partitions.
         share = None if prepared and prepared.recovery else self.share
-        return {CONTROL, *(number for number in range(1, count + 1) if share is None or share.includes(number))}
+        if share and self.former_share and set(store.partitions()) == _partitions_of(self.former_share, count):
+            share = self.former_share
+        return _partitions_of(share, count)
+
+
+def _partitions_of(share: Share | None, count: int) -> set[int]:
+    return {CONTROL, *(number for number in range(1, count + 1) if share is None or share.includes(number))}

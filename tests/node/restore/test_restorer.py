@@ -18,7 +18,7 @@ from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.restore import logs
-from rewind_node.restore.options import RestoreOptions, Share
+from rewind_node.restore.options import RestoreOptions, Share, hosts_in_turn
 from rewind_node.restore.restorer import Restorer, UnusableBackupError
 from rewind_node.restore.state import Undone, finished_restore, last_timestamp, read_progress
 from rewind_node.storage.errors import StorageFullError
@@ -503,3 +503,18 @@ def test_damage_after_the_time_only_makes_the_list_of_revocations_incomplete(his
 
     assert restored.undone.users == ("mailer",)
     assert ["more users may have been revoked" in text and "truncated" in text for text in reports.warnings] == [True]
+
+
+def test_consecutive_shares_are_on_different_machines():
+    assert hosts_in_turn(["a:1", "a:2", "b:1", "b:2", "c:1"]) == ["a:1", "b:1", "c:1", "a:2", "b:2"]
+    assert hosts_in_turn(["c:1", "b:2", "a:3"]) == ["a:3", "b:2", "c:1"]
+
+
+@pytest.mark.parametrize(("first", "partition"), [(0, 1), (1, 2)])
+def test_a_standby_keeps_the_share_that_it_has_begun_with(history, engine, first, partition):
+    names = history.grow_backup(3)
+    restore(history, engine, names[1].time_us, share=Share(first, 3, 1))
+
+    restore(history, engine, share=Share(0, 3, 1), former_share=Share(1, 3, 1))
+
+    history.assert_restored(Store(engine), names[-1].time_us, [0, partition])

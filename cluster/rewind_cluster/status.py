@@ -76,6 +76,7 @@ class PartitionStatus(TypedDict):
     in_sync: bool  # A leader has recently confirmed that all voters are in sync, with no change of voters pending.
     replicas: list[ReplicaStatus]
     bytes: int | None
+    events_per_second: float | None  # The mean rate of appended events over the last minute.
     work: str | None
 
 

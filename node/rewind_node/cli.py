@@ -73,7 +73,7 @@ def _node_flags(command: Callable[..., Any], *, offline: bool = False) -> Callab
             multiple=option.name == "label",
             metavar=option.metavar or None,
             help=option.help + shown + required,
-            hidden=offline and option.name != "data_dir",
+            hidden=offline and option.name not in ("data_dir", "instance"),
         )(command)
     return command
 

@@ -16,7 +16,6 @@ from rewind.errors import InvalidArgument, RewindError
 from rewind_cluster import feature_levels
 from rewind_cluster.util.formatting import format_bytes, listed
 
-COLUMNS = ("NODE", "STATE", "ZONE", "LEADS", "REPLICAS", "DATA", "ROOM", "VERSION")
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
 
 
@@ -43,17 +42,19 @@ def list_nodes(options: Options) -> None:
             print_json(row)
         return
     console = result_console()
-    table = text_table(COLUMNS, map(_cells, nodes), right=NUMBERS)
+    labels = ["zone", "host"] if any("host" in row.get("labels", {}) for row in nodes) else ["zone"]
+    columns = ("NODE", "STATE", *map(str.upper, labels), *NUMBERS, "VERSION")
+    table = text_table(columns, (_cells(row, labels) for row in nodes), right=NUMBERS)
     if console.is_terminal:
         table.padding = (0, 1, 0, 0)  # so that a node in the middle of a move fits into 80 columns
     console.print(table)
 
 
-def _cells(row: dict[str, Any]) -> list[str]:
+def _cells(row: dict[str, Any], labels: list[str]) -> list[str]:
     return [
         node_name(row),
         state_text(row),
-        str(row.get("labels", {}).get("zone", "-")),
+        *(str(row.get("labels", {}).get(label, "-")) for label in labels),
         str(row["leads"]),
         str(row["replicas"]),
         *("-" if row.get("level") == feature_levels.FIRST else format_bytes(row.get(key)) for key in ("bytes", "room")),
@@ -139,17 +140,18 @@ def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait_
 def drain(options: Options, name: str, *, dry_run: bool, wait_s: float | None) -> int:
     """Put NODE into maintenance mode.
 
-    It keeps its data, but leads no partitions and gets no new replicas until `rewind node undrain NODE`.
+    It keeps its data, but leads no partitions and gets no new replicas until `rewind node undrain NODE`. To drain
+    several nodes together, such as those of one machine, separate their names with commas.
     """
 
     def is_done(status: Status) -> bool:
-        if {row["duty"] for row in _nodes_named(status, name)} == {"active"}:
-            raise RewindError(f"the drain of {name} was cancelled meanwhile")
-        return not any(
-            partition["leader"] == each["name"]
-            for each in _nodes_named(status, name)
-            for partition in status["partitions"]
-        )
+        drained: set[str] = set()
+        for each in name.split(","):
+            rows = _nodes_named(status, each)
+            if {row["duty"] for row in rows} == {"active"}:
+                raise RewindError(f"the drain of {each} was cancelled meanwhile")
+            drained.update(row["name"] for row in rows)
+        return not any(partition["leader"] in drained for partition in status["partitions"])
 
     return operate(options, Operation("node drain", {"node": name}), is_done, dry_run=dry_run, wait_s=wait_s)
 
@@ -161,6 +163,7 @@ def undrain(options: Options, name: str, *, dry_run: bool, wait_s: float | None)
     """Cancel a drain, remove or replace.
 
     NODE can lead again, and gets its share of replicas. This works as long as `rewind node list` shows it.
+    Separate several names with commas.
     """
     return operate(options, Operation("node undrain", {"node": name}), is_quiet, dry_run=dry_run, wait_s=wait_s)
 

@@ -12,8 +12,8 @@ from rewind.cli.output import result_console, text_table
 from rewind_cluster.status import PartitionStatus
 from rewind_cluster.util.formatting import format_bytes
 
-COLUMNS = ("PARTITION", "LEADER", "REPLICAS", "DATA", "WORK")
-NUMBERS = ("PARTITION", "DATA")
+COLUMNS = ("PARTITION", "LEADER", "REPLICAS", "DATA", "EVENTS/S", "WORK")
+NUMBERS = ("PARTITION", "DATA", "EVENTS/S")
 
 
 @click.group()
@@ -24,7 +24,10 @@ def partition() -> None:
 @partition.command("list")
 @pass_options
 def list_partitions(options: Options) -> None:
-    """List the partitions, their replicas and moves in progress."""
+    """List the partitions, their replicas and moves in progress.
+
+    EVENTS/S is the rate of appended events over the last minute. It shows hot partitions.
+    """
     with options.cluster() as store:
         status = store.status()
     partitions = status["partitions"]
@@ -37,11 +40,13 @@ def list_partitions(options: Options) -> None:
 
 
 def _cells(row: PartitionStatus, names: dict[str, str]) -> list[str]:
+    rate = row.get("events_per_second")
     return [
         str(row["partition"]),
         str(row["leader"] or "none"),
         ", ".join(names.get(replica.get("node_id", ""), replica["node"]) for replica in row["replicas"]),
         format_bytes(row.get("bytes")),
+        "-" if rate is None else f"{rate:,.1f}",
         str(row.get("work") or ""),
     ]
 

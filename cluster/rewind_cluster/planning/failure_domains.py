@@ -7,6 +7,7 @@ unknown.
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+Domain = tuple[str | None, ...]  # The values of all outer labels, and then that of its own.
 Sharing = tuple[int, ...]  # For each label, outermost first, how many other nodes share the domain. Smaller is better.
 
 
@@ -25,6 +26,11 @@ class FailureDomains:
             for node, each in labels.items()
         }
         self._shared: dict[tuple[str, ...], Sharing] = {}  # This caches the results of `shared`.
+
+    def of_label(self, label: str) -> dict[str, Domain]:
+        """Return the domain of each node that has a label."""
+        depth = self.labels.index(label)
+        return {node: domain for node, path in self._paths.items() if (domain := path[depth])}
 
     def shared(self, node: str, others: Iterable[str]) -> Sharing:
         """Return how many of the others share each domain with a node."""

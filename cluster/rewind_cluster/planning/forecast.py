@@ -173,30 +173,34 @@ def remarks_on(verb: str, arguments: Mapping[str, str], changes: Sequence[Change
         return list(_no_op_remarks(verb, arguments["node"], situation))
     after = Layout(situation, changes)
     remarks = [f"the setting {arguments['name']} will be {arguments['value']!r}"] if verb == "set" else []
+    drained: list[str] = []
     for change in changes:
         match change:
             case StateChange(state=NodeState.DRAINED):
                 remarks.append(f"node {after.nodes[change.node].name} will lead nothing, and get nothing new")
-                remarks += _stop_warnings(after, change.node)
+                drained.append(change.node)
             case SettingChange(name="replicas"):
                 remarks += _replication_remarks(after)
             case SettingChange(name="spread"):
                 remarks.append("replicas stay where they are; to spread them by these labels: rewind balance")
+    remarks += _stop_warnings(after, drained)
     if any(map(begins_balancing, changes)):
         remarks += _balancing_remarks(after)
     return remarks
 
 
-def _stop_warnings(layout: Layout, node: str) -> Iterator[str]:
-    """Yield a warning if stopping a drained node would leave partitions without a majority."""
+def _stop_warnings(layout: Layout, drained: Sequence[str]) -> Iterator[str]:
+    """Yield a warning if stopping the drained nodes together would leave partitions without a majority."""
+    running = [node for node in drained if layout.is_connected(node)]
     dependent = [
         partition
-        for partition in sorted(layout.hosted[node])
-        if sum(other != node and layout.is_connected(other) for other in layout.placements[partition])
+        for partition in sorted({partition for node in running for partition in layout.hosted[node]})
+        if sum(other not in running and layout.is_connected(other) for other in layout.placements[partition])
         < majority(len(layout.placements[partition]))
     ]
-    if dependent and layout.is_connected(node):
-        yield f"do not stop {layout.nodes[node].name} yet: {partition_list(dependent)} would have no majority"
+    if dependent:
+        names = listed([layout.nodes[node].name for node in running])
+        yield f"do not stop {names} yet: {partition_list(dependent)} would have no majority"
 
 
 def _balancing_remarks(layout: Layout) -> Iterator[str]:

@@ -17,7 +17,7 @@ Two nodes in the map can have one name. A node that restarts with an empty disk 
 self stays in the map until its replicas have been replaced.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import Any
 
@@ -164,11 +164,18 @@ def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
 
 
 def _drain(layout: Layout, node: str) -> list[Change]:
-    drained = _node(layout, node)
+    drained = {each.id: each for each in (_node(layout, name) for name in node.split(","))}
+    for each in drained.values():
+        _check_others_can_lead(layout, each, drained)
+    return [StateChange(each, NodeState.DRAINED) for each in drained]
+
+
+def _check_others_can_lead(layout: Layout, drained: NodeInfo, together: Collection[str]) -> None:
+    """Raise `InvalidArgumentError` unless a node can be drained. `together` has the IDs of all that are to be."""
     if layout.states[drained.id] is NodeState.LEAVING:
         raise InvalidArgumentError(f"{drained.name} is leaving; to keep it, run: rewind node undrain {drained.name}")
     for partition in sorted(layout.hosted[drained.id]):
-        others = [other for other in layout.placements[partition] if other != drained.id]
+        others = [other for other in layout.placements[partition] if other not in together]
         eligible = [
             other for other in others if layout.is_responsive(other) and layout.states[other] is NodeState.ACTIVE
         ]
@@ -182,10 +189,16 @@ def _drain(layout: Layout, node: str) -> list[Change]:
                 f"{drained.name} cannot be drained: the other nodes that could lead partition {partition} have too "
                 "little free disk space; free some first"
             )
-    return [StateChange(drained.id, NodeState.DRAINED)]
 
 
 def _undrain(layout: Layout, node: str) -> list[Change]:
+    changes: list[Change] = []
+    for name in node.split(","):
+        changes += [change for change in _reactivate(layout, name) if change not in changes]
+    return changes
+
+
+def _reactivate(layout: Layout, node: str) -> list[Change]:
     """Make a drained or leaving node active again, and cancel the moves of replicas away from it.
 
     Of two nodes with the given name, a drained one is meant, and otherwise the leaving one. If that node's successor

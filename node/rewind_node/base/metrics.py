@@ -252,6 +252,7 @@ class _Sample(NamedTuple):
     refusals: dict[str, int]
     cpu_s: float
     disk_wait_s: float
+    partition_events: dict[int, int]
 
 
 class Activity:
@@ -291,8 +292,20 @@ class Activity:
             disk_wait_permille=round((now.disk_wait_s - first.disk_wait_s) * 1e9 / max(window_us, ACTIVITY_WINDOW_US)),
         )
 
+    def events_per_minute(self, partition: int, now_us: int) -> int:
+        """Return the rate at which this node has committed events as a partition's leader within the window."""
+        first = self._samples[0]
+        events = self._metrics.partition_events.get(partition, 0) - first.partition_events.get(partition, 0)
+        return round(events * 60e6 / max(now_us - first.at_us, 1_000_000))
+
     def _sample(self, now_us: int) -> _Sample:
         metrics, commits = self._metrics, self._metrics.commit_seconds
         return _Sample(
-            now_us, list(commits.counts), commits.sum, dict(metrics.refusals), self.cpu_s, metrics.disk_wait_s
+            now_us,
+            list(commits.counts),
+            commits.sum,
+            dict(metrics.refusals),
+            self.cpu_s,
+            metrics.disk_wait_s,
+            dict(metrics.partition_events),
         )

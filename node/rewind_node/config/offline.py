@@ -14,7 +14,11 @@ from rewind_node.exits import UsageError
 
 def resolve_offline(flags: Mapping[str, object], environment: Mapping[str, str]) -> NodeOptions:
     """Return the options of `rewind-node run`, of which only the data directory is required."""
-    return for_instance(NodeOptions(**{"name": "", "seeds": (), **given_values(flags, environment, ("data_dir",))}))
+    machine = NodeOptions(**{"name": "", "seeds": (), **given_values(flags, environment, ("data_dir",))})
+    options = for_instance(machine)
+    if options.instance is not None and not os.path.lexists(options.data_dir):
+        check_owner(machine.data_dir)  # The instance's own directory would be created with the wrong owner.
+    return options
 
 
 def check_owner(directory: Path) -> None:

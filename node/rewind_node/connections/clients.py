@@ -141,10 +141,10 @@ class Outbox:
         """Queue one message to a connection without a state."""
         self.messages.append((route, [CLIENT_CODEC.encode(message)]))
 
-    def send_to_all(self, routes: Iterable[bytes], message: object) -> None:
-        """Queue the same message for many connections."""
+    def send_to_all(self, clients: Iterable[Client], message: object) -> None:
+        """Queue the same message for many clients."""
         header = CLIENT_CODEC.encode(message)
-        self.messages += [(route, [header]) for route in routes]
+        self.messages += [(client.route, [header]) for client in clients if not client.ended]
 
     def answer(self, send_epoch: SendEpoch, answer: Answer) -> None:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""

@@ -23,6 +23,7 @@ from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.failure_domains import Domain, FailureDomains
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import NodeStatus, PartitionStatus
 from rewind_cluster.util.formatting import format_age, listed, partition_list
@@ -224,16 +225,27 @@ class DomainRisks(NamedTuple):
 def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus]) -> DomainRisks:
     """Return lines about the failure domains that hold a majority of a partition's voters.
 
-    A domain is a value of the first label in the setting `spread` that any node has.
+    Every label of the setting `spread` counts, because a cluster in one zone must still survive the loss of a host.
     """
-    nodes = cluster_map.nodes.values()
-    label = next((each for each in cluster_map.settings.spread if any(each in node.labels for node in nodes)), None)
+    domains = FailureDomains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
     risks = DomainRisks([], [])
-    if label is None:
-        return risks
-    domains = {node.id: node.labels[label] for node in nodes if label in node.labels}
-    active = Counter(domains.get(node.id) for node in nodes if cluster_map.state(node.id) is NodeState.ACTIVE)
-    at_risk: dict[tuple[str, str], list[int]] = defaultdict(list)  # (domain, blocker) → partitions
+    for label in domains.labels:
+        for (domain, blocker), numbers in _majorities(cluster_map, partitions, label, domains.of_label(label)).items():
+            line = f"{label} {domain[-1]} holds a majority of the voters of {partition_list(numbers)}"
+            if blocker:
+                risks.notes.append(f"{line}: {blocker}")
+            else:
+                is_moving = cluster_map.settings.balance or cluster_map.moving or numbers == [CONTROL]
+                risks.attention.append(f"{line}: {'they are being spread' if is_moving else 'run: rewind balance'}")
+    return risks
+
+
+def _majorities(
+    cluster_map: ClusterMap, partitions: Sequence[PartitionStatus], label: str, domains: Mapping[str, Domain]
+) -> dict[tuple[Domain, str], list[int]]:
+    """Return the partitions with a majority in one domain, by that domain and by what keeps them from being spread."""
+    active = Counter(domains.get(node) for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE)
+    at_risk: dict[tuple[Domain, str], list[int]] = defaultdict(list)
     for row in partitions:
         voters = [replica["node_id"] for replica in row["replicas"] if replica["voter"]]
         for domain, count in Counter(domains[node] for node in voters if node in domains).items():
@@ -247,14 +259,7 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
                 too_few = f"to survive the loss of a {label}, they need nodes in three"
                 blocker = too_few if safe_capacity < len(voters) else _spread_blocker(cluster_map, row["partition"])
                 at_risk[domain, blocker].append(row["partition"])
-    for (domain, blocker), numbers in at_risk.items():
-        line = f"{label} {domain} holds a majority of the voters of {partition_list(numbers)}"
-        if blocker:
-            risks.notes.append(f"{line}: {blocker}")
-        else:
-            is_moving = cluster_map.settings.balance or cluster_map.moving or numbers == [CONTROL]
-            risks.attention.append(f"{line}: {'they are being spread' if is_moving else 'run: rewind balance'}")
-    return risks
+    return at_risk
 
 
 def _spread_blocker(cluster_map: ClusterMap, partition: int) -> str:

@@ -51,6 +51,12 @@ class _PartitionReports(NamedTuple):
     commit: int | None
     matches: dict[str, int]
 
+    def events_per_second(self) -> float | None:
+        """Return the rate of appended events. Former leaders count too, so that a transfer does not reset it."""
+        if self.leading is None or self.leading.events_per_minute is None:
+            return None
+        return round(sum(row.events_per_minute or 0 for row in self.rows.values()) / 60, 2)
+
     def copied(self, node: str) -> int:
         """Return how much of the log a node has, in percent."""
         return min(100, self.matches.get(node, 0) * 100 // max(self.commit or 0, 1))
@@ -285,5 +291,6 @@ def _partition(state: State, partition: int, reported: _PartitionReports, work: 
         "in_sync": len(confirmed) >= min(sum(members.values()), SAFE_REPLICAS) > 0,
         "replicas": replicas,
         "bytes": max((row.bytes for row in sized if row.bytes is not None), default=None),
+        "events_per_second": None if partition == CONTROL else reported.events_per_second(),
         "work": work.partitions.get(partition),
     }

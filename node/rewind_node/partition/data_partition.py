@@ -244,7 +244,9 @@ class DataPartition(Replica):
         """Apply and answer committed single appends, unless the checkpoint has to advance with them."""
         if self._appender is not None and self.logged_bytes - self._checkpoint_step_bytes < CHECKPOINT_STEP_BYTES:
             try:
-                self._metrics.events_appended += self._appender.apply_singles()
+                count = self._appender.apply_singles()
+                self._metrics.events_appended += count
+                self._metrics.partition_events[self.partition] += count
             except DamagedError as error:
                 self.quarantine(str(error))
             self.applied = self.index.applied

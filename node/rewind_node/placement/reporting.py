@@ -53,6 +53,7 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
         in_sync=in_sync_nodes(state, replica) if leads else None,
         changing=leads and (raft.membership.joint or raft.membership_index > raft.commit),
         match_replicas=list(matches) if leads else None,
+        events_per_minute=state.activity.events_per_minute(partition, state.now_us),
     )
 
 

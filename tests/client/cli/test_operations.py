@@ -71,6 +71,7 @@ class Operated:
             row.update({"bytes": 41 * 10**9, "room": 310 * 10**9, "level": self.level, "version": "0.2"})
             row.update(self.nodes.get(row["name"], {}))
         for row in reported["partitions"]:
+            row["events_per_second"] = 1234.5 if row["partition"] else None
             row.update({"bytes": 3_400_000_000, "work": self.partition_work.get(row["partition"])})
         return {**reported, "node": "node-1", "work": self.work, "map_index": self.map_index}
 
@@ -276,6 +277,12 @@ def test_nodes_are_listed_with_what_they_do_and_hold(run: Run, operated: Operate
     ]
 
 
+def test_hosts_are_listed_if_a_node_has_one(run: Run, operated: Operated) -> None:
+    operated.nodes = {"node-2": {"labels": {"host": "alpha"}}}
+
+    assert [line.split()[3] for line in run("node", "list").out.splitlines()] == ["HOST", "-", "alpha", "-"]
+
+
 def test_a_node_in_the_middle_of_a_move_fits_into_a_line_of_a_terminal(
     run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,7 +304,8 @@ def test_partitions_are_listed_with_what_moves(run: Run, operated: Operated) -> 
     lines = run("partition", "list").out.splitlines()
     rows = run("--json", "partition", "list").rows
 
-    assert lines[0].split() == ["PARTITION", "LEADER", "REPLICAS", "DATA", "WORK"]
+    assert lines[0].split() == ["PARTITION", "LEADER", "REPLICAS", "DATA", "EVENTS/S", "WORK"]
+    assert lines[2].split()[-1] == "1,234.5"
     assert lines[4].split("  ")[-1].strip() == "goes to node-3 61 %"
     assert [row["partition"] for row in rows] == [0, 1, 2, 3, 4]
     assert rows[3]["work"] == "goes to node-3 61 %"

@@ -124,6 +124,18 @@ def test_a_drained_node_keeps_its_data_and_gets_nothing(cluster):
     assert cluster.replicas()["n1"] == 0
 
 
+def test_several_nodes_are_drained_together_unless_they_have_all_replicas_of_a_partition(cluster):
+    warning = remarks(cluster, "node drain", node="n1,n2")[-1]
+    reported = refused(cluster, "node drain", node="n1,n2,n3")
+    cluster.write(*changes_for("node drain", {"node": "n1,n2"}, cluster.situation))
+
+    undone = changes_for("node undrain", {"node": "n1,n2,n1"}, cluster.situation)
+
+    assert warning.startswith("do not stop n1 and n2 yet")
+    assert reported.endswith("could lead partition 1")
+    assert undone == [StateChange("n1", NodeState.ACTIVE), StateChange("n2", NodeState.ACTIVE)]
+
+
 def test_a_node_is_not_drained_where_nobody_else_could_lead():
     reported = refused(PlacedCluster(node("n1")), "node drain", node="n1")
 

@@ -1,6 +1,7 @@
 """Request metrics, which must match the replies that clients got."""
 
 from rewind_cluster.protocol.client_messages import Code, GetVersion
+from rewind_node.health.status import status
 
 
 def appended(cluster) -> int:
@@ -39,6 +40,19 @@ def test_a_new_leader_does_not_count_what_the_one_before_has_counted(cluster, na
     cluster.turns(500)
 
     assert appended(cluster) == 2
+
+
+def test_every_status_shows_the_hot_partition_also_after_a_leadership_transfer(cluster, named):
+    cluster.client().append("order-1", named("a", "b"), 0)
+    partition = cluster.partition_of("order-1")
+    old = cluster.leader(partition)
+
+    old.core.drain()
+    cluster.until(lambda: cluster.leader(partition) not in (None, old))
+    cluster.turns(1100)
+
+    for host in cluster.hosts:
+        assert [row["partition"] for row in status(host.state)["partitions"] if row["events_per_second"]] == [partition]
 
 
 def test_refused_appends_are_counted_by_reason(cluster, named):

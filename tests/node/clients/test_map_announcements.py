@@ -5,7 +5,7 @@ import pytest
 from rewind_cluster import feature_levels
 from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.names import CONTROL
-from rewind_cluster.protocol.client_messages import CreateContext, MapIs
+from rewind_cluster.protocol.client_messages import CreateContext, MapIs, SetRetention
 
 
 @pytest.fixture
@@ -27,6 +27,12 @@ def test_a_new_context_is_not_announced(client):
     client.ask(client.cluster.leader(CONTROL), CreateContext, "shop", False, client.deadline_us)
 
     assert announcers(client) == []
+
+
+def test_a_retention_is_announced_by_all(client):
+    client.ask(client.cluster.leader(CONTROL), SetRetention, "default", 0, 1000, client.deadline_us)
+
+    assert len(announcers(client)) == 6
 
 
 def test_a_move_is_announced_once_by_the_old_and_the_new_nodes(client):

@@ -40,3 +40,12 @@ def test_the_data_of_another_user_is_refused(tmp_path: Path, monkeypatch):
 
     with pytest.raises(UsageError, match=f"belongs to the user with ID {owner}"):
         check_owner(tmp_path)
+
+
+def test_an_instance_gets_no_new_directory_inside_that_of_another_user(tmp_path: Path, monkeypatch):
+    owner = os.geteuid() or 1
+    os.chown(tmp_path, owner, -1)
+    monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
+
+    with pytest.raises(UsageError, match=f"belongs to the user with ID {owner}"):
+        resolve_offline({"data_dir": str(tmp_path), "instance": "0"}, {})

@@ -95,6 +95,7 @@ def test_appends_take_the_steady_state(start, named, situation):
         assert {each[1] for each in answer.answers} == {Code.OK}
 
     assert leader.state.metrics.steady_events == leader.state.metrics.events_appended == 5 * count
+    assert leader.state.metrics.partition_events[1] == 5 * count
     if situation == "a follower's reader":
         cluster.until(lambda: follower.state.replicas[1].index.position(1) == 5, turns=3)
 

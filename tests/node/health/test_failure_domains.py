@@ -7,12 +7,14 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_node.health.attention import domain_risks
 
 
-def risks(zones, voters, level=feature_levels.PROGRAM):
+def risks(zones, voters, level=feature_levels.PROGRAM, hosts=""):
     """Return the risks of one partition whose voters are on the first nodes; each letter is a node's zone."""
     nodes = [
         NodeInfo(f"id{place}", f"n{place}", "h:1", "h:2", "h:3", {"zone": zone} if zone != "-" else {}, level)
         for place, zone in enumerate(zones)
     ]
+    for node, host in zip(nodes, hosts, strict=False):
+        node.labels["host"] = host
     cluster_map = ClusterMap(BootstrapRecord("cluster", 1, 3, tuple(nodes)))
     cluster_map.level = level
     replicas = [{"node_id": node.id, "voter": place < voters} for place, node in enumerate(nodes)]
@@ -40,3 +42,14 @@ def test_partition_0_does_not_hold_up_the_upgrade_from_a_version_that_does_not_s
 
     assert attention == []
     assert note.endswith("partition 0: they can be spread once the upgrade is complete")
+
+
+def test_a_zone_does_not_hide_a_host_that_holds_a_majority():
+    curable, incurable = risks("aaaa", 3, hosts="xxyz"), risks("aaa", 3, hosts="xxy")
+
+    assert curable.attention == ["host x holds a majority of the voters of partition 0: they are being spread"]
+    assert (incurable.attention, [note[:6] for note in incurable.notes]) == ([], ["zone a", "host x"])
+
+
+def test_hosts_of_the_same_name_in_different_zones_are_different_hosts():
+    assert risks("abc", 3, hosts="xxx") == ([], [])

@@ -69,7 +69,7 @@ def unit_words(setting: str, unit: Path = UNIT) -> list[str]:
 
 def unit_start(host: str) -> tuple[list[str], dict[str, str]]:
     """Return the command that systemd starts on a machine, and its variables."""
-    variables = dict(word.replace("%H", host).split("=") for word in unit_words("Environment"))
+    variables = dict(word.replace("%H", host).replace("%i", "").split("=") for word in unit_words("Environment"))
     return [re.sub(r"\$\{(\w+)}", lambda name: variables[name[1]], word) for word in unit_words("ExecStart")], variables
 
 

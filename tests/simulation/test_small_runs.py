@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from simulator.faults import during_joint_consensus
+from simulator.faults import during_joint_consensus, shared_machines
 from simulator.faults.during_move import FAULTS_DURING_MOVE
 from simulator.faults.elastic import ELASTIC_KINDS
 from simulator.findings import TOO_MANY_COPIES
@@ -52,3 +52,13 @@ def test_small_runs_have_all_elastic_faults_and_half_of_them_old_nodes() -> None
 )
 def test_only_later_small_runs_have_faults_during_joint_consensus(seed: int, has_some: bool) -> None:
     assert any(fault.kind == during_joint_consensus.KIND for fault in draw_plan(seed).faults) == has_some
+
+
+def test_a_machine_is_lost_with_the_disks_of_both_its_nodes_and_no_event_is() -> None:
+    plan = draw_plan(shared_machines.SEEDS[0])
+    shape = replace(plan.shape, nodes=6, late_nodes=0, machines="aabbcc", network=CALM)
+
+    outcome = run(replace(plan, shape=shape, faults=(Fault(3_000_000, "machine-loss", (0, 1), 1_000_000, 1),)))
+
+    assert outcome.counts["cluster"]["struck by machine-loss"] == 1
+    assert not outcome.findings

@@ -59,6 +59,23 @@ PLANTS = (
         elastic=True,
     ),
     Plant(
+        "zone hides machine",
+        "only the outermost label is checked for a majority",
+        "an operator reboots a machine that holds a majority, and partitions stand still",
+        0,
+        ALL,
+        (
+            Change(
+                attention.domain_risks,
+                """
+                - for label in domains.labels:
+                + for label in domains.labels[:1]:
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
         "never well",
         "no partition counts as healthy",
         "whoever waits for `all is well` waits for ever",

@@ -12,7 +12,7 @@ from planted import disaster_plans, group_plans, order_plans
 from planted.two_leaders import two_leaders_plan
 
 
-def plan_of(*faults: Fault, **shape: int) -> Plan:
+def plan_of(*faults: Fault, **shape: int | str) -> Plan:
     """Return a plan with these faults alone, for four nodes and one partition that is appended to all the time."""
     plan = two_leaders_plan()
     elastic = replace(plan.shape, **{"nodes": 4, "elastic": True, "small": True, **shape})
@@ -118,6 +118,7 @@ PLANS = {
     "slow copy": plan_of(fault(1, "copy-target-crash", for_s=3)),
     "slow disk": plan_of(fault(5, "slow-disk", 3, for_s=2), fault(5, "leave", 1)),
     "new disk": plan_of(fault(3, "new-disk", 2), nodes=3, short=True, ntp=True),
+    "shared machine": plan_of(nodes=3, short=True, ntp=True, zones=1, machines="aab"),
     "no dialling out": outage("no-dial-out"),
     "moved majority": plan_of(
         fault(2.5, "crash", 2, for_s=4), Fault(3_000_000, "move-most", (0, 1), 100_000, 0), nodes=3, elastic=False
@@ -163,6 +164,7 @@ SHOWN_BY = {
     "log that goes on is deleted all the same": "returning",
     "old voters not asked": "crossfire",
     "ready without data": "new disk",
+    "zone hides machine": "shared machine",
     "never well": "new disk",
     "ready on an old confirmation": "no dialling out",
     "unheard node counts as up": "no dialling out",

@@ -7,6 +7,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
+from rewind_node.health.status import status
 from rewind_node.storage.layout import RAFT, log_table, partition_range
 from simulator.host import Host
 from simulator.world import World
@@ -25,6 +26,7 @@ def unsettled(world: World) -> Iterator[str]:
     yield from _members_left(world, cluster_map)
     yield from _uneven_leads(world, cluster_map)
     yield from _unspread(world, cluster_map)
+    yield from _unsafe_machines(world, cluster_map)
 
 
 def _nodes_left(world: World, cluster_map: ClusterMap) -> Iterator[str]:
@@ -88,6 +90,26 @@ def _unspread(world: World, cluster_map: ClusterMap) -> Iterator[str]:
         counts = Counter(zones.get(node) for node in voters)
         if any(counts[zones[node]] + 2 <= max(counts.values()) for node in zones.keys() - voters):
             yield f"partition {partition} is not spread over the zones: its voters are in {dict(counts)}"
+
+
+def _unsafe_machines(world: World, cluster_map: ClusterMap) -> Iterator[str]:
+    """Yield the machines whose loss would cost a majority, unless that cannot be avoided and every node says so."""
+    machines = {host.node_id: host.labels.get("host") for host in world.hosts if host.node_id in cluster_map.nodes}
+    for partition in (CONTROL, *cluster_map.partitions) if world.shape.machines else ():
+        if (leader := world.leader(partition)) is None:
+            continue
+        membership = world.replica(leader, partition).raft.membership
+        counts = Counter(machines.get(membership.members[voter].node) for voter in membership.voters)
+        ((machine, count),) = counts.most_common(1)
+        if 2 * count < counts.total():
+            continue
+        risk = f"host {machine} holds a majority"
+        if len(set(machines.values())) >= 3 and (partition == CONTROL or not cluster_map.is_pinned(partition)):
+            yield f"{risk} of partition {partition}"
+            continue
+        for host in world.hosts:
+            if host.node is not None and not any(risk in line for line in status(host.node.state)["notes"]):
+                yield f"{host.name} does not say that {risk} of partition {partition}"
 
 
 def _uneven_leads(world: World, cluster_map: ClusterMap) -> Iterator[str]:

@@ -86,6 +86,8 @@ class Host(Machine):
         self.labels: dict[str, str] = {}
         if shape.zones:
             self.labels["zone"] = f"zone-{source(world.seed, f'zone-{name}').randrange(shape.zones)}"
+        if number < len(shape.machines):
+            self.labels["host"] = shape.machines[number]
         self.predecessors: list[str] = []  # IDs of the nodes that had this one's name and lost their disks here
         self._stopping = Stopping()
         self._stopped_for_us = 0

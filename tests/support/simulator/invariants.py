@@ -337,10 +337,14 @@ def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, t
 
 
 def _spreads(cluster_map: ClusterMap, nodes: Collection[str], source: str, target: str) -> bool:
-    """Return whether a move takes a replica to a zone that has fewer of its partition."""
-    zones = {node: info.labels.get("zone") for node, info in cluster_map.nodes.items()}
-    others = [zones.get(node) for node in nodes if node != source]
-    return others.count(zones.get(target)) < others.count(zones.get(source))
+    """Return whether a move takes a replica to a zone that has fewer of its partition, or else to such a machine."""
+    labels = {node: info.labels for node, info in cluster_map.nodes.items()}
+
+    def sharing(node: str, label: str) -> int:
+        others = [labels.get(other, {}).get(label) for other in nodes if other != source]
+        return others.count(labels.get(node, {}).get(label))
+
+    return (sharing(target, "zone"), sharing(target, "host")) < (sharing(source, "zone"), sharing(source, "host"))
 
 
 def _intended(cluster_map: ClusterMap) -> set[Placed]:

@@ -26,6 +26,7 @@ class Shape:
     `split`: how many partitions the restore after the first disaster makes of each.
     `tags`: see `simulator.deletions.tags`. `large`: see `simulator.faults.large_appends`.
     `cold`: see `simulator.faults.cache_misses`.
+    `machines`: a letter for each host, which is its `host` label; see `simulator.faults.shared_machines`.
     """
 
     profile: str
@@ -47,6 +48,7 @@ class Shape:
     tags: bool = False
     large: bool = False
     cold: bool = False
+    machines: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -166,11 +166,17 @@ def replace_disk(it: ActiveFault, down_us: int | None = None) -> None:
     elif not may_lose(it.world, host):
         it.left_out("too much would be lost")
     else:
-        host.crash(notice=False)
-        it.world.lost_us[host.node_id] = it.world.now_us
-        it.world.old_disks.append((host.node_name, host.engine, host.level))
-        host.wipe(rename=it.world.level < feature_levels.PLACES)  # only from then on may it come under the old name
-        host.stay_down(it.fault.for_us if down_us is None else down_us)
+        take_disk_away(host, it.fault.for_us if down_us is None else down_us)
+
+
+def take_disk_away(host: Host, down_us: int) -> None:
+    """Crash a host, and restart it later with an empty disk."""
+    world = host.world
+    host.crash(notice=False)
+    world.lost_us[host.node_id] = world.now_us
+    world.old_disks.append((host.node_name, host.engine, host.level))
+    host.wipe(rename=world.level < feature_levels.PLACES)  # only from then on may it come under the old name
+    host.stay_down(down_us)
 
 
 def old_disk(it: ActiveFault) -> None:

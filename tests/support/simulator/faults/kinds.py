@@ -18,6 +18,7 @@ from simulator.faults import (
     fault_actions,
     identities,
     outages,
+    shared_machines,
     stragglers,
 )
 from simulator.faults.fault_actions import ActiveFault
@@ -180,6 +181,7 @@ _DOINGS: Mapping[str, Callable[[ActiveFault], None]] = {
     "clock-fast": fault_actions.clock_fast,
     "clock-jump": fault_actions.clock_jump,
     **clock_faults.CLOCK_FAULTS,
+    **shared_machines.MACHINE_FAULTS,
     "transfer": fault_actions.transfer,
     "membership": fault_actions.membership,
     "duel": fault_actions.duel,

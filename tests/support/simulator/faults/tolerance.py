@@ -55,6 +55,20 @@ def may_lose(world: World, host: Host) -> bool:
     return all(may_miss(world, host, partition) for partition in range(world.shape.partitions + 1))
 
 
+def may_lose_together(world: World, hosts: list[Host]) -> bool:
+    """Return whether several hosts of an elastic cluster may lose all their data at one instant."""
+    for partition in range(world.shape.partitions + 1):
+        whole = {_replica_id(host, partition) for host in world.hosts if host not in hosts}
+        voter_sets = [voters for each in memberships(world, partition) for voters in each.voter_sets]
+        if any(2 * len(whole & voters) <= len(voters) for voters in voter_sets):
+            return False
+        nodes = _next_voters(world, partition)
+        faulty = _unnoticed_faults(world, partition) | {host.node_id for host in hosts}
+        if 2 * len(nodes & faulty) > len(nodes):
+            return False
+    return True
+
+
 def may_miss(world: World, host: Host, partition: int) -> bool:
     """Return whether a host's replica of a partition may be missing."""
     if not all(has_majority(world, partition, each, without=host) for each in memberships(world, partition)):

@@ -45,6 +45,7 @@ http:
 resources:
   requests: {cpu: "1", memory: 1Gi}
 # `required` gives each node a machine of its own. `preferred` lets you try the chart on one machine.
+# `shared` runs several nodes on each of three or more machines, and keeps a partition's replicas on different ones.
 podAntiAffinity: required
 # Merged with podAntiAffinity.
 affinity: {}

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,7 +16,8 @@ from installing.containers import run
 from installing.deploy_files import DEPLOY, MANIFEST, MONITORING, parsed
 from real_kubernetes.commands import VERSION
 
-from rewind_node.config.options import resolve
+from rewind_node.config.options import given_values, resolve
+from rewind_node.kubernetes.__main__ import write_zone
 from rewind_node.kubernetes.job import Release
 
 CHART = DEPLOY / "helm/rewind"
@@ -29,7 +31,7 @@ EVERYTHING = (
     "networkPolicy.http[0].podSelector.matchLabels.app=prometheus",
     "monitoring.rules.enabled=true,monitoring.dashboard.enabled=true",
     "imagePullSecrets[0].name=registry,nodeSelector.disk=ssd,tolerations[0].operator=Exists,priorityClassName=high",
-    "commonLabels.team=shop,podAntiAffinity=preferred",
+    "commonLabels.team=shop,podAntiAffinity=shared",
 )
 RESTORE = "restore.cluster=c0ffee,restore.until=2030-01-01T00:00:00Z"
 RECOVER = "recover.cluster=c0ffee,recover.lost={rewind-1,rewind-2}"
@@ -268,3 +270,28 @@ def test_prometheus_scrapes_each_node_once_under_a_job_that_the_rules_expect():
     assert objects["ConfigMap/rewind-dashboard"]["data"]["rewind.json"] == (MONITORING / "grafana.json").read_text(
         "utf-8"
     )
+
+
+@pytest.mark.parametrize("zone_from", ["pod", "machine", "none"])
+def test_nodes_that_share_machines_are_labelled_with_theirs_and_keep_their_zone(zone_from, tmp_path):
+    pod = node_template(f"podAntiAffinity=shared,zoneFrom={zone_from}")["spec"]
+    api = Mock(machine=lambda _: {"metadata": {"labels": {"topology.kubernetes.io/zone": "west"}}})
+    flags = {"data_dir": str(tmp_path)}
+
+    for container in pod.get("initContainers", ()):
+        write_zone(api, "machine-1", tmp_path / "zone.toml", with_host="--host" in container["command"])
+        flags["config"] = str(tmp_path / "zone.toml")
+    variables = container_variables(pod["containers"][0], "rewind-0", "shop")
+
+    assert given_values(flags, variables, ())["labels"] == {"host": "machine-1"} | (
+        {"zone": "west"} if zone_from == "machine" else {}
+    )
+    assert list(pod["affinity"]["podAntiAffinity"]) == ["preferredDuringSchedulingIgnoredDuringExecution"]
+    assert pod["topologySpreadConstraints"][-1]["topologyKey"] == "kubernetes.io/hostname"
+
+
+def test_own_labels_cannot_drop_the_host_of_nodes_that_share_machines():
+    own = "podAntiAffinity=shared,extraEnv[0].name=REWIND_LABEL,extraEnv[0].value="
+
+    assert "add host=$(MACHINE)" in helm("template", CHART, values=[own + "rack=1"]).stderr
+    assert rendered(own + "host=$(MACHINE)")

@@ -65,7 +65,7 @@ def container_variables(container: Any, pod: str, namespace: str, objects: Path 
         ((kind, reference),) = source.items()
         files = (objects / {"secretRef": "secrets", "configMapRef": "configmaps"}[kind] / reference["name"]).iterdir()
         variables |= {file.name: file.read_text("utf-8") for file in files}
-    fields = {"metadata.name": pod, "metadata.namespace": namespace, ZONE_FIELD: ""}
+    fields = {"metadata.name": pod, "metadata.namespace": namespace, "spec.nodeName": "machine-1", ZONE_FIELD: ""}
     for each in container.get("env", ()):
         match each:
             case {"value": value}:

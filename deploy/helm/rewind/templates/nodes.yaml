@@ -3,6 +3,7 @@
 {{- $preparation := include "rewind.preparation" . }}
 {{- $restores := and $preparation .Values.restore.cluster }}
 {{- $readsMachine := eq .Values.zoneFrom "machine" }}
+{{- $isShared := eq .Values.podAntiAffinity "shared" }}
 {{- /* Kubernetes refuses a variable that is given twice. */}}
 {{- $given := list }}{{ range .Values.extraEnv }}{{ $given = append $given .name }}{{ end }}
 apiVersion: v1
@@ -59,7 +60,7 @@ spec:
       {{- include "rewind.podSettings" (list . .Values) | nindent 6 }}
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $name)) }}
       {{- $isRequired := eq .Values.podAntiAffinity "required" }}
-      {{- $rule := printf "%sDuringSchedulingIgnoredDuringExecution" .Values.podAntiAffinity }}
+      {{- $rule := printf "%sDuringSchedulingIgnoredDuringExecution" (ternary "required" "preferred" $isRequired) }}
       {{- $terms := append (dig "podAntiAffinity" $rule list .Values.affinity) (ternary $term (dict "weight" 100 "podAffinityTerm" $term) $isRequired) }}
       # Each node needs a machine of its own to survive the loss of one.
       affinity:
@@ -73,13 +74,20 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app.kubernetes.io/name: {{ $name }}}
+        {{- if $isShared }}
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: {{ $name }}}
+        {{- end }}
         {{- end }}
       {{- if or $preparation $readsMachine }}
       initContainers:
         {{- if $readsMachine }}
         - name: zone
           {{- include "rewind.containerSettings" (list . (include "rewind.jobsImage" .) .Values.jobs.resources) | nindent 10 }}
-          command: [python, -m, rewind_node.kubernetes, zone, $(MACHINE), /tmp/zone.toml]
+          command: [python, -m, rewind_node.kubernetes, zone, $(MACHINE), /tmp/zone.toml{{ if $isShared }}, --host{{ end }}]
           env:
             - name: MACHINE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -132,15 +140,23 @@ spec:
               valueFrom: {configMapKeyRef: {name: {{ $name }}-state, key: bootstrap, optional: true}}
             # Kubernetes would restart a removed node for ever if it exited.
             - {name: REWIND_WAIT_WHEN_REMOVED, value: "true"}
+            {{- $labels := list }}
+            {{- if $isShared }}
+            - name: MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- $labels = append $labels "host=$(MACHINE)" }}
+            {{- end }}
             {{- if $readsMachine }}
             - {name: REWIND_CONFIG, value: /tmp/zone.toml}
             {{- else if and (eq .Values.zoneFrom "pod") (not (include "rewind.isOldImage" .)) }}
             # Kubernetes copies this label from the machine since 1.35. Without it the node has no zone.
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            {{- if not (has "REWIND_LABEL" $given) }}
-            - {name: REWIND_LABEL, value: "zone=$(ZONE)"}
+            {{- $labels = prepend $labels "zone=$(ZONE)" }}
             {{- end }}
+            {{- /* The variable would replace all labels of the file. */}}
+            {{- if and $labels (not $readsMachine) (not (has "REWIND_LABEL" $given)) }}
+            - {name: REWIND_LABEL, value: "{{ join "," $labels }}"}
             {{- end }}
             {{- if not (has "REWIND_LOG_FORMAT" $given) }}
             - {name: REWIND_LOG_FORMAT, value: json}

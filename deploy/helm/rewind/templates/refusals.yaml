@@ -15,6 +15,10 @@
 {{- fail "extraEnv: with another REWIND_DATA_DIR the nodes would start without their data" }}
 {{- else if has .name (list "REWIND_NAME" "REWIND_SEEDS" "REWIND_BOOTSTRAP" "REWIND_PARTITIONS") }}
 {{- fail (printf "extraEnv: the chart sets %s, and with another value the pods could create a second, empty cluster" .name) }}
+{{- else if and (eq $.Values.podAntiAffinity "shared") (eq .name "REWIND_LABEL") (not (regexMatch "(^|,) *host=[^,]" (.value | default ""))) }}
+{{- fail "extraEnv: REWIND_LABEL replaces the chart's labels, so with podAntiAffinity=shared add host=$(MACHINE) to its value" }}
+{{- else if and (eq $.Values.podAntiAffinity "shared") (eq .name "MACHINE") }}
+{{- fail "extraEnv: with podAntiAffinity=shared the chart sets MACHINE to the name of the pod's machine: remove yours" }}
 {{- end }}
 {{- end }}
 {{- range .extraVolumeMounts }}

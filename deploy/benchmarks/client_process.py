@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
+from itertools import cycle, islice
 from typing import Any
 
 from stores.system import Client
@@ -37,8 +38,9 @@ async def _work(greeting: dict[str, Any], lines: Lines) -> None:
     try:
         async with AsyncExitStack() as stack:
             clients = []
-            for _ in range(greeting["connections"]):
-                clients.append(await made.connect(greeting["address"], greeting["in_flight"]))
+            addresses = greeting["address"] if isinstance(greeting["address"], list) else [greeting["address"]]
+            for address in islice(cycle(addresses), greeting["connections"]):
+                clients.append(await made.connect(address, greeting["in_flight"]))
                 stack.push_async_callback(clients[-1].close)
             if greeting["through_app"]:
                 commands = clients[0].through_app()

@@ -114,7 +114,7 @@ WORKLOADS = (
 
 def clients_of(
     store: str,
-    address: Mapping[str, Any],
+    address: Mapping[str, Any] | list[Mapping[str, Any]],
     in_flight: int,
     count: int,
     *,
@@ -124,7 +124,10 @@ def clients_of(
     connections: int = 1,
     python: str = sys.executable,
 ) -> Fleet:
-    """Return client processes of a store. `paced`: for tasks that keep a rate, with finer timers than usual."""
+    """Return client processes of a store. `paced`: for tasks that keep a rate, with finer timers than usual.
+
+    With a list of addresses, the connections of each process go to them in turn.
+    """
     greeting = {"store": store, "address": address, "in_flight": in_flight, "paced": paced, "connections": connections}
     greeting |= {"by_tags": by_tags, "through_app": through_app}
     return Fleet(json.dumps(greeting), count, (python, "-P", "-c", LAUNCHER, "client_process"))

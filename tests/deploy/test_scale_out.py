@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from scale_out import BUSY, COST, RATE, row_of
+from scale_out import BUSY, COST, LOADS, RATE, Subject, row_of
 from stores.cgroups import CpuQuotas, hierarchy, set_quota
 
 from rewind.bench.fleet import BenchError
@@ -44,4 +44,20 @@ def test_the_gain_is_the_median_of_the_ratios_of_the_rounds() -> None:
     rates = [(100, 300), (200, 400), (400, 1600)]
     rounds = [{3: {RATE: small}, 12: {RATE: large, COST: 50, BUSY: 99}} for small, large in rates]
 
-    assert row_of(12, ["16"], rounds) == ["12", "16", "**400** (300 to 1,600)", "**3** (2 to 4)", "50", "99"]
+    assert row_of(12, ["16"], rounds) == [
+        "12",
+        "16",
+        "**400** (300 to 1,600)",
+        "**200** (100 to 400)",
+        "**3** (2 to 4)",
+        "50",
+        "99",
+    ]
+
+
+def test_a_cluster_and_its_control_get_the_same_load_in_the_proportional_series() -> None:
+    control, large = Subject([None] * 4, [], [], 12, 1), Subject([None], [], [], 48, 4)
+
+    loads = [subject.workload(load) for load in LOADS for subject in (control, large)]
+
+    assert [(each.in_flight, each.connections) for each in loads] == [(2048, 4), (2048, 1), (32, 32), (32, 32)]

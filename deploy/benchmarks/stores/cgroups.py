@@ -97,17 +97,12 @@ class CpuQuotas(Cgroups):
 
     controller, limits, limit_file_v1 = "cpu", "CPU quotas", "cpu.cfs_quota_us"
 
-    @contextmanager
-    def limited(self, pids: Iterable[int], share: float) -> Iterator[None]:
-        """Limit processes together to a share of one core. Afterwards they can shut down at full speed."""
+    def group_of(self, pids: Iterable[int]) -> Path:
+        """Move processes into a new cgroup, and return it for `set_quota`."""
         group = self._new_group()
-        set_quota(group, share)
-        try:
-            for pid in pids:
-                (group / "cgroup.procs").write_text(str(pid))
-            yield
-        finally:
-            set_quota(group, None)
+        for pid in pids:
+            (group / "cgroup.procs").write_text(str(pid))
+        return group
 
 
 class MemoryLimits(Cgroups):

@@ -1,5 +1,6 @@
 """The dashboard in Chromium, before real nodes and below a proxy's path: `tox -e browser`."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -72,6 +73,7 @@ def test_the_cluster_is_shown_with_its_rate_disk_space_and_groups(page):
     expect(page.locator("#groups [data-column=parked]")).to_have_text("1")
     expect(page.locator("#groups [data-column=members]")).to_have_text("0")
     expect(page.locator(".node .pairs")).to_contain_text(["commit"] * 4)
+    expect(page.locator("#partitions .rate").last).to_have_text(re.compile(r"\d"))
     expect(page.locator("#settings")).to_contain_text("open to everybody")
     expect(page.locator("#line")).not_to_have_attribute("d", "")
 

@@ -119,10 +119,13 @@ function replicaCell(partition, node) {
   return made;
 }
 
-function entryRate(partition, status) {
-  const old = seen.status?.partitions[partition.partition]?.commit;
-  if (old == null || partition.commit == null || status.error) return null;
-  return Math.max(0, Math.round((partition.commit - old) * 1000 / (status.at - seen.status.at)));
+// The bar is relative to the busiest partition, so that a hot one stands out.
+function rateCell({events_per_second: rate}, {partitions}) {
+  const made = cell("events/s", "rate", number(rate >= 10 ? Math.round(rate) : rate));
+  const highest = Math.max(1, ...partitions.map(each => each.events_per_second ?? 0));
+  made.style.backgroundSize = `${100 * (rate ?? 0) / highest}% 3px`;
+  made.title = "appended in the last minute";
+  return made;
 }
 
 function partitionRow(partition, status) {
@@ -136,7 +139,7 @@ function partitionRow(partition, status) {
     cell("size", "", bytes(partition.bytes)),
     cell("term", "", number(partition.term)),
     cell("committed", "", number(partition.commit)),
-    cell("entries/s", "", number(entryRate(partition, status))),
+    rateCell(partition, status),
     ...status.nodes.map(node => replicaCell(partition, node)));
 }
 
@@ -198,7 +201,7 @@ function showStatus(status) {
   find("consumers").hidden = !status.groups.length;
   fill("groups", status.groups.map(groupRow));
   fill("columns", [element("tr", "",
-    ...["partition", "size", "term", "committed", "entries/s"].map(text => element("th", "", text)),
+    ...["partition", "size", "term", "committed", "events/s"].map(text => element("th", "", text)),
     ...status.nodes.map(columnHead))]);
   fill("partitions", status.partitions.map(partition => partitionRow(partition, status)));
   showDetails(status);
@@ -209,7 +212,7 @@ function showStatus(status) {
 async function watchCluster() {
   const [status, throughput] = await Promise.all(["status", "throughput"].map(path => get(path, STATUS_TIMEOUT_MS)));
   if (status.status !== 401) setTimeout(watchCluster, INTERVAL_MS); // else the browser would ask for a token each time
-  if (status.nodes) showStatus({...status, at: performance.now() - status.age_ms});
+  if (status.nodes) showStatus(status);
   if (!throughput.error) seen.throughput = throughput;
   showFigures();
   const [state, words] = health(status), old = seen.status ? " This is its last known status." : "";

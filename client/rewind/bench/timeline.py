@@ -100,6 +100,6 @@ class Timeline:
         failures, is_first = sum(each.failures for each in intervals), not self.points or self.points[-1].run < self.run
         if is_first or failures or ended_s - began_s >= INTERVAL_S / 4:
             latencies = Latencies(each.latencies for each in intervals)
-            rate = latencies.count / (ended_s - began_s)
+            rate = latencies.count / max(each.ended_s - each.began_s for each in intervals)
             self.points.append(Point(self.run, ended_s - self._origin_s, rate, latencies.p99_ms(), failures))
             self._say(str(self.points[-1]))

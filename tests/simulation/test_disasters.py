@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 from planted import disasters
-from planted.disaster_plans import PLANS, SHOWN_BY
 from planted.hunt import hunt
+from planted.plans.disaster_plans import PLANS, SHOWN_BY
 from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED, SPLIT_SEEDS
 from simulator.plan import from_json
 from simulator.profiles import draw_plan

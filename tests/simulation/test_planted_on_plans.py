@@ -1,10 +1,10 @@
 """Bugs that few drawn plans show are found by plans that are made for them."""
 
 import pytest
-from planted import order_plans
 from planted.catalogue import PLANTS
 from planted.hunt import hunt
-from planted.made_plans import SHOWN_BY
+from planted.plans import order_plans
+from planted.plans.made_plans import SHOWN_BY
 
 pytestmark = pytest.mark.xdist_group(__name__)  # Bugs share plans, and a worker runs each without a bug only once.
 

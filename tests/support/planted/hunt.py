@@ -35,9 +35,10 @@ from simulator.plan import Plan
 from simulator.profiles import draw_plan, profile_of
 from simulator.run import run
 
-from planted import consensus, disaster_plans, group_plans, short_forms
-from planted.focused_plans import FAMILIES, FAMILY_OF
-from planted.made_plans import PLANS, SHOWN_BY
+from planted import consensus, short_forms
+from planted.plans import disaster_plans, group_plans
+from planted.plans.focused_plans import FAMILIES, FAMILY_OF
+from planted.plans.made_plans import PLANS, SHOWN_BY
 from planted.plant import Plant, planted
 
 COUNTED = frozenset(

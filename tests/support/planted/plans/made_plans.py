@@ -8,7 +8,7 @@ from simulator.clients.operations import TENANT
 from simulator.faults import outages
 from simulator.plan import Fault, Operation, Plan
 
-from planted import disaster_plans, group_plans, order_plans
+from planted.plans import disaster_plans, group_plans, order_plans
 from planted.two_leaders import two_leaders_plan
 
 

@@ -22,7 +22,7 @@ from simulator.disasters.plans import (
 )
 from simulator.plan import Fault, Operation, Plan
 
-from planted.order_plans import SHAPE, Scheduled
+from planted.plans.order_plans import SHAPE, Scheduled
 
 N1, N2, N3, N4 = range(4)
 IN_PARTITION = {1: "account-4", 2: "account-1"}  # streams of the default context

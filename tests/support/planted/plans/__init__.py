@@ -1,0 +1,1 @@
+"""Plans of the simulator for the planted bugs that few seeds show."""

@@ -6,6 +6,7 @@ Expiry leaves no tombstone, and an import numbers each stream from 1. So the cop
 import sqlite3
 from collections.abc import Iterator
 
+from rewind.errors import RewindError
 from rewind.events import Event
 from rewind_cluster.deletion.requests import Tombstone
 
@@ -27,9 +28,16 @@ class LostBeginnings:
             if len(self._recent) >= RECENT_STREAMS_MAX:
                 self._recent.clear()
             self._recent.add(event.stream)
-            self._database.execute("insert or ignore into streams values (?, ?)", (event.stream, event.version > 1))
+            self._write("insert or ignore into streams values (?, ?)", event.stream, event.version > 1)
         if event.type in _REMOVALS and event.data != b'{"before":1}':
-            self._database.execute("update streams set is_lost = false where name = ?", (event.stream,))
+            self._write("update streams set is_lost = false where name = ?", event.stream)
+
+    def _write(self, statement: str, *values: object) -> None:
+        try:
+            self._database.execute(statement, values)
+        except sqlite3.OperationalError as error:
+            advice = "set TMPDIR to a writable directory with room for the streams' names"
+            raise RewindError(f"the export is incomplete: its temporary file failed: {error}; {advice}") from None
 
     def __iter__(self) -> Iterator[str]:
         return (name for (name,) in self._database.execute("select name from streams where is_lost order by name"))

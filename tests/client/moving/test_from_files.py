@@ -2,11 +2,15 @@
 
 import base64
 import gzip
+import io
 import json
+import os
 import sqlite3
 import zipfile
 from contextlib import closing
 from dataclasses import make_dataclass
+from decimal import Decimal
+from types import SimpleNamespace
 
 import duckdb
 import pytest
@@ -16,6 +20,7 @@ from rewind import EventsDeleted, NewEvent
 from rewind.app import Codec, Commands
 from rewind.cli.importer import Importer
 from rewind.cli.moving import sequencer
+from rewind.cli.moving.sources import formats
 
 CLEAN = 'stream,type,note\n007,Geprüft,"one\ntwo"\n007,Paid,\n'
 SAVED = {
@@ -239,3 +244,53 @@ def test_a_database_needs_a_context_of_its_own_and_a_file_does_not(run, store, s
 )
 def test_options_that_cannot_work_are_refused(run, sqlite, words, error):
     assert error in run(*sqlite[1], *words, code=2)
+
+
+@pytest.mark.parametrize("content", ["", "\ufeff\r\n"])
+def test_the_empty_csv_of_a_failed_export_is_refused(run, file, content):
+    assert "no rows" in run(file(content), code=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("values", [[2**53 + 1, 1.5], [Decimal("1" * 39)]])
+def test_parquet_whose_numbers_would_be_rounded_is_refused(run, tmp_path, values):
+    import pyarrow as pa  # noqa: PLC0415 - the quick tests run without it
+    import pyarrow.parquet as pq  # noqa: PLC0415
+
+    paths = [tmp_path / str(each) for each in values]
+    for path, value in zip(paths, values, strict=True):
+        pq.write_table(pa.table({"stream": ["a"], "type": ["T"], "cents": [value]}), path)
+
+    assert "column 'cents' would be rounded" in run(*paths, code=1)
+
+
+@pytest.mark.parametrize(
+    ("column", "error"), [("cast(x'ff' as text)", "not UTF-8"), (f"'{2**63}' as position", "position is no integer")]
+)
+def test_an_unreadable_value_of_sqlite_is_refused_with_the_cause(run, sqlite, column, error):
+    assert error in run(sqlite[1][0], "--query", f"select *, {column} from events", code=1)  # noqa: S608
+
+
+@pytest.mark.parametrize("name", ["password=" + "hidden" * 50, "postgresql:/u:hidden@/shop", "u:hidden@/shop"])
+def test_a_mistyped_url_is_not_shown_as_a_files_name(run, name):
+    assert "hidden" not in run(name, "--query", "select 1", code=1)
+
+
+def test_a_descriptor_that_shares_its_offset_loses_no_lines(file, monkeypatch):
+    with file('{"stream":"a","type":"T","data":1}').open("rb", buffering=0) as opened:
+        # On macOS, opening /dev/fd/N duplicates the descriptor.
+        monkeypatch.setattr(formats, "io", SimpleNamespace(FileIO=lambda _: io.FileIO(os.dup(opened.fileno()))))
+
+        assert not formats.is_table(f"/dev/fd/{opened.fileno()}")
+        assert opened.tell() == 0
+
+
+def test_an_export_without_room_for_its_temporary_file_names_the_cause(cluster, context, store, monkeypatch):
+    full = sqlite3.connect("")
+    full.executescript("pragma page_size = 512; pragma max_page_count = 2")
+    monkeypatch.setattr(sqlite3, "connect", lambda _: full)
+    store.append("a" * 200, NewEvent("T", b""))
+
+    result = command("--servers", cluster.url, "--context", context, "export")
+
+    assert (result.code, "set TMPDIR" in result.err) == (1, True)

@@ -126,6 +126,18 @@ def test_a_value_that_json_lacks_is_refused_with_its_row_and_column(run, source,
     assert "position -2000, stream 's0': column 'a \"b': JSON has no value like" in output
 
 
+def test_a_large_object_is_not_stored_as_its_number(run, source):
+    assert 'lo_get("body")' in run(source[0], "--query", "select *, 16400::oid as body from events", code=1)
+
+
+def test_times_of_day_stay_exact(run, store, source):
+    run(source[0], "--query", "select *, time '24:00' as a, timetz '12:00+00:19:32' as b from events")
+
+    assert {(each.metadata["a"], each.metadata["b"]) for each in store.read_all()} == {
+        ("24:00:00", "12:00:00+00:19:32")
+    }
+
+
 def test_row_security_that_would_hide_rows_is_an_error(run, database, source):
     database.execute("""
         create role reader login; grant usage on schema public to reader; grant select on events to reader;

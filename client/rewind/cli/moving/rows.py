@@ -3,7 +3,6 @@
 import math
 import re
 from collections.abc import Callable
-from datetime import time
 from decimal import Decimal
 from typing import Any, TypeVar
 from uuid import UUID
@@ -100,7 +99,7 @@ def _encodable(value: Any) -> Any:
     elif isinstance(value, float | Decimal):
         if value.is_finite() if isinstance(value, Decimal) else math.isfinite(value):
             return value
-    elif value is None or isinstance(value, str | int | bytes | UUID | time):
+    elif value is None or isinstance(value, str | int | bytes | UUID):
         return value
     raise InvalidArgument(f"JSON has no value like {shown(str(value))}: cast it to text in --query")
 

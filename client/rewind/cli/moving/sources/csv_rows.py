@@ -48,6 +48,8 @@ def _lines(text: io.TextIOBase) -> Iterator[str]:
 
 def _rows(lines: Iterator[str], required: set[str]) -> Iterator[dict[str, str | None]]:
     head = list(islice(lines, HEAD_LINES))
+    if not head:
+        return
     start, delimiter = _find_header(head, required)
     is_spaced = head[start].count(delimiter) == head[start].count(f"{delimiter} ")
     reader = csv.reader(chain(head[start:], lines), delimiter=delimiter, strict=True, skipinitialspace=is_spaced)

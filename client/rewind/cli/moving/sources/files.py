@@ -19,7 +19,7 @@ import duckdb
 import msgspec
 
 from rewind.cli.moving.sources.csv_rows import csv_rows
-from rewind.cli.moving.sources.formats import Format, format_of
+from rewind.cli.moving.sources.formats import Format, can_read_twice, format_of
 from rewind.cli.moving.sources.source import INTEGER, Row, Source, SourceError, TimeText, literal, quoted
 from rewind.cli.sql.database import MEMORY_LIMIT, SETTINGS
 from rewind.errors import InvalidArgument, RewindError
@@ -30,6 +30,14 @@ from rewind.formats.json_values import field_texts, load_typed
 COLUMNS_MAX = 2000  # JSON whose keys are data would otherwise have a column for each row.
 FILE_COLUMN = "$file"
 NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
+# DuckDB reads these columns of Parquet as floats.
+ROUNDED_COLUMNS = """
+    select name from (
+        select name, max(precision) as digits, bool_and(type in ('FLOAT', 'DOUBLE')) as is_float,
+            bool_and(type = 'INT64' or coalesce(precision, 0) > 0) as is_exact
+        from parquet_schema([{}]) group by name, file_name
+    ) group by name having max(digits) > 38 or (bool_or(is_float) and bool_or(is_exact))
+"""
 
 Convert = Callable[[Any], Any]
 
@@ -73,7 +81,7 @@ class Files(Source):
 
     def _seekable(self, number: int, name: str) -> Path:
         """Return a file's path, or that of a pipe's copy."""
-        if name != "-" and (Path(name).is_file() or Path(name).is_dir()):
+        if can_read_twice(name) or (name != "-" and Path(name).is_dir()):
             return Path(name)
         copy = Path(self._temporary.name, f"pipe-{number}")
         with io.FileIO(sys.stdin.fileno() if name == "-" else name, closefd=name != "-") as pipe, copy.open("wb") as to:
@@ -86,6 +94,11 @@ class Files(Source):
         if not files:
             raise InvalidArgument(f"{paths[0]} is a directory without Parquet files: name the files to import")
         listed = ", ".join(literal(glob.escape(file.absolute().as_posix())) for file in files)
+        if rounded := self.all(ROUNDED_COLUMNS.format(listed)):
+            raise InvalidArgument(
+                f"column {rounded[0][0]!r} would be rounded, because it has over 38 digits or is a float in only some "
+                "files: export it as text"
+            )
         table = f"read_parquet([{listed}], union_by_name=true, hive_partitioning=false, filename='{FILE_COLUMN}')"
         own = {name.lower() for name, _ in self.columns(f"from {table}")}
         selected = [f"* exclude ({quoted(FILE_COLUMN)})"]
@@ -183,9 +196,8 @@ def _exact(kind: Any) -> tuple[str, Convert | None]:
         fields = {name: _exact(each) for name, each in kind.children}
         listed = ", ".join(f"{quoted(name)} {each}" for name, (each, _) in fields.items())
         return f"struct({listed})", lambda given: {key: _converted(fields[key][1], each) for key, each in given.items()}
-    return "varchar" if kind.id.startswith(("time", "null")) else str(kind), msgspec.Raw if str(
-        kind
-    ) == "JSON" else None
+    name = "varchar" if kind.id.startswith(("time", "null")) else str(kind)
+    return name, msgspec.Raw if name == "JSON" else None
 
 
 def _converted(convert: Convert | None, value: Any) -> Any:

@@ -1,6 +1,7 @@
 """The format of an import's source, by its name and its first bytes."""
 
 import io
+import os
 import re
 from contextlib import closing
 from enum import Enum
@@ -11,6 +12,7 @@ from rewind.formats.input_files import read_pieces
 from rewind.formats.json_objects import BadLineError
 
 CSV_SUFFIXES = (".csv", ".tsv", ".tab", ".txt")
+_LIKE_A_DATABASE = re.compile(r"(?i)://|(?:password|pwd) *=|:[^/\\]*@")
 _LINE_COMMENT = re.compile(rb"(?:#|//)[^\n]*")
 _JSON_START = re.compile(rb"[\s,\x00\x1a\xef\xbb\xbf\[\]]*(?:\{|/\*|\Z)")
 
@@ -31,14 +33,20 @@ def is_table(name: str) -> bool:
     return name.lower().removesuffix(".gz").endswith(CSV_SUFFIXES) if found is Format.CSV else found is not Format.JSON
 
 
+def can_read_twice(name: str) -> bool:
+    """Return whether a source is a regular file. On macOS, all who open a descriptor's path share its offset."""
+    return name != "-" and not name.startswith(("/dev/stdin", "/dev/fd/")) and Path(name).is_file()
+
+
 def format_of(name: str) -> Format:
     """Return a source's format. A pipe or an unreadable file counts as JSON, whose reader says what is wrong."""
     if name.startswith(("postgresql://", "postgres://")):
         return Format.POSTGRESQL
     path = Path(name)
-    if re.search(r"(?i)://|password=", name) and not path.exists():  # It is not shown, for the password's sake.
+    # The name is not shown, for the password's sake.
+    if _LIKE_A_DATABASE.search(name) and not os.path.exists(name):  # noqa: PTH110 - `Path` raises for a long name
         raise InvalidArgument("a source is a file, or a URL that begins with postgresql://; export others as CSV")
-    if name == "-" or not path.is_file():
+    if not can_read_twice(name):
         return Format.PARQUET if name not in ("", "-") and path.is_dir() else Format.JSON
     try:
         with closing(read_pieces(io.FileIO(name))) as pieces:
@@ -47,4 +55,6 @@ def format_of(name: str) -> Format:
         return Format.JSON
     if head.startswith((b"SQLite format 3", b"PAR1")):
         return Format.PARQUET if head.startswith(b"PAR1") else Format.SQLITE
+    if name.lower().removesuffix(".gz").endswith((".csv", ".tsv")) and not head.strip(b" \t\r\n\xef\xbb\xbf"):
+        return Format.CSV  # As JSON lines, the empty output of a failed export would be a success.
     return Format.JSON if _JSON_START.match(_LINE_COMMENT.sub(b"", head)) else Format.CSV

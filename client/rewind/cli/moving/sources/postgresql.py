@@ -15,8 +15,18 @@ from psycopg.adapt import Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.postgres import types
 from psycopg.types.json import set_json_loads
+from psycopg.types.string import TextLoader
 
-from rewind.cli.moving.sources.source import ABORT_WAIT_S, INTEGER, Row, Source, SourceError, SourceLostError, TimeText
+from rewind.cli.moving.sources.source import (
+    ABORT_WAIT_S,
+    INTEGER,
+    Row,
+    Source,
+    SourceError,
+    SourceLostError,
+    TimeText,
+    quoted,
+)
 
 # The URL may override these. A server that has vanished is noticed within a minute.
 DEFAULTS = {
@@ -71,6 +81,8 @@ class PostgreSQL(Source):
         set_json_loads(msgspec.Raw, self.connection)
         for name in ("date", "timestamp", "timestamptz"):
             self.connection.adapters.register_loader(name, _TimeLoader)
+        for name in ("time", "timetz"):
+            self.connection.adapters.register_loader(name, TextLoader)
 
     @contextmanager
     def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
@@ -100,6 +112,15 @@ class PostgreSQL(Source):
         """Yield a query's rows from a cursor in the server."""
         with self.connection.cursor("rewind_import") as cursor:
             yield from self._pages_of(cursor.execute(query))
+
+    def columns(self, query: str) -> list[tuple[str, Any]]:
+        """Refuse a large object, whose column has only its number."""
+        columns = super().columns(query)
+        for name, kind in columns:
+            if kind == types["oid"].oid:
+                advice = f"select lo_get({quoted(name)}) for a large object's content, or cast it to bigint"
+                raise SourceError(f"column {name!r} has only the numbers of objects: {advice}")
+        return columns
 
     def as_integer(self, column: str, kind: Any) -> str:
         """Leave a column of integers as it is, so that its index is used."""

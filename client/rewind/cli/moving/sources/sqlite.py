@@ -15,6 +15,7 @@ from uuid import UUID
 from rewind.cli.moving.sources.source import INTEGER, Source, SourceError
 
 HASH_SHIFT = 20  # Hashes lose so many of their 64 bits, because SQLite's sums must not overflow.
+NOT_UTF8 = "a text is not UTF-8: correct it, or keep its bytes with cast(NAME as blob) in --query"
 
 
 class SQLite(Source):
@@ -41,7 +42,9 @@ class SQLite(Source):
                 self.connection = connection
                 yield
             except sqlite3.Error as error:
-                raise SourceError(f"SQLite: {error}") from None
+                # The functions above fail if Python cannot decode an argument.
+                cause = NOT_UTF8 if str(error).startswith("user-defined function raised") else error
+                raise SourceError(f"SQLite: {cause}") from None
             finally:
                 self.connection = None
 
@@ -59,4 +62,6 @@ class SQLite(Source):
 
 
 def _exact_integer(value: object) -> int | None:
-    return int(str(value).partition(".")[0]) if re.match(INTEGER, str(value)) else None
+    if re.match(INTEGER, str(value)) and abs(number := int(str(value).partition(".")[0])) < 2**63:
+        return number
+    return None

@@ -163,6 +163,7 @@ REPLICA_REPORTS = st.builds(
     voters=st.none() | WORD_LISTS,
     in_sync=st.none() | WORD_LISTS,
     match_replicas=st.none() | st.lists(NUMBERS, max_size=3),
+    events_per_minute=st.none() | NUMBERS,
 )
 DELETIONS_REPORTS = st.builds(
     DeletionsReport,

@@ -99,6 +99,8 @@ class AsyncContextReader(GuardedReader, AsyncIterator[Event]):
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
         self._old.check_verified()
+        if self._interrupt:
+            raise self._refusal()
         return self._leased.checkpoint
 
     @property

@@ -52,6 +52,8 @@ class AsyncSubscription(AsyncIterator[Event]):
         """The checkpoint after the event just yielded, as plain text. To resume, pass it to `subscribe` as `after`."""
         if self._buffer is None:
             raise InvalidArgument("the subscription has not begun: enter it, await it, or ask it for an event")
+        if self._buffer.interruption:
+            raise self._buffer.interruption
         return self._buffer.inner.checkpoint
 
     @property
@@ -177,6 +179,7 @@ class _AsyncBuffer:
 
     def __init__(self, inner: LeasedBuffer) -> None:
         self.inner = inner
+        self.interruption: RewindError | None = None  # After one, the checkpoint may be past undelivered events.
         # This weak reference's callback unsubscribes. `weakref.finalize` would keep the whole store alive.
         self.finalizer: weakref.ref[AsyncSubscription] | None = None
         self.on_batch: Callable[[Batch], None] | None = None
@@ -201,7 +204,8 @@ class _AsyncBuffer:
             try:
                 events = self.inner.poll(max_events)
             except BaseException as error:
-                self.end(subscription_error(error))
+                self.interruption = subscription_error(error)
+                self.end(self.interruption)
                 raise
             if events:
                 return events
@@ -236,7 +240,8 @@ class _AsyncBuffer:
             try:
                 event = self.inner.pop()
             except BaseException as error:
-                self.end(subscription_error(error))
+                self.interruption = subscription_error(error)
+                self.end(self.interruption)
                 raise
             if event is not None:
                 return event

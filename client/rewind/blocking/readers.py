@@ -86,6 +86,8 @@ class ContextReader(GuardedReader, Iterator[Event]):
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
+        if self._interrupt:
+            raise self._refusal()
         return self._leased.checkpoint
 
     @property

@@ -108,11 +108,14 @@ class _BlockingBuffer:
 
     def __init__(self, inner: LeasedBuffer) -> None:
         self._inner = inner
+        self._interruption: RewindError | None = None  # After one, the checkpoint may be past undelivered events.
         self._changed = threading.Condition()
 
     @property
     def checkpoint(self) -> str:
         with self._changed:
+            if self._interruption:
+                raise self._interruption
             return self._inner.checkpoint
 
     @property
@@ -141,7 +144,8 @@ class _BlockingBuffer:
                 try:
                     events = inner.poll(max_events)
                 except BaseException as error:
-                    self.end(subscription_error(error))
+                    self._interruption = subscription_error(error)
+                    self.end(self._interruption)
                     raise
                 if events:
                     return events
@@ -167,7 +171,8 @@ class _BlockingBuffer:
                 try:
                     event = self._inner.pop()
                 except BaseException as error:
-                    self.end(subscription_error(error))
+                    self._interruption = subscription_error(error)
+                    self.end(self._interruption)
                     raise
                 if event is not None:
                     return event

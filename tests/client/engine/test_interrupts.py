@@ -166,6 +166,9 @@ async def test_an_interrupted_reader_continues_without_a_gap_or_refuses(url, is_
                     sys.setprofile(None)
 
                 assert "interrupted" in refusal if refusal else first.version == 1
+                if refusal and kind != "read":
+                    with pytest.raises(RewindError, match="interrupted"):
+                        _ = reader.checkpoint
                 if interrupt.left:
                     break
     assert point > 3

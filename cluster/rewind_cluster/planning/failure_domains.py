@@ -28,9 +28,14 @@ class FailureDomains:
         self._shared: dict[tuple[str, ...], Sharing] = {}  # This caches the results of `shared`.
 
     def of_label(self, label: str) -> dict[str, Domain]:
-        """Return the domain of each node that has a label."""
-        depth = self.labels.index(label)
-        return {node: domain for node, path in self._paths.items() if (domain := path[depth])}
+        """Return the domain of each node that has a label. While an outer label is partial, only its own counts."""
+        depth, start = self.labels.index(label), -1 if self.partial_outer_label(label) else 0
+        return {node: domain[start:] for node, path in self._paths.items() if (domain := path[depth])}
+
+    def partial_outer_label(self, label: str) -> str:
+        """Return an outer label that some nodes lack, or "". Replicas then cannot be spread reliably by this one."""
+        outer = enumerate(self.labels[: self.labels.index(label)])
+        return next((name for depth, name in outer if not all(path[depth] for path in self._paths.values())), "")
 
     def shared(self, node: str, others: Iterable[str]) -> Sharing:
         """Return how many of the others share each domain with a node."""

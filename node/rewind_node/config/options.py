@@ -297,7 +297,7 @@ def for_instance(machine: NodeOptions) -> NodeOptions:
     has_own_data = os.path.lexists(directory / "shard-0")
     if number is None:
         # Such a node would be an empty seed. With those of the other machines it would bootstrap an empty cluster.
-        if not has_own_data and os.path.lexists(directory / "0" / "shard-0"):
+        if not has_own_data and any(os.path.lexists(directory / f"{k}/shard-0") for k in range(INSTANCE_MAX + 1)):
             raise UsageError(f"--instance is missing: {directory} holds the data of a machine's instances")
         return machine
     if has_own_data:

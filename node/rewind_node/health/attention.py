@@ -234,6 +234,8 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
             line = f"{label} {domain[-1]} holds a majority of the voters of {partition_list(numbers)}"
             if blocker:
                 risks.notes.append(f"{line}: {blocker}")
+            elif outer := domains.partial_outer_label(label):  # Moves may not cure it, and `status --wait` would hang.
+                risks.notes.append(f"{line}: give all nodes the label {outer}, and run: rewind balance")
             else:
                 is_moving = cluster_map.settings.balance or cluster_map.moving or numbers == [CONTROL]
                 risks.attention.append(f"{line}: {'they are being spread' if is_moving else 'run: rewind balance'}")

@@ -35,7 +35,7 @@ from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
 from rewind_node.restore.logs import revert_to_finished, stored_entries
-from rewind_node.restore.options import RestoreOptions, Share, hosts_in_turn
+from rewind_node.restore.options import RestoreOptions, Share, share_by_host
 from rewind_node.restore.output import Output
 from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore, read_progress
 from rewind_node.restore.undone import contexts_with_retention
@@ -74,11 +74,12 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
     if not 1 <= arguments.split <= PARTITIONS_MAX:
         raise UsageError(f"--split: each partition can become 1 to {PARTITIONS_MAX}, not {shown(arguments.split)}")
     until_us = None if arguments.until is None else parse_time_us("--until", arguments.until)
+    share, former_share = _shares_of(node)
     options = RestoreOptions(
         cluster_id=arguments.cluster,
         only=_parse_only(arguments.only),
-        share=_share_of(node, hosts_in_turn(node.seeds)),
-        former_share=_share_of(node, sorted(node.seeds)),
+        share=share,
+        former_share=former_share,
         force=arguments.force,
         split=arguments.split,
         follow=arguments.follow,
@@ -217,11 +218,12 @@ def _parse_only(text: str | None) -> frozenset[int] | None:
     return None if text is None else frozenset(map(int, text.split(",")))
 
 
-def _share_of(node: NodeOptions, seeds: list[str]) -> Share | None:
-    """Return this seed's share of the partitions, or None if it restores them all."""
-    if len(node.seeds) <= node.replication_factor or node.peer_advertise not in node.seeds:
-        return None
-    return Share(seeds.index(node.peer_advertise), len(seeds), node.replication_factor)
+def _shares_of(node: NodeOptions) -> tuple[Share, Share] | tuple[None, None]:
+    """Return this seed's share of the partitions and that of earlier versions, unless it restores them all."""
+    seed, seeds, factor = node.peer_advertise, sorted(node.seeds), node.replication_factor
+    if len(seeds) <= factor or seed not in seeds:
+        return None, None
+    return share_by_host(seed, seeds, factor), Share(seeds.index(seed), len(seeds), factor)
 
 
 def _read_keys(path: Path | None) -> tuple[BackupKey, ...]:

@@ -16,27 +16,35 @@ from rewind_node.storage.store import Store
 class Share:
     """One seed's share of the partitions, if there are more seeds than replicas of a partition.
 
-    `seeds` is the number of seeds, and `place` is this node's index in `hosts_in_turn`.
+    Replicas go to `places` in turn, which are machines if there are enough, and else seeds. This seed is the number
+    `instance` of the `instances` at `place`, which take that place's replicas in turn.
     """
 
     place: int
-    seeds: int
+    places: int
     replication_factor: int
+    instance: int = 0
+    instances: int = 1
 
     def includes(self, partition: int) -> bool:
         """Return whether this node restores a data partition.
 
-        Replicas are assigned round-robin: with three replicas, partition 1 goes to the seeds 0 to 2, partition 2 to
-        the next three, and so on. An even number of replicas is rounded down.
+        With three replicas, partition 1 goes to the places 0 to 2, partition 2 to the next three, and so on. An even
+        number of replicas is rounded down.
         """
-        replicas = odd(min(self.replication_factor, self.seeds))
-        return (self.place - (partition - 1) * replicas) % self.seeds < replicas
+        replicas = odd(min(self.replication_factor, self.places))
+        own = self.instance * self.places + self.place
+        return (own - (partition - 1) * replicas) % (self.instances * self.places) < replicas
 
 
-def hosts_in_turn(seeds: Collection[str]) -> list[str]:
-    """Return each host's first seed, then each one's second, and so on, so that replicas go to different machines."""
-    by_host = [list(own) for _, own in groupby(sorted(seeds), lambda seed: seed.rpartition(":")[0])]
-    return [seed for row in zip_longest(*by_host) for seed in row if seed]
+def share_by_host(seed: str, seeds: Collection[str], replication_factor: int) -> Share:
+    """Return a seed's share, such that each partition's replicas are on as many machines as possible."""
+    by_host = [list(own) for _, own in groupby(sorted(seeds), lambda each: each.rpartition(":")[0])]
+    if len(by_host) < odd(replication_factor):
+        in_turn = [each for row in zip_longest(*by_host) for each in row if each]
+        return Share(in_turn.index(seed), len(in_turn), replication_factor)
+    own = next(each for each in by_host if seed in each)
+    return Share(by_host.index(own), len(by_host), replication_factor, own.index(seed), len(own))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -317,7 +317,7 @@ def test_an_instance_does_not_start_inside_the_directory_of_a_single_node(tmp_pa
 
 
 def test_a_single_node_does_not_start_afresh_above_the_directories_of_instances(tmp_path: Path) -> None:
-    (tmp_path / "0" / "shard-0").mkdir(parents=True)
+    (tmp_path / "1" / "shard-0").mkdir(parents=True)
 
     with pytest.raises(UsageError, match="--instance is missing"):
         resolve({**GIVEN, "data_dir": str(tmp_path)}, {})

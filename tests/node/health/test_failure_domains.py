@@ -53,3 +53,11 @@ def test_a_zone_does_not_hide_a_host_that_holds_a_majority():
 
 def test_hosts_of_the_same_name_in_different_zones_are_different_hosts():
     assert risks("abc", 3, hosts="xxx") == ([], [])
+
+
+def test_a_host_with_a_majority_is_a_note_while_only_some_nodes_have_a_zone():
+    note = (
+        "host x holds a majority of the voters of partition 0: give all nodes the label zone, and run: rewind balance"
+    )
+
+    assert risks("a-bc", 3, hosts="xxyz") == risks("--aa", 3, hosts="xxyz") == ([], [note])

@@ -18,7 +18,7 @@ from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.restore import logs
-from rewind_node.restore.options import RestoreOptions, Share, hosts_in_turn
+from rewind_node.restore.options import RestoreOptions, Share, share_by_host
 from rewind_node.restore.restorer import Restorer, UnusableBackupError
 from rewind_node.restore.state import Undone, finished_restore, last_timestamp, read_progress
 from rewind_node.storage.errors import StorageFullError
@@ -505,9 +505,14 @@ def test_damage_after_the_time_only_makes_the_list_of_revocations_incomplete(his
     assert ["more users may have been revoked" in text and "truncated" in text for text in reports.warnings] == [True]
 
 
-def test_consecutive_shares_are_on_different_machines():
-    assert hosts_in_turn(["a:1", "a:2", "b:1", "b:2", "c:1"]) == ["a:1", "b:1", "c:1", "a:2", "b:2"]
-    assert hosts_in_turn(["c:1", "b:2", "a:3"]) == ["a:3", "b:2", "c:1"]
+@pytest.mark.parametrize("hosts", ["aaabc", "aaabbbccc", "abcd", "aabb", "aabcdd"])
+def test_the_shares_of_a_partition_are_on_different_machines(hosts):
+    seeds = [f"{host}:{port}" for port, host in enumerate(hosts)]
+
+    holders = [[each for each in seeds if share_by_host(each, seeds, 3).includes(number)] for number in range(1, 17)]
+
+    assert {(len(each), len({seed[0] for seed in each})) for each in holders} == {(3, min(3, len(set(hosts))))}
+    assert set().union(*holders) == set(seeds)
 
 
 @pytest.mark.parametrize(("first", "partition"), [(0, 1), (1, 2)])

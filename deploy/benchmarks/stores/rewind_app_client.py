@@ -29,8 +29,9 @@ class AppStreams(RewindStreams):
 class AppCommands(Commands):
     """Commands that leave it to the cache what to read."""
 
-    async def _command(self, connection: Streams, stream: str, after: int) -> None:
+    async def _command(self, connection: Streams, stream: str, after: int) -> str:
         try:
             await connection.append_after(stream, after, self._data)
         finally:
             self._idle.append((stream, after))
+        return stream

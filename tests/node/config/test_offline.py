@@ -42,6 +42,7 @@ def test_the_data_of_another_user_is_refused(tmp_path: Path, monkeypatch):
         check_owner(tmp_path)
 
 
+@pytest.mark.root  # It changes an owner.
 def test_an_instance_gets_no_new_directory_inside_that_of_another_user(tmp_path: Path, monkeypatch):
     owner = os.geteuid() or 1
     os.chown(tmp_path, owner, -1)

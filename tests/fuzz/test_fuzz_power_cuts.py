@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 from fuzzing.strategies import LONG, LONG_FACTOR
 
-from rewind_node.storage.journal import SECTOR_BYTES, Journal
+from rewind_cluster.fast import NATIVE, PAIRS
+from rewind_node.storage.journal import SECTOR_BYTES, TAGS, Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.offline_reader import open_offline
 
@@ -203,6 +204,10 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
 
     monkeypatch.setattr(Journal, "begin", check_and_begin)
     monkeypatch.setattr("rewind_node.storage.journal.TAGGED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
+    if NATIVE is not None:  # Its function has been given all 127 tags.
+        pair = PAIRS["pack_record"]
+        given = tuple(TAGS[: 2 + seed % 3] if each is TAGS else each for each in pair.given)
+        monkeypatch.setattr("rewind_node.storage.journal.pack_record", pair._replace(given=given).replacement(NATIVE))
     machine = Machine(tmp_path, seed, disk)
 
     for number in range(COMMITS):

@@ -19,7 +19,7 @@ import duckdb
 import msgspec
 
 from rewind.cli.moving.sources.csv_rows import csv_rows
-from rewind.cli.moving.sources.formats import Format, can_read_twice, format_of
+from rewind.cli.moving.sources.formats import Format, can_read_twice, files_below, format_of
 from rewind.cli.moving.sources.source import INTEGER, Row, Source, SourceError, TimeText, literal, quoted
 from rewind.cli.sql.database import MEMORY_LIMIT, SETTINGS
 from rewind.errors import InvalidArgument, RewindError
@@ -90,9 +90,7 @@ class Files(Source):
 
     def _parquet(self, paths: list[Path]) -> str:
         """Return the query of Parquet files, with a column of text for each `name=value` among their folders."""
-        files = [file for path in paths for file in _parquet_files(path)]
-        if not files:
-            raise InvalidArgument(f"{paths[0]} is a directory without Parquet files: name the files to import")
+        files = [file for path in paths for file in files_below(path)]
         listed = ", ".join(literal(glob.escape(file.absolute().as_posix())) for file in files)
         if rounded := self.all(ROUNDED_COLUMNS.format(listed)):
             raise InvalidArgument(
@@ -158,16 +156,6 @@ class Files(Source):
         """Take a string of JSON without its quotes, and any other value as it is spelled."""
         text = f"{column}::varchar"
         return f"""if({text} like '"%', ({column} ->> '$'), {text})""" if str(kind) == "JSON" else text
-
-
-def _parquet_files(path: Path) -> Iterator[Path]:
-    """Yield a file, or those below a directory. Like Spark, skip names that begin with `_` or a dot."""
-    if not path.is_dir():
-        yield path
-        return
-    for entry in sorted(path.iterdir()):
-        if not entry.name.startswith(("_", ".")) or (entry.is_dir() and "=" in entry.name):
-            yield from _parquet_files(entry)
 
 
 def _json_rows(path: Path) -> Iterator[dict[str, str | None]]:

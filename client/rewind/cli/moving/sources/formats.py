@@ -3,14 +3,17 @@
 import io
 import os
 import re
+from collections.abc import Iterator
 from contextlib import closing
 from enum import Enum
+from itertools import islice
 from pathlib import Path
 
 from rewind.errors import InvalidArgument
 from rewind.formats.input_files import read_pieces
 from rewind.formats.json_objects import BadLineError
 
+SAMPLED_FILES = 10  # A directory is a table if one of its first files is Parquet.
 CSV_SUFFIXES = (".csv", ".tsv", ".tab", ".txt")
 _LIKE_A_DATABASE = re.compile(r"(?i)://|(?:password|pwd) *=|:[^/\\]*@")
 _LINE_COMMENT = re.compile(rb"(?:#|//)[^\n]*")
@@ -38,6 +41,16 @@ def can_read_twice(name: str) -> bool:
     return name != "-" and not name.startswith(("/dev/stdin", "/dev/fd/")) and Path(name).is_file()
 
 
+def files_below(path: Path) -> Iterator[Path]:
+    """Yield a file, or those below a directory. Like Spark, skip names that begin with `_` or a dot."""
+    if not path.is_dir():
+        yield path
+        return
+    for entry in sorted(path.iterdir()):
+        if not entry.name.startswith(("_", ".")) or (entry.is_dir() and "=" in entry.name):
+            yield from files_below(entry)
+
+
 def format_of(name: str) -> Format:
     """Return a source's format. A pipe or an unreadable file counts as JSON, whose reader says what is wrong."""
     if name.startswith(("postgresql://", "postgres://")):
@@ -47,7 +60,8 @@ def format_of(name: str) -> Format:
     if _LIKE_A_DATABASE.search(name) and not os.path.exists(name):  # noqa: PTH110 - `Path` raises for a long name
         raise InvalidArgument("a source is a file, or a URL that begins with postgresql://; export others as CSV")
     if not can_read_twice(name):
-        return Format.PARQUET if name not in ("", "-") and path.is_dir() else Format.JSON
+        files = islice(files_below(path), SAMPLED_FILES) if name not in ("", "-") and path.is_dir() else ()
+        return Format.PARQUET if any(format_of(str(file)) is Format.PARQUET for file in files) else Format.JSON
     try:
         with closing(read_pieces(io.FileIO(name))) as pieces:
             head = next(pieces, b"")

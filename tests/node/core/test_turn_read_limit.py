@@ -1,4 +1,4 @@
-"""What a turn reads: its limit, and which reads a steady leader serves before it sends its entries."""
+"""The read limit of a turn, and the reads that a steady leader serves before it sends its entries."""
 
 import pytest
 from node_cores.cluster import DEFAULT

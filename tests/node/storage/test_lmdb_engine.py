@@ -4,6 +4,8 @@ import errno
 import resource
 import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from mmap import PAGESIZE
 from pathlib import Path
@@ -346,3 +348,22 @@ def test_durability_is_never_traded(open_engine: Open) -> None:
     flags = open_engine(1 << 20)._environment.flags()
 
     assert (flags["sync"], flags["metasync"], flags["writemap"], flags["map_async"]) == (True, True, False, False)
+
+
+ABANDONING = """
+import gc, pathlib, tempfile, threading
+from rewind_node.storage.lmdb_engine import LmdbEngine
+gc.disable()
+kept = LmdbEngine.open(pathlib.Path(tempfile.mkdtemp(dir=".")))
+LmdbEngine.open(pathlib.Path(tempfile.mkdtemp(dir=".")))
+collector = threading.Thread(target=gc.collect)
+collector.start()
+collector.join()
+kept.create_table("t")
+kept.commit()
+"""
+
+
+@pytest.mark.slow
+def test_a_collection_in_another_thread_does_not_crash_a_process_that_left_an_engine_open(tmp_path):
+    assert subprocess.run([sys.executable, "-c", ABANDONING], cwd=tmp_path, check=False).returncode == 0

@@ -30,6 +30,9 @@ spec:
   concurrencyPolicy: Forbid
   startingDeadlineSeconds: 300
   jobTemplate:
+    metadata:
+      labels:
+        app.kubernetes.io/name: rewind-backup
     spec:
       # The next run is the retry.
       backoffLimit: 0
@@ -92,6 +95,9 @@ spec:
   schedule: "17 3 * * 0"
   concurrencyPolicy: Forbid
   jobTemplate:
+    metadata:
+      labels:
+        app.kubernetes.io/name: rewind-backup
     spec:
       # The next run is a week away, so an eviction or an outage gets one retry. Damage fails both attempts.
       backoffLimit: 1

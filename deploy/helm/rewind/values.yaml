@@ -1,10 +1,15 @@
 # docs/operate/kubernetes.md leads through the installation and all later operations.
+#
+# The chart reads nothing from `global`. In place of a parent chart's global.imagePullSecrets and global.storageClass,
+# set imagePullSecrets and persistence.storageClass.
 
 image:
   # Build deploy/container/Dockerfile, and push the image to your registry.
   repository: registry.example/rewind
   # The default is the chart's appVersion.
   tag: ""
+  # Rewind's version in the image. Set it if a tag of your own hides an older version, or looks like one, as 0.3.0 does.
+  version: ""
   # Takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
@@ -16,6 +21,8 @@ partitions: 16
 
 # A secret with the entry cluster.key. Without it, the installation makes a key, in a secret with the release's full
 # name. That secret is not part of the release, so it outlives rollbacks and `helm uninstall`.
+# Yours must exist before the first job runs: create it outside the release, or in a parent chart as a pre-install hook
+# with a negative weight. The same holds for imagePullSecrets and priorityClassName.
 existingSecret: ""
 
 persistence:
@@ -23,6 +30,8 @@ persistence:
   size: 100Gi
   # Must provide block devices or local disks. LMDB does not support NFS and the like. Empty means the default class.
   storageClass: ""
+  # The labels of new claims.
+  labels: {}
 
 # Where a node learns its zone, over which the replicas of a partition are spread:
 #   pod      the pod's label topology.kubernetes.io/zone, which Kubernetes sets since 1.35
@@ -55,7 +64,8 @@ podAnnotations: {}
 podLabels: {}
 # An existing account, for example one with which a restore may read the bucket.
 serviceAccountName: ""
-# Further options of the nodes, as in {name: REWIND_LOG_LEVEL, value: debug}.
+# Further options of the nodes, as in {name: REWIND_LOG_LEVEL, value: debug}. Of the chart's own variables, they
+# can replace REWIND_ADVERTISE, REWIND_HTTP_ADVERTISE, REWIND_LABEL and REWIND_LOG_FORMAT.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
@@ -79,6 +89,7 @@ securityContext:
 
 # All objects.
 
+# Claims take persistence.labels instead. The secrets and the ConfigMap that the jobs make get these once, when made.
 commonLabels: {}
 # Replace the chart's name, or all, in the full name RELEASE-rewind. A cluster cannot be renamed later.
 nameOverride: ""
@@ -120,6 +131,9 @@ backup:
   # The limit of a run. Raise it if `rewind backup verify` takes over half of it.
   activeDeadlineSeconds: 3600
   extraArgs: []
+  # Such as a ConfigMap with the file of AWS_CA_BUNDLE. A restore mounts them too, in all the nodes' pods at once.
+  extraVolumes: []
+  extraVolumeMounts: []
   resources:
     requests: {cpu: 250m, memory: 512Mi}
   affinity: {}
@@ -174,11 +188,11 @@ networkPolicy:
   # To the gateway's port 7073.
   callers: []
 
-# The jobs that run at each installation, upgrade and rollback.
+# The jobs that run at each installation, upgrade and rollback, and the pod of `helm test`.
 jobs:
   # A whole reference. The default is the nodes' image, or that of the chart's version if theirs is older than 0.5.0.
   image: ""
-  # The upgrade fails with DeadlineExceeded if the first job has not started by then, as with a wrong image.
+  # The upgrade fails if the first job has not started by then, as with a wrong image or a quota that requires limits.
   startSeconds: 300
   # A removal of nodes or a restart of pods goes on after Helm's --timeout, until this one.
   timeoutSeconds: 86400

@@ -4,6 +4,9 @@ A pod whose node runs is only ever *evicted*, so the disruption budget makes thi
 is not ready need not be broken: for a minute after the loss of a machine, the survivors report that (`/readyz?peers`).
 """
 
+from collections.abc import Callable
+
+from rewind_node.kubernetes import users
 from rewind_node.kubernetes.api import JobError, Object
 from rewind_node.kubernetes.job import Job, has_condition
 
@@ -19,7 +22,7 @@ def run(job: Job) -> None:
     job.wait(lambda: _replace_next(job, restarts_ready=False))
     _finish_scale_in(job)
     if job.release.users:
-        job.wait(lambda: _outcome(job, f"{job.release.name}-users-{job.release.digest}"))
+        job.wait(lambda: _outcome(job, f"{job.release.name}-users-{job.release.digest}", if_gone=users.run))
     # With `backup-max-age`, a restored cluster is not well, and no pod could restart, until it has a backup.
     if "backup" in job.release.users:
         job.wait(lambda: _first_backup(job))
@@ -63,7 +66,7 @@ def _replace_next(job: Job, *, restarts_ready: bool) -> str:
     for pod in unready:
         _check_starts(pod)
     if not len(staying) == len(pods) == job.release.replicas:
-        return _stopping_reason([pod for pod in pods.values() if pod not in staying]) or "the number of pods changes"
+        return _stopping_reason([pod for pod in pods.values() if pod not in staying]) or _count_reason(job, pods)
     if unready:
         is_next = len(unready) == 1 and unready[0] in outdated and _others_are_ready(job, unready[0])
         return _evict(job, unready[0]) if is_next else f"not ready: {', '.join(map(_described, unready))}"
@@ -71,6 +74,14 @@ def _replace_next(job: Job, *, restarts_ready: bool) -> str:
         job.rewind("status", "--wait", "--timeout", str(WELL_TIMEOUT_S))
         return _evict(job, outdated[-1])
     return ""
+
+
+def _count_reason(job: Job, pods: dict[int, Object]) -> str:
+    name = job.release.name
+    missing = ", ".join(f"{name}-{number}" for number in range(job.release.replicas) if number not in pods)
+    if not missing:
+        return "Kubernetes has not stopped the surplus pods yet"
+    return f"Kubernetes has not created {missing}. If that lasts, `kubectl describe statefulset {name}` says why"
 
 
 def _has_cluster(job: Job) -> bool:
@@ -118,7 +129,8 @@ def _check_starts(pod: Object) -> None:
         if "running" not in state and end.get("exitCode") and container["restartCount"] >= RESTARTS_MAX:
             raise JobError(
                 f"the container {container['name']} of {_names([pod])} keeps exiting with {end['exitCode']}, so no "
-                f"further pod is restarted. Upgrade with corrected values, or roll back.\n{end.get('message', '')}"
+                f"further pod is restarted. Roll back, or with Helm 4 upgrade with corrected values.\n"
+                f"{end.get('message', '')}"
             )
 
 
@@ -149,7 +161,7 @@ def _finish_scale_in(job: Job) -> None:
 
 
 def _first_backup(job: Job) -> str:
-    """Start a backup if the cluster has none, and return the reason to go on waiting for it."""
+    """Take a backup if the cluster has none, or return the reason why that cannot begin yet."""
     if job.status()["backup"]:
         return ""
     cron_job = job.api.get("cronjobs", f"{job.release.name}-backup")
@@ -157,9 +169,19 @@ def _first_backup(job: Job) -> str:
         return f"there is no CronJob {job.release.name}-backup"
     name = f"{job.release.name}-backup-{job.release.digest}"
     owner = {"apiVersion": "batch/v1", "kind": "CronJob"} | {key: cron_job["metadata"][key] for key in ("name", "uid")}
-    body = {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": cron_job["spec"]["jobTemplate"]["spec"]}
-    job.api.create("jobs", body)
-    return _outcome(job, name)
+    template = cron_job["spec"]["jobTemplate"]
+    metadata = template.get("metadata", {}) | {"name": name, "ownerReferences": [owner]}
+    job.api.create("jobs", {"metadata": metadata, "spec": template["spec"]})
+    job.wait(lambda: "" if job.status()["backup"] else _outcome(job, name, if_gone=_check_backup))
+    return ""
+
+
+def _check_backup(job: Job) -> None:
+    if not job.status()["backup"]:
+        raise JobError(
+            "the first backup has failed, and its job was deleted. To see why, follow the log of another: "
+            f"kubectl create job trial --from cronjob/{job.release.name}-backup"
+        )
 
 
 def _gateways(job: Job) -> str:
@@ -167,7 +189,7 @@ def _gateways(job: Job) -> str:
     _check_current(job)
     name = f"{job.release.name}-gateway"
     deployment = job.api.get("deployments", name)
-    advice = f"see `kubectl describe pods --selector app.kubernetes.io/name={name}`"
+    advice = f"see `kubectl describe replicasets,pods --selector app.kubernetes.io/name={name}`"
     if not deployment or deployment["status"].get("observedGeneration") != deployment["metadata"]["generation"]:
         return f"Kubernetes has not seen the new Deployment {name} yet"
     status = deployment["status"]
@@ -179,12 +201,21 @@ def _gateways(job: Job) -> str:
     return f"the gateways are not ready: {advice}"
 
 
-def _outcome(job: Job, name: str) -> str:
-    """Return the reason to go on waiting for another job, or raise `JobError` if it has failed."""
+def _outcome(job: Job, name: str, if_gone: Callable[[Job], None]) -> str:
+    """Return the reason to go on waiting for another job, or raise `JobError` if it has failed.
+
+    Some platforms delete finished jobs at once. Then `if_gone` must make sure that the work is done.
+    """
     _check_current(job)
     other = job.api.get("jobs", name)
-    if other and has_condition(other, "Failed"):
-        raise JobError(f"the job {name} has failed: see `kubectl logs job/{name}`")
-    if other and has_condition(other, "Complete"):
+    if not other:
+        if_gone(job)
         return ""
-    return f"the job {name} has not finished: see `kubectl describe pods --selector job-name={name}`"
+    if has_condition(other, "Failed"):
+        raise JobError(f"the job {name} has failed: see `kubectl logs job/{name}`")
+    if has_condition(other, "Complete"):
+        return ""
+    return (
+        f"the job {name} has not finished: see `kubectl describe job {name}` "
+        f"and `kubectl describe pods --selector job-name={name}`"
+    )

@@ -24,7 +24,10 @@ GROUPS = {
 }
 REQUEST_TIMEOUT_S = 30
 OUTAGE_MAX_S = 300  # An upgrade of the control plane takes the API away for some minutes.
+STARTUP_MAX_S = 20  # A restarted API server denies all access for some seconds, until it has loaded accounts and roles.
 RETRY_PAUSE_S = 2
+BUSY = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+DENIED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 Object = dict[str, Any]
 
@@ -38,6 +41,7 @@ class Api:
 
     def __init__(self, host: str, port: int, account: Path, namespace: str) -> None:
         self._host, self._port, self._account, self._namespace = host, port, account, namespace
+        self._starting_until_s = 0.0
 
     @classmethod
     def of_this_pod(cls, namespace: str) -> Self:
@@ -59,8 +63,8 @@ class Api:
         return self._call("GET", f"/api/v1/nodes/{name}")
 
     def create(self, kind: str, body: Object) -> bool:
-        """Create an object, and return whether it is new."""
-        return bool(self._call("POST", self._path(kind), body, [HTTPStatus.CONFLICT]))
+        """Create an object, and return False if it exists, perhaps from an attempt whose answer was lost."""
+        return bool(self._call("POST", self._path(kind), body, ["AlreadyExists"]))
 
     def patch(self, kind: str, name: str, changes: Object) -> Object:
         """Merge changes into an object, and return the result. None deletes a field."""
@@ -87,8 +91,8 @@ class Api:
     def _path(self, kind: str, *names: str) -> str:
         return "/".join(("", GROUPS.get(kind, "api/v1"), "namespaces", self._namespace, kind, *names))
 
-    def _call(self, method: str, path: str, body: Object | None = None, expected: Container[int] = ()) -> Object:
-        """Return the answer, or an empty object for an `expected` error. Retry while the server is unavailable."""
+    def _call(self, method: str, path: str, body: Object | None = None, expected: Container[int | str] = ()) -> Object:
+        """Return the answer, or an empty object for an `expected` status or reason. Retry transient errors."""
         deadline_s = time.monotonic() + OUTAGE_MAX_S
         while True:
             try:
@@ -97,14 +101,16 @@ class Api:
                 status, text = HTTPStatus.SERVICE_UNAVAILABLE, str(error)
             if status < HTTPStatus.MULTIPLE_CHOICES:
                 return dict(json.loads(text))
-            if status in expected:
+            if status in expected or _field(text, "reason") in expected:
                 return {}
-            if status < HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.TOO_MANY_REQUESTS:
-                raise JobError(f"Kubernetes refuses {method} {path}: {_message(text)}")
+            message = _field(text, "message") or text.strip()
+            is_starting = status in DENIED and time.monotonic() < self._starting_until_s
+            if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in BUSY:
+                self._starting_until_s = time.monotonic() + STARTUP_MAX_S
+            elif not is_starting and status != HTTPStatus.CONFLICT:  # Concurrent writes conflict, as on a quota.
+                raise JobError(f"Kubernetes refuses {method} {path}: {message}")
             if time.monotonic() > deadline_s:
-                raise JobError(
-                    f"Kubernetes has failed {method} {path} for {format_age(OUTAGE_MAX_S)}: {_message(text)}"
-                )
+                raise JobError(f"Kubernetes has failed {method} {path} for {format_age(OUTAGE_MAX_S)}: {message}")
             time.sleep(RETRY_PAUSE_S)
 
     def _send(self, method: str, path: str, body: Object | None) -> tuple[int, str]:
@@ -123,8 +129,8 @@ class Api:
             connection.close()
 
 
-def _message(text: str) -> str:
+def _field(text: str, name: str) -> str:
     try:
-        return str(json.loads(text)["message"])
+        return str(json.loads(text)[name])
     except (ValueError, KeyError, TypeError):
-        return text.strip()
+        return ""

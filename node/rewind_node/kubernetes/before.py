@@ -46,6 +46,24 @@ class Installed:
             return False
         return min(map(_created, self.claims.values())) >= max(_created(self.stateful_set), _created(own) - APPLY_MAX)
 
+    def has_only_unused_claims(self) -> bool:
+        """Return whether the claims are certain to hold no data: none has a volume, or waits for a particular one."""
+        sources = ("volumeName", "dataSource", "dataSourceRef", "selector")
+        return (
+            self.has_data
+            and self.state.get("bootstrap") == "auto"
+            and all(
+                claim["status"].get("phase") == "Pending" and not any(map(claim["spec"].get, sources))
+                for claim in self.claims.values()
+            )
+        )
+
+    def storage_class(self) -> str | None:
+        """Return the value with which the claims were made, or None if that is not known."""
+        if self.claim_template:
+            return str(self.claim_template["spec"].get("storageClassName", ""))
+        return self.state.get("storage_class")
+
     def key_secret(self) -> str:
         """Return the name of the secret from which the pods have the cluster key, or "" if that is not known."""
         return next((each["secret"]["secretName"] for each in self.pod.get("volumes", ()) if each["name"] == "key"), "")
@@ -71,6 +89,8 @@ def run(job: Job) -> None:
     installed = Installed(job, own)
     _check_name(job)
     _check_key(job, installed)
+    if installed.has_only_unused_claims():
+        _check_unused_claims(job, installed)
     _check_preparation(job, installed)
     _check_stop(job, installed)
     if installed.has_data:
@@ -86,7 +106,7 @@ def run(job: Job) -> None:
         _make_key(job)
     job.create("configmaps", f"{release.name}-state", data={"bootstrap": "auto"})
     _enlarge_claims(job, installed)
-    job.record(digest=release.digest, partitions=str(release.partitions))
+    job.record(digest=release.digest, partitions=str(release.partitions), storage_class=release.storage_class)
     if release.replicas:
         size = max(installed.size, release.replicas) if keeps_members else release.replicas
         job.record(size=str(size), shrinking_to=str(release.replicas) if leaving else None)
@@ -121,11 +141,35 @@ def _check_key(job: Job, installed: Installed) -> None:
         return
     command = f"kubectl create secret generic {secret} --from-file cluster.key"
     if release.existing_secret:
-        raise JobError(f"existingSecret: there is no secret {secret} with the entry cluster.key: {command}")
+        raise JobError(
+            f"existingSecret: there is no secret {secret} with the entry cluster.key. Helm creates the release's own "
+            f"objects later, so it must be a pre-install hook with a negative weight, or come from outside: {command}"
+        )
     if installed.has_data or release.preparation:
         raise JobError(
             f"the secret {secret} with the key of the existing cluster is missing, and a new key would lock out all "
             f"users. Put your copy back, or if that is lost one from `rewind-node key`: {command}"
+        )
+
+
+def _check_unused_claims(job: Job, installed: Installed) -> None:
+    """Refuse the corrections of a first installation that need new claims, and say how to start over."""
+    release, claims = job.release, installed.claims.values()
+    classes = {claim["spec"].get("storageClassName", "") for claim in claims}
+    is_changed = {
+        "persistence.storageClass": installed.storage_class() not in (None, release.storage_class)
+        or (release.storage_class and classes != {release.storage_class}),
+        "persistence.size": {size_bytes(_requested(claim)) for claim in claims} != {size_bytes(release.volume_size)},
+        "partitions": installed.partitions() not in ("", str(release.partitions)),
+        "replicas": 0 < release.replicas < installed.size,
+    }
+    if values := ", ".join(value for value, changed in is_changed.items() if changed):
+        names, where = " ".join(claim["metadata"]["name"] for claim in claims), f"--namespace {release.namespace}"
+        raise JobError(
+            f"{values}: this change needs new claims. Those of the first attempt never got a volume, so they hold no "
+            f"data. Run `helm uninstall {release.instance} {where}` and `kubectl delete pvc {names} {where}`, and "
+            f"install again. To keep the rest of a parent chart, delete the StatefulSet {release.name} instead of "
+            "uninstalling"
         )
 
 
@@ -224,7 +268,8 @@ def _check_removal(job: Job, names: list[str]) -> None:
 
 def _make_key(job: Job) -> None:
     name = job.release.name
-    if not job.create("secrets", name, stringData={"cluster.key": key_file.new_text()}):
+    is_new = job.create("secrets", name, stringData={"cluster.key": key_file.new_text()})
+    if not is_new and "cluster.key" not in job.api.get("secrets", name).get("data", {}):
         raise JobError(f"the secret {name} exists, but has no entry cluster.key: add it, or set existingSecret")
     job.log(f"made a cluster key, in the secret {name}")
 
@@ -255,7 +300,8 @@ def _release_stateful_set(job: Job, installed: Installed) -> None:
     if not template:
         return
     has = size_bytes(_requested(template)), template["spec"].get("storageClassName", "")
-    if has != (size_bytes(release.volume_size), release.storage_class):
+    labels = template.get("metadata", {}).get("labels", {})
+    if has != (size_bytes(release.volume_size), release.storage_class) or labels != release.claim_labels:
         job.api.delete("statefulsets", installed.stateful_set, propagationPolicy="Orphan")
         job.wait(lambda: "the StatefulSet is being replaced; its pods go on" if job.stateful_set() else "")
 

@@ -6,6 +6,7 @@ The ConfigMap `NAME-state` is not part of the release, so no rollback or uninsta
 - `size`: the number of pods that may be members. It outlasts a stop, in which `replicas` is 0.
 - `shrinking_to`: the size after a scale-in, from its start until the claims of the removed nodes are deleted.
 - `partitions`: the value with which the cluster was installed.
+- `storage_class`: the value with which the claims were made. In them, Kubernetes replaces "" with the default class.
 - `digest`: the newest revision that has passed the checks. The jobs of older ones stop.
 """
 
@@ -42,6 +43,9 @@ class Release(msgspec.Struct, frozen=True):
     preparation: list[str]  # the command of the init container that restores or recovers, if there is one
     users: list[str]  # `gateway` and `backup`, as far as they are enabled
     timeout_s: int
+    # The chart of 0.5.0 does not pass these.
+    labels: dict[str, str] = {}  # of the objects that the jobs create
+    claim_labels: dict[str, str] = {}
 
 
 class CommandError(JobError):
@@ -128,7 +132,7 @@ class Job:
 
     def create(self, kind: str, name: str, **fields: Object) -> bool:
         """Create an object that is not part of the release, and return whether it is new."""
-        metadata = {"name": name, "labels": {"app.kubernetes.io/name": self.release.name}}
+        metadata = {"name": name, "labels": self.release.labels | {"app.kubernetes.io/name": self.release.name}}
         return self.api.create(kind, {"metadata": metadata, **fields})
 
     def stateful_set(self) -> Object:

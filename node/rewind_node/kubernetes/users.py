@@ -4,6 +4,7 @@ A user gets a new key only if its secret does not work, as after a restore or a 
 """
 
 from base64 import b64decode
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,10 +33,16 @@ def _provide(job: Job, user: str) -> str:
         text = job.rewind("user", "add", user, *PERMISSIONS[user], *options)
     if not text:
         return ""
+    gateway = f"{job.release.name}-gateway"
+    # A gateway reads its credentials once, and the old ones no longer work. At an installation it waits for the secret.
+    needs_restart = user == "gateway" and any(
+        secret or pod["status"].get("phase") != "Pending" for pod in job.api.labelled("pods", gateway)
+    )
     if not job.create("secrets", name, stringData={entry: text}):
         job.api.patch("secrets", name, {"stringData": {entry: text}})
     job.log(f"stored new credentials in the secret {name}")
-    if user == "gateway":  # It reads its credentials once, and the old ones no longer work.
-        for pod in job.api.labelled("pods", f"{job.release.name}-gateway"):
-            job.api.delete("pods", pod)
+    if needs_restart:
+        # As `kubectl rollout restart` does. No role can allow deleting just these pods, whose names are random.
+        annotations = {"kubectl.kubernetes.io/restartedAt": datetime.now(UTC).isoformat()}
+        job.api.patch("deployments", gateway, {"spec": {"template": {"metadata": {"annotations": annotations}}}})
     return ""

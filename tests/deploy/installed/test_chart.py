@@ -1,6 +1,7 @@
 """The Helm chart under Helm's linter and the schemas of Kubernetes, and the manifests that are rendered from it."""
 
 import json
+import re
 import runpy
 import shutil
 import subprocess
@@ -31,7 +32,9 @@ EVERYTHING = (
     "networkPolicy.http[0].podSelector.matchLabels.app=prometheus",
     "monitoring.rules.enabled=true,monitoring.dashboard.enabled=true",
     "imagePullSecrets[0].name=registry,nodeSelector.disk=ssd,tolerations[0].operator=Exists,priorityClassName=high",
-    "commonLabels.team=shop,podAntiAffinity=shared",
+    "commonLabels.team=shop,podAntiAffinity=shared,persistence.labels.team=shop",
+    "backup.extraVolumes[0].name=tmp,backup.extraVolumes[0].configMap.name=ca",
+    "backup.extraVolumeMounts[0].name=tmp,backup.extraVolumeMounts[0].mountPath=/etc/ca",
 )
 RESTORE = "restore.cluster=c0ffee,restore.until=2030-01-01T00:00:00Z"
 RECOVER = "recover.cluster=c0ffee,recover.lost={rewind-1,rewind-2}"
@@ -55,7 +58,8 @@ def rendered(*values, release="rewind", chart=CHART):
 def pod_templates(objects):
     specs = {name: each.get("spec", {}) for name, each in objects.items()}
     specs = {name: spec.get("jobTemplate", {}).get("spec", spec) for name, spec in specs.items()}
-    return {name: spec["template"] for name, spec in specs.items() if "template" in spec}
+    pods = {name: each for name, each in objects.items() if each["kind"] == "Pod"}
+    return pods | {name: spec["template"] for name, spec in specs.items() if "template" in spec}
 
 
 def pod_names(objects):
@@ -129,7 +133,12 @@ def test_the_fields_that_kubernetes_cannot_change_are_those_of_0_4_0():
         ("replicas=2", "the loss of either volume loses events"),
         ("extraEnv[0].name=REWIND_DATA_DIR", "would start without their data"),
         ("extraEnv[0].name=REWIND_BOOTSTRAP", "a second, empty cluster"),
-        ("extraVolumeMounts[0].mountPath=/var/lib/rewind/", "would hide the nodes' data"),
+        ("extraEnv[0].name=REWIND_PEER_ADVERTISE", "sets REWIND_PEER_ADVERTISE already"),
+        ("extraEnv[0].name=MACHINE,podAntiAffinity=shared", "sets MACHINE already"),
+        ("extraVolumeMounts[0].name=key,extraVolumeMounts[0].mountPath=/tmp", "sets /tmp already"),
+        ("extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/ca", "there is no volume ca"),
+        (f"{BACKUP},backup.extraVolumes[0].name=backup-key", "backup.extraVolumes: the chart"),
+        ("extraVolumeMounts[0].name=tmp,extraVolumeMounts[0].mountPath=/var/lib/rewind/", "would hide the nodes' data"),
         (f"fullnameOverride={'x' * 39}", "at most 38 characters"),
         ("gateway.enabled=true", "gateway.tlsSecret is required"),
         (f"{BACKUP},backup.keySecret=", "backup.keySecret is required"),
@@ -196,7 +205,7 @@ def test_the_settings_for_all_pods_reach_each_one():
     objects = rendered(*EVERYTHING, RESTORE, "podSecurityContext.fsGroup=null", f"image.digest=sha256:{'0' * 64}")
     templates = pod_templates(objects)
 
-    assert len(templates) == 7
+    assert len(templates) == 8
     assert {each["metadata"]["labels"]["team"] for each in (*objects.values(), *templates.values())} == {"shop"}
     for pod in (each["spec"] for each in templates.values()):
         assert pod.keys() >= {"imagePullSecrets", "nodeSelector", "tolerations", "priorityClassName"}
@@ -230,6 +239,8 @@ def test_the_chart_works_as_part_of_another(tmp_path):
 
 def test_the_node_accepts_its_variables_and_an_extra_one_replaces_the_chart_s_own():
     extra = "extraEnv[0].name=REWIND_LABEL,extraEnv[0].value=rack=a"
+    extra += ",extraEnv[1].name=REWIND_ADVERTISE,extraEnv[1].value=$(REWIND_NAME).example:7070"
+    extra += ",extraEnv[2].name=REWIND_HTTP_ADVERTISE,extraEnv[2].value=$(REWIND_NAME).example:7072"
     (node,) = node_template(extra, "ipv6=true,http.metricsOpen=true,http.tlsSecret=tls")["spec"]["containers"]
 
     variables = container_variables(node, "rewind-0", "shop")
@@ -237,6 +248,7 @@ def test_the_node_accepts_its_variables_and_an_extra_one_replaces_the_chart_s_ow
 
     assert len({each["name"] for each in node["env"]}) == len(node["env"])
     assert (variables["REWIND_LABEL"], options.listen, options.metrics_open) == ("rack=a", "[::]:7070", True)
+    assert options.advertise == "rewind-0.example:7070"
 
 
 def test_the_network_policies_admit_the_chart_s_pods_and_nobody_who_is_not_listed():
@@ -295,3 +307,68 @@ def test_own_labels_cannot_drop_the_host_of_nodes_that_share_machines():
 
     assert "add host=$(MACHINE)" in helm("template", CHART, values=[own + "rack=1"]).stderr
     assert rendered(own + "host=$(MACHINE)")
+
+
+def defaults(values, prefix=""):
+    """Yield the path and the default of each value and each group of values."""
+    for key, value in values.items():
+        yield prefix + key, value
+        if isinstance(value, dict) and not key.endswith(("resources", "Context", "labels")):
+            yield from defaults(value, f"{prefix}{key}.")
+
+
+@pytest.mark.parametrize("values", [(), (BACKUP, GATEWAY, RESTORE), (*EVERYTHING, RECOVER)], ids=["few", "more", "all"])
+def test_null_in_any_value_with_an_empty_default_means_that_default(values):
+    def text(*nulls):
+        return re.sub(r"\b[0-9a-f]{10}\b", "DIGEST", json.dumps(rendered(*values, *nulls)))
+
+    given = ",".join(("", *values))
+    empty = [path for path, value in defaults(parsed(CHART / "values.yaml")) if not value and f",{path}" not in given]
+
+    assert text(*(f"{path}=null" for path in empty)) == text()
+
+
+def test_null_in_any_other_value_leaves_it_out_or_is_refused_by_its_name():
+    for path in (path for path, value in defaults(parsed(CHART / "values.yaml")) if value):
+        done = helm("template", "rewind", CHART, values=[*EVERYTHING, f"{path}=null"])
+
+        if done.returncode:
+            assert re.search(f"missing property '{path.split('.')[-1]}'|execution error.*{path}", done.stderr), path
+        else:
+            assert not re.search(r"[ ,:]null\b|Seconds: 0|replicas: 0|schedule: *\n", done.stdout), path
+
+
+def test_backups_verifications_and_restores_get_the_extra_volumes_and_their_jobs_the_labels():
+    objects = rendered(*EVERYTHING, RESTORE)
+    cron_jobs = "CronJob/rewind-backup", "CronJob/rewind-backup-verify"
+
+    for name in (*cron_jobs, "StatefulSet/rewind"):
+        pod = pod_templates(objects)[name]["spec"]
+        mounts = pod.get("initContainers", pod["containers"])[-1]["volumeMounts"]
+        (volume,) = (each["name"] for each in mounts if each["mountPath"] == "/etc/ca")
+        assert {"name": volume, "configMap": {"name": "ca"}} in pod["volumes"]
+    assert {objects[name]["spec"]["jobTemplate"]["metadata"]["labels"]["team"] for name in cron_jobs} == {"shop"}
+
+
+@pytest.mark.parametrize(("tag", "unlimited"), [(VERSION, []), ("0.5.0", [["pods"]])])
+def test_the_jobs_may_delete_and_evict_only_by_name_unless_their_code_is_older(tag, unlimited):
+    objects = rendered(*EVERYTHING, f"image.tag={tag}")
+
+    rules = [rule for each in objects.values() for rule in each.get("rules", ())]
+    harmful = [rule for rule in rules if "delete" in rule["verbs"] or "pods/eviction" in rule["resources"]]
+
+    assert [rule["resources"] for rule in harmful if not rule.get("resourceNames")] == unlimited
+    assert sum({"rewind-0", "rewind-4"} < set(rule.get("resourceNames", ())) for rule in harmful) == 2
+
+
+@pytest.mark.parametrize(
+    ("tag", "version", "is_old"),
+    [("0.2.17", "", False), ("v0.4.0-1", "", True), ("0.3.0", VERSION, False), ("own", "0.4.0", True)],
+)
+def test_only_a_released_version_marks_an_image_as_old(tag, version, is_old):
+    pods = pod_templates(rendered(f"image.tag={tag},image.version={version}"))
+
+    job, node = (pods[name]["spec"]["containers"][0] for name in ("Job/rewind-after", "StatefulSet/rewind"))
+
+    assert job["image"].endswith(VERSION if is_old else tag)
+    assert any(each["name"] == "ZONE" for each in node["env"]) != is_old

@@ -8,13 +8,18 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from real_kubernetes.commands import ROOT, VERSION
+from real_kubernetes.commands import OLD_RELEASE, OLD_VERSION, ROOT, VERSION
 from real_kubernetes.namespace import HUB, SCRIPT, Namespace, cluster
 from real_kubernetes.writer import Writer
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 
-OLD_RELEASE = "d81bf0da0202b201198245ac70af1acf5fa89d8b"  # 0.4.0
 KUBE_HOME = Path(os.environ.get("KUBE_HOME", "/var/tmp/rewind-kubernetes"))  # noqa: S108 - as in kubernetes.sh
+
+
+def pytest_runtest_logreport(report):
+    """Show a failure at once, because the summary may be an hour away."""
+    if report.failed:
+        print(f"\n{report.longreprtext}", flush=True)  # noqa: T201
 
 
 def has_image(version):
@@ -23,7 +28,7 @@ def has_image(version):
 
 @pytest.fixture(scope="session")
 def old_release(tmp_path_factory):
-    """Return a folder with the source of 0.4.0, from the Git history here or in CHECKOUT."""
+    """Return a folder with the source of the last release, from the Git history here or in CHECKOUT."""
     folder = tmp_path_factory.mktemp("release")
     archive = subprocess.check_output(["git", "-C", os.environ.get("CHECKOUT", ROOT), "archive", OLD_RELEASE])  # noqa: S607
     subprocess.run(["tar", "--extract"], cwd=folder, input=archive, check=True)  # noqa: S607
@@ -34,8 +39,8 @@ def old_release(tmp_path_factory):
 def kubernetes(request):
     """Start Kubernetes with the images of this version and of the last release."""
     keeps = os.environ.get("KUBE_KEEP")
-    if not has_image("0.4.0"):
-        cluster("image", request.getfixturevalue("old_release"), "registry.example/rewind:0.4.0")
+    if not has_image(OLD_VERSION):
+        cluster("image", request.getfixturevalue("old_release"), f"registry.example/rewind:{OLD_VERSION}")
     if not (keeps and has_image(VERSION)):
         cluster("image", ROOT, f"registry.example/rewind:{VERSION}")
     try:

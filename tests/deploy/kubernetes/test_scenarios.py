@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 import trustme
-from real_kubernetes.commands import ROOT, VERSION, block, header
+from real_kubernetes.commands import OLD_VERSION, ROOT, VERSION, block, header
 from real_kubernetes.namespace import NODES, cluster, is_ready, manual, until
 
 ZONES = ["zone-a", "zone-b", "zone-c"]
@@ -23,10 +23,7 @@ LOSE_ALL_VOLUMES = (f"kubectl delete pvc {NODES} --wait=false", f"kubectl delete
 def install(kube, writer, *options):
     *secrets, helm = manual("install")
     kube.run(*secrets, " ".join((helm, SMALL, FEW_PARTITIONS, *options)))
-    if "--set image.tag=0.4.0" in options:
-        kube.run(*header(ROOT / "deploy/kubernetes/rewind.yaml")[1])  # It has no `--file -`.
-    else:
-        kube.run(*manual("user"))
+    kube.run(*manual("user"))
     writer.start()
 
 
@@ -73,6 +70,17 @@ def check_pods_wait_without_volumes(kube):
     assert not any(map(is_ready, kube.pods().values()))
 
 
+def check_jobs_may_delete_only_nodes(kube):
+    delete = f"kubectl delete pod --dry-run=server --as system:serviceaccount:{kube.name}:rewind-jobs"
+    kube.run(f"{delete} rewind-0")
+    assert "cannot delete" in kube.refusal(f"{delete} rewind-test")
+
+
+def check_hosts(kube, status):
+    machines = {name: pod["spec"]["nodeName"] for name, pod in kube.pods().items()}
+    assert {node["name"]: node["labels"]["host"] for node in status["nodes"]} == machines
+
+
 def versions(kube):
     return {node["version"] for node in kube.well()["nodes"]}
 
@@ -89,8 +97,9 @@ def secret(kube, name):
 def test_01_three_commands_install_a_secure_cluster_in_three_zones_with_gateway_and_backup(kube, writer):
     store_certificate(kube)
     monitoring = "--set networkPolicy.enabled=true,monitoring.dashboard.enabled=true,http.metricsOpen=true"
+    labels = "--set commonLabels.team=shop,persistence.labels.team=shop"
 
-    install(kube, writer, "--wait", "--set partitions=16", GATEWAY, monitoring)
+    install(kube, writer, "--wait", "--set partitions=16", GATEWAY, monitoring, labels)
     kube.run(*manual("keys"))
 
     status = kube.well()
@@ -99,10 +108,20 @@ def test_01_three_commands_install_a_secure_cluster_in_three_zones_with_gateway_
     check_gateway(kube)
     assert "ok, restorable" in run_job(kube, "rewind-backup-verify")
     assert "rewind_ready" in kube.run(f"curl --fail http://rewind-0.rewind.{kube.name}.svc:7072/metrics")
+    assert '"Tested"' in kube.run(*manual("test"))
+    check_jobs_may_delete_only_nodes(kube)
+    assert not kube.items("pods,jobs,pvc,secrets,configmaps --selector app.kubernetes.io/name,team!=shop")
+
+    gateways = "pods --selector app.kubernetes.io/name=rewind-gateway"
+    old = kube.items(gateways)
+    kube.run("kubectl delete secret rewind-gateway-user", "upgrade")
+    until(lambda: kube.items(gateways).keys().isdisjoint(old), "the gateways with the revoked key have ended")
+    check_gateway(kube)
 
 
 def test_01_the_output_of_helm_template_installs_a_cluster_whose_zones_come_from_the_machines(kube, writer):
-    template = f"helm template rewind deploy/helm/rewind --set zoneFrom=machine {SMALL} {FEW_PARTITIONS}"
+    values = f"--set zoneFrom=machine,podAntiAffinity=shared {SMALL} {FEW_PARTITIONS}"
+    template = f"helm template rewind deploy/helm/rewind --skip-tests {values}"
 
     kube.run(f"{template} | kubectl apply --filename -")
     kube.run("kubectl wait job/rewind-before job/rewind-after --for=condition=Complete --timeout=10m", *manual("user"))
@@ -110,20 +129,23 @@ def test_01_the_output_of_helm_template_installs_a_cluster_whose_zones_come_from
 
     status = kube.well()
     assert (status["keys"]["secure"], zones(status)) == (True, ZONES)
+    check_hosts(kube, status)
 
 
 @pytest.mark.usefixtures("bucket")
-def test_02_an_upgrade_from_the_last_release_and_its_rollback_keep_the_key(kube, writer):
-    install(kube, writer, "--set image.tag=0.4.0")
+def test_02_an_upgrade_from_the_last_release_and_its_rollback_keep_the_key(kube, writer, old_release):
+    kube.folder = old_release
+    install(kube, writer, "--set commonLabels.team=shop")
+    kube.folder = ROOT
     key, containers = secret(kube, "rewind"), kube.containers()
 
-    kube.run("upgrade")
+    kube.run(f"upgrade --set image.tag={OLD_VERSION}", *manual("test"))
     assert kube.containers() == containers
     with kube.one_pod_away_at_most():
         kube.run(*manual("upgrade"))
         assert versions(kube) == {VERSION}
         kube.run(*manual("rollback"), REVISION=1)
-        assert versions(kube) == {"0.4.0"}
+        assert versions(kube) == {OLD_VERSION}
 
     assert secret(kube, "rewind") == key
 
@@ -199,11 +221,12 @@ def test_05_scaling_to_5_3_5_0_and_5_restarts_no_container_and_a_blocked_removal
         status = until(balanced_status, "the rebalance has ended")
         zone_of = {node["name"]: node["labels"]["zone"] for node in status["nodes"]}
         assert len(zone_of) == len(kube.claim_sizes()) == count
+        check_hosts(kube, status)
         for partition in status["partitions"][1:]:
             assert sorted(zone_of[replica["node"]] for replica in partition["replicas"]) == ZONES
         assert {pod["status"]["containerStatuses"][0]["restartCount"] for pod in kube.pods().values()} == {0}
 
-    install(kube, writer, WITHOUT_BACKUP, "--set podAntiAffinity=preferred")
+    install(kube, writer, WITHOUT_BACKUP, "--set podAntiAffinity=shared")
     containers = kube.containers()
 
     for count in (5, 3, 5):
@@ -218,6 +241,7 @@ def test_05_scaling_to_5_3_5_0_and_5_restarts_no_container_and_a_blocked_removal
 
     with writer.outage():
         kube.run(*manual("scale"), REPLICAS=0)
+        assert "the cluster is stopped" in kube.refusal(*manual("test"))
         assert "the stopped cluster has 5 nodes" in kube.refusal(*manual("scale"), REPLICAS=3)
         scale(5)
 
@@ -282,7 +306,9 @@ def test_08_two_lost_volumes_are_recovered(kube, writer):
 
 @pytest.mark.usefixtures("bucket")
 def test_08_all_volumes_are_lost_and_restored_twice_first_with_a_wrong_id(kube, writer):
-    install(kube, writer)
+    volume = "backup.extraVolumes[0].name=ca,backup.extraVolumes[0].configMap.name=kube-root-ca.crt"
+    mount = "backup.extraVolumeMounts[0].name=ca,backup.extraVolumeMounts[0].mountPath=/etc/ca"
+    install(kube, writer, f"--set '{volume},{mount}'")
     kube.run(*manual("keys"))
 
     with writer.outage(loses_events=True):

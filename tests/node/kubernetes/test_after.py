@@ -2,6 +2,7 @@
 
 import json
 from base64 import b64decode
+from contextlib import nullcontext
 
 import pytest
 from fakes.helm_jobs import FakeJob
@@ -174,16 +175,18 @@ def test_the_job_waits_for_the_gateways_and_fails_once_kubernetes_gives_them_up(
     run(namespace, users=["gateway"])
 
 
-def test_new_credentials_are_stored_and_restart_the_gateways_and_valid_ones_stay(namespace):
+@pytest.mark.parametrize(("phase", "restarts"), [("Running", 2), ("Pending", 1)])
+def test_new_credentials_are_stored_and_restart_the_gateways_and_valid_ones_stay(namespace, phase, restarts):
     namespace.install()
+    namespace.add("deployments", "rewind-gateway")
+    namespace.add("pods", "gateway", "rewind-gateway", status={"phase": phase})
 
     for text in ("first", "second", ""):
-        namespace.add("pods", "gateway", "rewind-gateway")
         namespace.outputs["user add gateway"] = text
         users.run(FakeJob(namespace, users=["gateway"]))
 
     assert b64decode(namespace.get("secrets", "rewind-gateway-user")["data"]["gateway.rewind"]) == b"second"
-    assert namespace.actions == ["delete gateway"] * 2
+    assert namespace.actions == ["restart rewind-gateway"] * restarts
 
 
 def test_the_job_of_an_older_revision_replaces_no_credentials(namespace):
@@ -193,3 +196,28 @@ def test_the_job_of_an_older_revision_replaces_no_credentials(namespace):
     users.run(FakeJob(namespace, users=["backup"], digest="older"))
 
     assert namespace.names("secrets") == ["rewind"]
+
+
+def test_a_pod_that_kubernetes_does_not_create_is_named(namespace):
+    namespace.install(revision="old")
+    namespace.at_pause = lambda: namespace.objects.pop(("pods", "rewind-2"))
+
+    with pytest.raises(JobError, match=r"not created rewind-2\..*kubectl describe statefulset rewind"):
+        run(namespace)
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_jobs_that_the_platform_has_deleted_are_judged_by_their_work(namespace, succeeds):
+    def end_backup():
+        assert namespace.objects.pop(("jobs", "rewind-backup-new"))["metadata"]["labels"]["team"] == "shop"
+        namespace.outputs["status --json"] = json.dumps({"backup": succeeds})
+
+    namespace.install()
+    template = {"metadata": {"labels": {"team": "shop"}}, "spec": {}}
+    namespace.add("cronjobs", "rewind-backup", spec={"jobTemplate": template})
+    namespace.outputs["user add"], namespace.at_pause = "credentials", end_backup
+
+    with nullcontext() if succeeds else pytest.raises(JobError, match="the first backup has failed"):
+        run(namespace, users=["backup"])
+
+    assert "rewind-backup-user" in namespace.names("secrets")

@@ -25,7 +25,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(json.dumps(answer).encode())
 
-    do_GET = do_POST = do_PATCH = answer  # noqa: N815 - the base class's names
+    do_GET = do_POST = do_PATCH = do_DELETE = answer  # noqa: N815 - the base class's names
 
 
 @pytest.fixture
@@ -82,3 +82,24 @@ def test_the_init_container_writes_the_machine_s_zone_or_an_empty_one(server, tm
         write_zone(server.client, "machine-1", tmp_path / "zone.toml")
 
         assert tomllib.loads((tmp_path / "zone.toml").read_text("utf-8")) == {"label": {"zone": zone}}
+
+
+def test_a_denial_is_retried_only_shortly_after_an_outage_even_by_the_next_call(server, monkeypatch):
+    server.answers += [(503, {}), (401, {}), (200, POD), (403, {}), (200, POD), (408, {}), (403, {"message": "quota"})]
+
+    assert server.client.get("pods", "rewind-0") == server.client.get("pods", "rewind-0") == POD
+    monkeypatch.setattr(api, "STARTUP_MAX_S", 0)
+    with pytest.raises(api.JobError, match=r"refuses POST .*: quota"):
+        server.client.create("pods", POD)
+
+
+def test_a_conflict_is_retried_unless_it_means_that_another_object_has_the_name(server):
+    conflict = 409, {"reason": "Conflict"}
+    server.answers += [conflict, (201, POD), (409, {"reason": "AlreadyExists"}), conflict, (200, POD), *[conflict] * 2]
+
+    assert [server.client.create("pods", POD), server.client.create("pods", POD)] == [True, False]
+    assert server.client.patch("pods", "rewind-0", {}) == POD
+    server.client.delete("pods", POD)
+    assert not server.client.evict(POD)
+
+    assert [method for method, *_ in server.requests[-2:]] == ["DELETE", "POST"]

@@ -38,7 +38,13 @@ def test_an_installation_makes_a_key_once_and_lets_the_pods_bootstrap(namespace)
 
     assert key == namespace.get("secrets", "rewind")
     assert list(key["data"]) == ["cluster.key"]
-    assert namespace.state == {"bootstrap": "auto", "digest": "new", "partitions": "16", "size": "3"}
+    assert namespace.state == {
+        "bootstrap": "auto",
+        "digest": "new",
+        "partitions": "16",
+        "size": "3",
+        "storage_class": "",
+    }
     assert namespace.get("jobs", "rewind-before")["spec"] == {}, "a long removal must not meet the limit for the start"
 
 
@@ -48,7 +54,13 @@ def test_an_upgrade_needs_no_running_cluster_and_keeps_bootstrap_off(namespace):
 
     run(namespace, digest="next", replicas=5)
 
-    assert namespace.state == {"bootstrap": "never", "digest": "next", "partitions": "16", "size": "5"}
+    assert namespace.state == {
+        "bootstrap": "never",
+        "digest": "next",
+        "partitions": "16",
+        "size": "5",
+        "storage_class": "",
+    }
 
 
 @pytest.mark.parametrize(
@@ -59,6 +71,7 @@ def test_an_upgrade_needs_no_running_cluster_and_keeps_bootstrap_off(namespace):
         ({"partitions": 32}, "created with 16"),
         ({"replicas": 1}, "cannot shrink below 3"),
         ({"existing_secret": "other"}, "there is no secret other"),
+        ({"existing_secret": "other"}, "must be a pre-install hook"),
         ({"preparation": RESTORE}, "upgrade with replicas=0"),
     ],
 )
@@ -217,3 +230,64 @@ def test_an_enlargement_patches_the_claims_and_deletes_the_stateful_set_without_
     run(namespace, volume_size="1.5Ti")
 
     assert namespace.actions == [*(f"enlarge data-rewind-{number}" for number in range(3)), "delete rewind Orphan"]
+
+
+def test_other_labels_for_the_claims_need_a_new_stateful_set(namespace):
+    namespace.install()
+
+    run(namespace, labels={"team": "shop"})
+    assert namespace.actions == []
+    run(namespace, claim_labels={"team": "shop"})
+
+    assert namespace.actions == ["delete rewind Orphan"]
+
+
+def test_the_secret_and_the_config_map_get_the_common_labels(namespace):
+    run(namespace, labels={"team": "shop", "app.kubernetes.io/name": "other"})
+
+    for item in namespace.get("secrets", "rewind"), namespace.get("configmaps", "rewind-state"):
+        assert item["metadata"]["labels"] == {"team": "shop", "app.kubernetes.io/name": "rewind"}
+
+
+def test_a_key_whose_creation_was_retried_counts_but_a_secret_without_a_key_does_not(namespace):
+    first, second, create = FakeJob(namespace), FakeJob(namespace), namespace.create
+    namespace.create = lambda *call: create(*call) and create(*call)
+
+    before.run(first)
+    del namespace.objects["secrets", "rewind"]["data"]
+
+    with pytest.raises(JobError, match="exists, but has no entry"):
+        before.run(second)
+
+
+@pytest.mark.parametrize(
+    "values", [{"storage_class": "fast"}, {"volume_size": "1Gi"}, {"replicas": 1}, {"partitions": 4}]
+)
+def test_a_first_installation_without_volumes_is_told_how_to_start_over(namespace, values):
+    namespace.fail_to_install()
+    run(namespace)
+
+    assert "helm uninstall rewind" in refusal(namespace, **values)
+    namespace.scale(0)
+    del namespace.objects["statefulsets", "rewind"]
+    assert "kubectl delete pvc data-rewind-0 data-rewind-1 data-rewind-2" in refusal(namespace, **values)
+    lose_claims(namespace)
+    run(namespace, **values)
+
+
+def test_after_an_uninstallation_the_default_class_is_told_from_a_mistyped_one(namespace):
+    namespace.fail_to_install()["spec"]["storageClassName"] = "fast"
+    del namespace.objects["statefulsets", "rewind"]
+
+    run(namespace)
+    namespace.state["storage_class"] = "fast"
+
+    assert "kubectl delete pvc" in refusal(namespace)
+
+
+@pytest.mark.parametrize("sign", ["volumeName", "dataSource", "dataSourceRef", "selector", "phase", "bootstrap"])
+def test_nobody_is_told_to_delete_claims_that_may_have_data(namespace, sign):
+    claim = namespace.fail_to_install()
+    {"phase": claim["status"], "bootstrap": namespace.state}.get(sign, claim["spec"])[sign] = "other"
+
+    assert "kubectl delete" not in refusal(namespace, storage_class="fast")

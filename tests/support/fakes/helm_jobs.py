@@ -93,6 +93,16 @@ class FakeNamespace:
         status = {"conditions": [{"type": "Ready", "status": str(state == "ready")}], "containerStatuses": [container]}
         self.add("pods", name, status=status, state=state)["metadata"]["labels"]["controller-revision-hash"] = revision
 
+    def fail_to_install(self):
+        """Add a first installation whose claims have got no volume, and return the last claim."""
+        self.install()
+        self.state.update(bootstrap="auto", storage_class="")
+        for name in self.members:
+            self.set_pod(name, "unready")
+            claim = self.objects["persistentvolumeclaims", f"data-{name}"]
+            claim["status"]["phase"] = "Pending"
+        return claim
+
     def scale(self, replicas):
         self.objects["statefulsets", "rewind"]["spec"]["replicas"] = replicas
         self.step()
@@ -141,6 +151,8 @@ class FakeNamespace:
         _merge(self.objects[kind, name], changes | ({"data": encoded} if encoded else {}))
         if kind == "persistentvolumeclaims":
             self.actions.append(f"enlarge {name}")
+        if kind == "deployments":
+            self.actions.append(f"restart {name}")
         return self.get(kind, name)
 
     def delete(self, kind, item, **options):

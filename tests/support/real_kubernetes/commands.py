@@ -7,6 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+OLD_VERSION, OLD_RELEASE = "0.5.0", "f33f73d3517e550c7b645794a87d3720ff8c1c7f"
 
 
 def _lines(text: str) -> list[str]:

@@ -14,9 +14,12 @@
 {{- end -}}
 {{- end }}
 
-{{/* Not empty for an image before 0.5.0, which lacks the jobs' code and refuses an empty zone. */}}
+{{/*
+Not empty for an image before 0.5.0, which lacks the jobs' code and refuses an empty zone. Only released versions count,
+because users may number their images themselves.
+*/}}
 {{- define "rewind.isOldImage" -}}
-{{- regexFind "^v?0\\.[1-4]\\." .Values.image.tag -}}
+{{- regexFind "^v?0\\.[1-4]\\.0($|[^0-9])" (.Values.image.version | default .Values.image.tag | default "") -}}
 {{- end }}
 
 {{- define "rewind.jobsImage" -}}
@@ -34,7 +37,7 @@ that label has the full name. Pods have no label with a version, so that a new c
 {{- $root := index . 0 }}{{ $component := index . 1 -}}
 {{- $name := printf "%s-%s" (include "rewind.fullname" $root) $component | trimSuffix "-node" -}}
 {{- $own := dict "app.kubernetes.io/name" $name "app.kubernetes.io/instance" $root.Release.Name "app.kubernetes.io/component" $component -}}
-{{- merge $own (index . 2) $root.Values.commonLabels | toYaml -}}
+{{- merge $own (index . 2 | default dict) ($root.Values.commonLabels | default dict) | toYaml -}}
 {{- end }}
 
 {{/* The namespace and the labels of an object. Takes a list: the root, the component, and perhaps further labels. */}}
@@ -44,7 +47,7 @@ that label has the full name. Pods have no label with a version, so that a new c
 {{- $own := dict "helm.sh/chart" $chart "app.kubernetes.io/version" $root.Chart.AppVersion "app.kubernetes.io/managed-by" $root.Release.Service -}}
 namespace: {{ $root.Release.Namespace | quote }}
 labels:
-  {{- include "rewind.podLabels" (list $root (index . 1) (merge $own (index (append . dict) 2))) | nindent 2 }}
+  {{- include "rewind.podLabels" (list $root (index . 1) (merge $own (index (append . dict) 2 | default dict))) | nindent 2 }}
 {{- end }}
 
 {{/* The metadata of a pod template. Takes a list: the root, the component, and its values. */}}
@@ -80,7 +83,7 @@ securityContext: {{- include "rewind.withoutNulls" $all.podSecurityContext | nin
 image: {{ index . 1 }}
 imagePullPolicy: {{ $all.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-resources: {{- toYaml (index . 2) | nindent 2 }}
+resources: {{- toYaml (index . 2 | default dict) | nindent 2 }}
 securityContext: {{- include "rewind.withoutNulls" $all.securityContext | nindent 2 }}
 {{- end }}
 
@@ -106,14 +109,14 @@ scaling restarts no pod. Only a restore and a recovery need all pods as seeds.
 {{- if not (int .Values.replicas) -}}
 {{- else if .Values.restore.cluster -}}
 {{- with .Values.restore -}}
-{{- concat (list "rewind-node" "restore" $.Values.backup.url "--cluster" .cluster "--until" .until) .extraArgs | toJson -}}
+{{- concat (list "rewind-node" "restore" $.Values.backup.url "--cluster" .cluster "--until" .until) (.extraArgs | default list) | toJson -}}
 {{- end -}}
 {{- else if .Values.recover.cluster -}}
 {{- with .Values.recover -}}
 {{- $command := list "rewind-node" "recover" "--cluster" .cluster -}}
 {{- if .lost }}{{ $command = concat $command (list "--lost" (join "," .lost)) }}{{ end -}}
 {{- if .snapshotTime }}{{ $command = concat $command (list "--snapshot-time" .snapshotTime) }}{{ end -}}
-{{- concat $command .extraArgs | toJson -}}
+{{- concat $command (.extraArgs | default list) | toJson -}}
 {{- end -}}
 {{- end -}}
 {{- end }}

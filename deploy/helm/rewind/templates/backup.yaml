@@ -32,12 +32,18 @@ spec:
         {{- if $readsCluster }}
         - {name: backup-user, mountPath: /etc/rewind-backup/user, readOnly: true}
         {{- end }}
+        {{- with $own.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumes:
     - name: backup-key
       secret: {secretName: {{ quote $own.keySecret }}, defaultMode: 0440}
     {{- if $readsCluster }}
     - name: backup-user
       secret: {secretName: {{ include "rewind.fullname" $root }}-backup-user, defaultMode: 0440}
+    {{- end }}
+    {{- with $own.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
     {{- end }}
 {{- end }}
 
@@ -56,6 +62,8 @@ spec:
   concurrencyPolicy: Forbid
   startingDeadlineSeconds: 300
   jobTemplate:
+    metadata:
+      labels: {{- include "rewind.podLabels" (list . "backup" $own.podLabels) | nindent 8 }}
     spec:
       # The next run is the retry.
       backoffLimit: 0
@@ -64,7 +72,7 @@ spec:
       # so raise the limit if `rewind backup verify` takes over half of it.
       activeDeadlineSeconds: {{ int $own.activeDeadlineSeconds }}
       template:
-        {{- $command := concat (list "rewind" "backup" "run" $own.url "--keep" $own.keep) $own.extraArgs }}
+        {{- $command := concat (list "rewind" "backup" "run" $own.url "--keep" $own.keep) ($own.extraArgs | default list) }}
         {{- include "rewind.backupPod" (list . "backup" $command) | nindent 8 }}
 ---
 apiVersion: batch/v1
@@ -76,6 +84,8 @@ spec:
   schedule: {{ $own.verifySchedule | quote }}
   concurrencyPolicy: Forbid
   jobTemplate:
+    metadata:
+      labels: {{- include "rewind.podLabels" (list . "backup" $own.podLabels) | nindent 8 }}
     spec:
       # The next run is a week away, so an eviction or an outage gets one retry. Damage fails both attempts.
       backoffLimit: 1

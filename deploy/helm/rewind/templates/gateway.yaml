@@ -6,11 +6,11 @@ kind: Service
 metadata:
   name: {{ $name }}
   {{- include "rewind.metadata" (list . "gateway") | nindent 2 }}
-  {{- with $own.service.annotations }}
+  {{- with ($own.service).annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ $own.service.type }}
+  type: {{ ($own.service).type | default "ClusterIP" }}
   selector: {app.kubernetes.io/name: {{ $name }}}
   ports:
     - {name: https, port: 7073}
@@ -58,7 +58,7 @@ spec:
             - --credentials=/etc/rewind-gateway/user/gateway.rewind
             - gateway
             # IPv6-only pods need [::]:7073.
-            - --listen={{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}:7073
+            - --listen={{ ternary "0.0.0.0" "[::]" (not .Values.ipv6) }}:7073
             - --http-cert=/etc/rewind-gateway/tls/tls.crt
             - --http-key=/etc/rewind-gateway/tls/tls.key
             {{- with $own.extraArgs }}

@@ -26,11 +26,13 @@ The jobs of rewind_node.kubernetes, and their permissions:
   "replicas" (int .Values.replicas)
   "partitions" (int .Values.partitions)
   "volume_size" .Values.persistence.size
-  "storage_class" .Values.persistence.storageClass
-  "existing_secret" .Values.existingSecret
+  "storage_class" (.Values.persistence.storageClass | default "")
+  "existing_secret" (.Values.existingSecret | default "")
   "preparation" (include "rewind.preparation" . | default "[]" | fromJsonArray)
   "users" $users
   "timeout_s" (int $own.timeoutSeconds)
+  "labels" (.Values.commonLabels | default dict)
+  "claim_labels" (.Values.persistence.labels | default dict)
 }}
 
 {{- range $account := list "before" "jobs" }}
@@ -56,14 +58,30 @@ rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-state], verbs: [get, patch]}
   - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [list]}
   {{- if eq $account "before" }}
-  - {apiGroups: [""], resources: [configmaps{{ if not $.Values.existingSecret }}, secrets{{ end }}], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  {{- if not $.Values.existingSecret }}
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}], verbs: [get]}
+  {{- end }}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [patch]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get, delete]}
   - {apiGroups: [apps], resources: [statefulsets], verbs: [list]}
   - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-before], verbs: [patch]}
   {{- else }}
+  {{- /* A role cannot select by label, so it names the nodes' pods, and those that a scale-in can leave. */}}
+  {{- range $resource, $verb := dict "pods" "delete" "pods/eviction" "create" }}
+  - apiGroups: [""]
+    resources: [{{ $resource }}]
+    resourceNames: [{{ range until (int (add $.Values.replicas 64)) }}{{ $name }}-{{ . }}, {{ end }}]
+    verbs: [{{ $verb }}]
+  {{- end }}
+  {{- if has "gateway" $users }}
+  - {apiGroups: [apps], resources: [deployments], resourceNames: [{{ $name }}-gateway], verbs: [get, patch]}
+  {{- if regexMatch "(^|:)v?0\\.5\\.0($|[^0-9])" (coalesce $own.image $.Values.image.version $.Values.image.tag $image) }}
+  # The jobs of 0.5.0 restart the gateways by deleting their pods, whose names are random.
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
-  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
+  {{- end }}
+  {{- end }}
   {{- with int $.Values.replicas }}
   # Only the claims that a scale-in can leave, so no mistake deletes that of a member or of another application.
   - apiGroups: [""]
@@ -76,7 +94,6 @@ rules:
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-gateway-user, {{ $name }}-backup-user], verbs: [get, patch]}
   - {apiGroups: [batch], resources: [jobs], verbs: [get{{ if has "backup" $users }}, create{{ end }}]}
-  - {apiGroups: [apps], resources: [deployments], resourceNames: [{{ $name }}-gateway], verbs: [get]}
   - {apiGroups: [batch], resources: [cronjobs], resourceNames: [{{ $name }}-backup], verbs: [get]}
   {{- end }}
   {{- end }}

@@ -11,16 +11,18 @@ spec:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
   endpoints:
     - port: http
-      interval: {{ .interval }}
+      {{- with .interval }}
+      interval: {{ quote . }}
+      {{- end }}
       {{- if and $.Values.http.tlsSecret .tokenSecret }}
       scheme: https
       tlsConfig:
         # All pods have the same certificate, and Prometheus connects to their IP addresses.
         serverName: {{ $name }}-0.{{ $name }}.{{ $.Release.Namespace }}.svc
         ca:
-          secret: {name: {{ $.Values.http.tlsSecret }}, key: {{ .caEntry }}}
+          secret: {name: {{ quote $.Values.http.tlsSecret }}, key: {{ required "monitoring.serviceMonitor.caEntry is required, as in ca.crt" .caEntry | quote }}}
       authorization:
-        credentials: {name: {{ .tokenSecret }}, key: token}
+        credentials: {name: {{ quote .tokenSecret }}, key: token}
       {{- end }}
       relabelings:
         # The rules take each job whose name begins with "rewind" for one cluster.

@@ -61,10 +61,11 @@ spec:
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $name)) }}
       {{- $isRequired := eq .Values.podAntiAffinity "required" }}
       {{- $rule := printf "%sDuringSchedulingIgnoredDuringExecution" (ternary "required" "preferred" $isRequired) }}
-      {{- $terms := append (dig "podAntiAffinity" $rule list .Values.affinity) (ternary $term (dict "weight" 100 "podAffinityTerm" $term) $isRequired) }}
+      {{- $affinity := include "rewind.withoutNulls" .Values.affinity | fromYaml }}
+      {{- $terms := append (dig "podAntiAffinity" $rule list $affinity | default list) (ternary $term (dict "weight" 100 "podAffinityTerm" $term) $isRequired) }}
       # Each node needs a machine of its own to survive the loss of one.
       affinity:
-        {{- mergeOverwrite (deepCopy .Values.affinity) (dict "podAntiAffinity" (dict $rule $terms)) | toYaml | nindent 8 }}
+        {{- mergeOverwrite $affinity (dict "podAntiAffinity" (dict $rule $terms)) | toYaml | nindent 8 }}
       topologySpreadConstraints:
         {{- with .Values.topologySpreadConstraints }}
         {{- toYaml . | nindent 8 }}
@@ -118,6 +119,9 @@ spec:
             - {name: data, mountPath: /var/lib/rewind}
             {{- if $restores }}
             - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
+            {{- range .Values.backup.extraVolumeMounts }}
+            - {{ merge (dict "name" (print "restore-" .name)) . | toJson }}
+            {{- end }}
             {{- end }}
         {{- end }}
       {{- end }}
@@ -128,9 +132,13 @@ spec:
             - name: REWIND_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- include "rewind.domainEnv" . | nindent 12 }}
+            {{- if not (has "REWIND_ADVERTISE" $given) }}
             - {name: REWIND_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7070"}
+            {{- end }}
             - {name: REWIND_PEER_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7071"}
+            {{- if not (has "REWIND_HTTP_ADVERTISE" $given) }}
             - {name: REWIND_HTTP_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7072"}
+            {{- end }}
             # These bootstrap the cluster. Further pods join through them.
             - {name: REWIND_SEEDS, value: "{{ include "rewind.seeds" (list . 7071) }}"}
             # Fixed when the cluster is created.
@@ -163,7 +171,7 @@ spec:
             {{- end }}
             # For IPv6-only pods:
             {{- range $variable, $port := dict "LISTEN" 7070 "PEER_LISTEN" 7071 "HTTP_LISTEN" 7072 }}
-            {{ ternary "" "#" $.Values.ipv6 }}- {name: REWIND_{{ $variable }}, value: "[::]:{{ $port }}"}
+            {{ ternary "#" "" (not $.Values.ipv6) }}- {name: REWIND_{{ $variable }}, value: "[::]:{{ $port }}"}
             {{- end }}
             {{- if .Values.http.metricsOpen }}
             - {name: REWIND_METRICS_OPEN, value: "true"}
@@ -222,6 +230,10 @@ spec:
         {{- if $restores }}
         - name: backup-key
           secret: {secretName: {{ quote .Values.backup.keySecret }}, defaultMode: 0440}
+        {{- /* Renamed, because the nodes may have volumes of the same names. */}}
+        {{- range .Values.backup.extraVolumes }}
+        - {{ merge (dict "name" (print "restore-" .name)) . | toJson }}
+        {{- end }}
         {{- end }}
         {{- if $readsMachine }}
         # Only the init container gets the account's token.
@@ -236,7 +248,7 @@ spec:
         {{- end }}
   volumeClaimTemplates:
     # The storage class must provide block devices or local disks. LMDB does not support NFS and the like.
-    - metadata: {name: data}
+    - metadata: {name: data{{ with .Values.persistence.labels }}, labels: {{ toJson . }}{{ end }}}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.persistence.storageClass }}

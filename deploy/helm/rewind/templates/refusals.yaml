@@ -17,8 +17,6 @@
 {{- fail (printf "extraEnv: the chart sets %s, and with another value the pods could create a second, empty cluster" .name) }}
 {{- else if and (eq $.Values.podAntiAffinity "shared") (eq .name "REWIND_LABEL") (not (regexMatch "(^|,) *host=[^,]" (.value | default ""))) }}
 {{- fail "extraEnv: REWIND_LABEL replaces the chart's labels, so with podAntiAffinity=shared add host=$(MACHINE) to its value" }}
-{{- else if and (eq $.Values.podAntiAffinity "shared") (eq .name "MACHINE") }}
-{{- fail "extraEnv: with podAntiAffinity=shared the chart sets MACHINE to the name of the pod's machine: remove yours" }}
 {{- end }}
 {{- end }}
 {{- range .extraVolumeMounts }}
@@ -46,10 +44,44 @@
 {{- if and .monitoring.serviceMonitor.enabled .networkPolicy.enabled (not .networkPolicy.http) }}
 {{- fail "networkPolicy.http must list Prometheus, or the policy blocks monitoring.serviceMonitor" }}
 {{- end }}
+{{- range $part, $keys := dict "backup" (list "schedule" "verifySchedule" "keep" "activeDeadlineSeconds") "gateway" (list "replicas") }}
+{{- range $key := $keys }}
+{{- if and (get $.Values $part).enabled (not (hasKey (get $.Values $part) $key)) }}
+{{- fail (printf "%s.%s cannot be null: set a value, or leave it out for the default" $part $key) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- if .gateway.enabled }}
 {{- $_ := required "gateway.tlsSecret is required, because callers send their keys to the gateway" .gateway.tlsSecret }}
 {{- end }}
 {{- if and .monitoring.serviceMonitor.enabled (not .http.metricsOpen) (not (and .http.tlsSecret .monitoring.serviceMonitor.tokenSecret)) }}
 {{- fail "monitoring.serviceMonitor needs http.metricsOpen, or http.tlsSecret and monitoring.serviceMonitor.tokenSecret: otherwise the nodes refuse Prometheus" }}
+{{- end }}
+{{- end }}
+
+{{- /* Kubernetes would refuse these pods only after the first job has acted. The keys are the prefixes of their values. */}}
+{{- $nodes := include (print .Template.BasePath "/nodes.yaml") . | splitList "\n---\n" | last | fromYaml }}
+{{- $pods := dict "" (($nodes.spec).template).spec }}
+{{- if or .Values.backup.enabled .Values.restore.cluster }}
+{{- $_ := set $pods "backup." (include "rewind.backupPod" (list . "backup" list) | fromYaml).spec }}
+{{- end }}
+{{- range $prefix, $pod := $pods }}
+{{- /* Without a pod the YAML is malformed, which Helm reports. */}}
+{{- range $container := ($pod).containers }}
+{{- $seen := dict "extraEnv" dict "extraVolumes" dict "extraVolumeMounts" dict }}
+{{- range $value, $entries := dict "extraEnv" $container.env "extraVolumes" $pod.volumes "extraVolumeMounts" $container.volumeMounts }}
+{{- range $entries }}
+{{- $key := .mountPath | default .name }}
+{{- if hasKey (get $seen $value) $key }}
+{{- fail (printf "%s%s: the chart or an earlier entry sets %s already, and Kubernetes refuses it twice: remove or rename yours" $prefix $value $key) }}
+{{- end }}
+{{- $_ := set (get $seen $value) $key true }}
+{{- end }}
+{{- end }}
+{{- range $container.volumeMounts }}
+{{- if not (or (hasKey $seen.extraVolumes .name) (eq (print $prefix .name) "data")) }}
+{{- fail (printf "%sextraVolumeMounts: there is no volume %s: add it to %sextraVolumes" $prefix .name $prefix) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

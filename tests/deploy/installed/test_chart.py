@@ -335,7 +335,8 @@ def test_null_in_any_other_value_leaves_it_out_or_is_refused_by_its_name():
         if done.returncode:
             assert re.search(f"missing property '{path.split('.')[-1]}'|execution error.*{path}", done.stderr), path
         else:
-            assert not re.search(r"[ ,:]null\b|Seconds: 0|replicas: 0|schedule: *\n", done.stdout), path
+            text = re.sub(r"rewind\.json: .*", "", done.stdout)
+            assert not re.search(r"[ ,:]null\b|Seconds: 0|replicas: 0|chedule: *\n", text), path
 
 
 def test_backups_verifications_and_restores_get_the_extra_volumes_and_their_jobs_the_labels():

@@ -1,7 +1,7 @@
 """The state of consumer groups as programs see it: lag, members and parked events."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from rewind.events import Event
 
@@ -12,6 +12,9 @@ class GroupPartition:
 
     `owner`: the ID of the member that holds it, or None. `epoch` rises with each change of owner. All positions up to
     `checkpoint` are acknowledged or parked; `head` is the newest position. The counts are those of `GroupStatus`.
+
+    With a lag, the oldest unsettled event is at `checkpoint + 1`. It has failed `attempts` times, and is retried in
+    `retry_in` seconds. `attempts` is None if the leader is older than version 0.6.0. Comparisons ignore these two.
     """
 
     owner: str | None
@@ -22,6 +25,8 @@ class GroupPartition:
     waiting: int
     parked: int
     replaying: int
+    attempts: int | None = field(default=None, compare=False)
+    retry_in: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,7 +107,10 @@ def run(**flags: object) -> int:
     return serve(options, watch_config(flags, os.environ))
 
 
-@command_line.command(epilog="It also accepts the options of `run`, and needs only --data-dir of them.")
+@command_line.command(
+    epilog="It also accepts the options of `run`, and needs only --data-dir of them.",
+    short_help="Prepare a stopped node to recover its cluster.",
+)
 @click.option("--cluster", metavar="ID", help="The cluster to recover. Without it nothing is changed.")
 @click.option("--lost", multiple=True, metavar="NODE,…", help="The nodes whose data is gone for good.")
 @click.option("--snapshot-time", metavar="TIME", help="After a rollback: a time shortly before the oldest snapshot.")
@@ -128,7 +131,10 @@ def recover(**flags: Any) -> None:
     command.recover(resolve_offline(flags, os.environ), arguments)
 
 
-@command_line.command(epilog="It also accepts the options of `run`, and needs only --data-dir of them.")
+@command_line.command(
+    epilog="It also accepts the options of `run`, and needs only --data-dir of them.",
+    short_help="Fill an empty data directory from a backup.",
+)
 @click.argument("url")
 @click.option("--cluster", metavar="ID", help="The cluster to restore, if the repository has several.")
 @click.option("--until", metavar="TIME", help="The time to restore to. [default: the newest recovery point]")

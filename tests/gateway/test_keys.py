@@ -4,6 +4,7 @@ import json
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.request import Request, urlopen
 from uuid import uuid4
 
 import pytest
@@ -109,6 +110,14 @@ def test_each_grant_allows_and_refuses_what_it_does_in_python(keyed, url):
         403,
     ]
     assert {over_http["nothing", name] for name in CALLS} == {403}
+
+
+def test_the_metrics_need_the_key_of_any_user(keyed, url):
+    headers = {"Authorization": f"Bearer {key_in(keyed.directory / 'gateway.rewind')}"}
+
+    assert [Caller(url).get("/metrics").status, Caller(url, key=STRANGER).get("/metrics").status] == [401, 403]
+    with urlopen(Request(f"{url}/metrics", headers=headers)) as response:  # noqa: S310 - the test's own gateway
+        assert b'{route="/metrics",status="401"} 1' in response.read()
 
 
 def test_a_missing_key_is_401_and_an_unknown_one_403(url):

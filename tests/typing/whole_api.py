@@ -192,6 +192,7 @@ def administering_groups(store: Store) -> None:
     partition, member = status.partitions[1], status.members[0]
     assert_type((partition, member), tuple[GroupPartition, GroupMember])
     assert_type((partition.owner, partition.epoch, partition.head), tuple[str | None, int, int])
+    assert_type((partition.attempts, partition.retry_in), tuple[int | None, float])
     assert_type((member.label, member.wanted), tuple[str, str])
     assert_type(member.holds + member.assigned, tuple[int, ...])
     parked = store.parked("mailer", limit=10, timeout=1)

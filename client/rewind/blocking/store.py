@@ -703,6 +703,10 @@ class Store:
         """
         return run_steps(GroupAdmin(self._calls, timeout).status(name), self._engine)
 
+    def _oldest_unsettled(self, status: GroupStatus) -> Mapping[int, object]:
+        """Serve `rewind group show`. It is apart from `group_status`, which needs no permission to read events."""
+        return run_steps(GroupAdmin(self._calls, None).oldest_unsettled(status), self._engine)
+
     def reset_group(self, name: str, after: After | Now, *, timeout: float | None = None) -> bool:
         """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
 

@@ -18,7 +18,7 @@ from rewind.calls.steps import Steps
 from rewind.core.base.request_types import ReadConsistency, get_position
 from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.core.feed import Now
-from rewind.core.groups.requests import read_event
+from rewind.core.groups.requests import Missing, read_event
 from rewind.engine.thread import now_us
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event
@@ -186,6 +186,11 @@ class GroupAdmin:
         heads = yield {each: get_position(self._origin, each, newest, self._left_us) for each in unclaimed}
         return _status(name, rows, members, sum(heads.values()))
 
+    def oldest_unsettled(self, status: GroupStatus) -> Steps[dict[int, Event | Missing]]:
+        """Return the event after a group's checkpoint, for each partition in which it lags."""
+        lagging = {number: row.checkpoint + 1 for number, row in status.partitions.items() if row.lag}
+        return dict((yield {each: read_event(self._origin, each, at, self._left_us) for each, at in lagging.items()}))
+
     def reset(self, name: str, after: After | Now) -> Steps[bool]:
         """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
         checked = arguments.check_group(name)
@@ -293,6 +298,8 @@ def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], u
             waiting=row.waiting,
             parked=row.parked,
             replaying=row.replaying,
+            attempts=row.attempts,
+            retry_in=row.retry_in_us / 1e6,
         )
         for number, row in sorted(rows.items())
     }

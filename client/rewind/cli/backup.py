@@ -177,7 +177,7 @@ def run(
             backup_work.run_repeatedly(options, repository, policy, every_us, full=full, key_file=rereadable)
 
 
-@backup.command()
+@backup.command(short_help="Remove deleted data, and all older recovery points.")
 @click.argument("url")
 @click.option(
     "--before", metavar="TIME", callback=_time, help="Wait only for what was deleted before this time.  [default: now]"
@@ -213,7 +213,7 @@ def purge(
         backup_work.purge(options, repository, keys, before, ignored)
 
 
-@backup.command("list")
+@backup.command("list", short_help="List the chains in a repository.")
 @click.argument("url")
 @pass_options
 def list_chains(options: Options, url: str) -> None:

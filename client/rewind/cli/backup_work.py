@@ -79,7 +79,7 @@ class Printer:
             return
         click.echo(
             f"{'full backup' if point.is_full else 'increment'} until {shown_time(point.until_us)}: "
-            f"{point.events:,} events, {_size(point.stored_bytes)} stored in {seconds:.1f} s"
+            f"{point.events:,} events, {format_bytes(point.stored_bytes)} stored in {seconds:.1f} s"
         )
         for chain in point.pruned:
             click.echo(f"pruned chain {chain}")
@@ -115,7 +115,7 @@ class Printer:
         if time.monotonic() - self._shown_s < (TERMINAL_PROGRESS_S if is_terminal else LOG_PROGRESS_S):
             return
         self._shown_s = time.monotonic()
-        line = f"{progress.action}: {100 * progress.done // max(progress.total, 1)} %, {_size(progress.size)}"
+        line = f"{progress.action}: {100 * progress.done // max(progress.total, 1)} %, {format_bytes(progress.size)}"
         if not is_terminal:
             click.echo(line, err=True)
             return
@@ -142,10 +142,6 @@ def _point_fields(point: RecoveryPoint) -> dict[str, Any]:
         "stored_bytes": point.stored_bytes,
         "pruned": point.pruned,
     }
-
-
-def _size(count: int) -> str:
-    return f"{-(-count // 1000)} kB" if count < 999_000 else format_bytes(count)  # noqa: PLR2004 - three digits
 
 
 def _time(time_us: int | None) -> str | None:
@@ -340,7 +336,7 @@ def _chain_cells(summary: Summary) -> Sequence[str]:
         _time(chain.until_us) or "-",
         f"{header.events:,}" if header else "?",
         f"{len(chain.sizes):,}",
-        _size(chain.stored_bytes),
+        format_bytes(chain.stored_bytes),
         (header.key_id or "none") if header else "?",
         ("ok" if chain.until_us else "unfinished") if summary.ok else fault,
     )

@@ -58,7 +58,7 @@ def truncate(options: Options, stream: str, before: int, force: bool, expected: 
     _print_result(options, result, outcome, operation="truncate", stream=stream, before=before)
 
 
-@click.command()
+@click.command(short_help="Erase the content of events of STREAM permanently.")
 @click.argument("stream")
 @click.argument("versions", nargs=-1, type=click.IntRange(min=1), metavar="[VERSION]...")
 @click.option("--all", "is_all", is_flag=True, help="Erase every event that the stream has so far.")

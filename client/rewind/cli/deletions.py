@@ -24,7 +24,7 @@ POLL_GROWTH = 1.1
 EXIT_NOT_GONE = 1
 
 
-@click.command()
+@click.command(short_help="Show whether deleted data is gone from all disks.")
 @click.option("--before", metavar="TIME", help="Ask about what was deleted before this time.  [default: now]")
 @wait_options("Wait until that is gone.")
 @pass_options

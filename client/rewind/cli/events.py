@@ -1,25 +1,32 @@
 """`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: the commands for events and contexts."""
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import IO, Any
 from uuid import UUID
 
 import click
 
 from rewind.arguments import Consistency
+from rewind.blocking.readers import ContextReader
+from rewind.blocking.store import Store
 from rewind.blocking.subscription import Subscription
 from rewind.cli.options import Options, pass_options, print_json, types_option
 from rewind.cli.output import event_fields, format_data, format_metadata, format_time
 from rewind.cli.surviving_replicas import surviving_replicas
 from rewind.cli.terminal import print_name
-from rewind.errors import EventsDeleted, InvalidArgument
+from rewind.core.feed import Now
+from rewind.errors import EventsDeleted, InvalidArgument, RewindError
 from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent
 from rewind.formats.json_values import load
 from rewind.formats.start_positions import AFTER_FORMS, parse_after
+from rewind.tokens import make_token, parse_token
 from rewind_cluster import names
 from rewind_cluster.settings import UNITS_US
 from rewind_cluster.wire import UINT_MAX
 
+LAST_DEFAULT = 10
 POLL_S = 0.5  # short, because on Windows Ctrl-C does not interrupt a wait for a lock
 
 
@@ -109,7 +116,10 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
 @click.command()
 @click.argument("stream")
 @click.option(
-    "--after", type=click.IntRange(min=0), metavar="N", help="Only versions above N, all of which must be left."
+    "--after",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Start after version N. Fails if a later event was deleted.",
 )
 @click.option("--limit", type=click.IntRange(min=0), metavar="N", help="N events at most.")
 @click.option("--reverse", is_flag=True, help="Newest first.")
@@ -133,6 +143,7 @@ def read(
 ) -> None:
     """Print the events of STREAM that are left."""
     with options.store() as store:
+        event = None
         for event in store.read(
             stream, after=after, limit=limit, reverse=reverse, consistency=consistency, at_least=at_least
         ):
@@ -141,6 +152,9 @@ def read(
             else:
                 text = f"{event.type}  {format_data(event.data)}{format_metadata(event)}"
                 click.echo(f"{event.version:>6}  {format_time(event.time)}  {text}")
+    if event is None and limit != 0:
+        where = f"after version {after}" if after else f"in context {options.target.context}: see `rewind streams`"
+        click.echo(f"rewind: stream {names.shown(stream)} has no events {where}", err=True)
 
 
 @click.command()
@@ -253,10 +267,14 @@ def print_context(options: Options, found: Context) -> None:
 @click.command()
 @click.option(
     "--after",
-    default="now",
-    show_default=True,
     metavar="WHERE",
-    help=f"Where to begin: {AFTER_FORMS}. Each line of --json has its checkpoint.",
+    help=f"Where to begin: {AFTER_FORMS}. Each line of --json has its checkpoint.  [default: now]",
+)
+@click.option("--last", type=click.IntRange(min=0), metavar="N", help="Begin with the newest N events that match.")
+@click.option(
+    "--follow/--no-follow",
+    default=True,
+    help=f"Wait for new events, or end with the newest. Alone, --no-follow means --last {LAST_DEFAULT}.",
 )
 @types_option
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="Only events with this tag; if repeated, with all.")
@@ -266,36 +284,64 @@ def print_context(options: Options, found: Context) -> None:
 @pass_options
 def tail(
     options: Options,
-    after: str,
+    after: str | None,
+    last: int | None,
+    follow: bool,
     types: list[str] | None,
     tags: tuple[str, ...],
     prefix: str,
     ordered: bool,
     skip_expired: bool,
 ) -> None:
-    """Print events as they are appended, until interrupted."""
-    start = parse_after(after)
-    with (
-        options.store() as store,
-        store.subscribe(
-            after=start, types=types, tags=tags or None, prefix=prefix, ordered=ordered, skip_expired=skip_expired
-        ) as subscription,
-    ):
-        try:
-            while True:
-                for event in subscription.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
-                    _print_live(options, event, subscription)
-        except EventsDeleted as error:
-            click.echo(f"rewind: to resume from here: --after {error.checkpoint}, or --skip-expired", err=True)
-            raise EventsDeleted(str(error).replace("this error's checkpoint", "that checkpoint")) from None
-        except KeyboardInterrupt:
-            click.echo(f"rewind: to resume from here: --after {subscription.checkpoint}", err=True)
-            raise
+    """Print events as they are appended, or the newest ones."""
+    if after is not None and last is not None:
+        raise click.UsageError("--after and --last both say where to begin: give one of them")
+    if after == "now" and not follow:
+        raise click.UsageError("--after now with --no-follow prints nothing: give --last N instead of --after")
+    if after is None and last is None and not follow:
+        last = LAST_DEFAULT
+    start = parse_after("now" if after is None else after)
+    wanted: dict[str, Any] = {"types": types, "tags": tags or None, "prefix": prefix, "skip_expired": skip_expired}
+    with options.store() as store:
+        if last:
+            start = _checkpoint_before_last(store, last, wanted)
+        if (last or not follow) and not isinstance(start, Now):
+            reader = store.read_all(after=start, limit=last, ordered=ordered or bool(last), **wanted)
+            with _hint_at_resuming(reader):
+                for event in reader:
+                    _print_live(options, event, reader)
+            start = reader.checkpoint
+        if follow:
+            with store.subscribe(after=start, ordered=ordered, **wanted) as live, _hint_at_resuming(live):
+                while True:
+                    for event in live.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
+                        _print_live(options, event, live)
 
 
-def _print_live(options: Options, event: Event, subscription: Subscription) -> None:
+def _checkpoint_before_last(store: Store, count: int, wanted: dict[str, Any]) -> str:
+    """Return the checkpoint before the newest `count` matching events. They are not kept, because they may be many."""
+    reader = store.read_all(reverse=True, ordered=True, limit=count, **wanted)
+    starts = {event.partition: event.position - 1 for event in reader}
+    origin, ends = parse_token("checkpoint", reader.checkpoint)
+    return make_token(origin, ends | starts)
+
+
+@contextmanager
+def _hint_at_resuming(source: Subscription | ContextReader) -> Iterator[None]:
+    try:
+        yield
+    except EventsDeleted as error:
+        click.echo(f"rewind: to resume from here: --after {error.checkpoint}, or --skip-expired", err=True)
+        raise EventsDeleted(str(error).replace("this error's checkpoint", "that checkpoint")) from None
+    except KeyboardInterrupt:
+        with suppress(RewindError):  # A read that was interrupted amid its work has no checkpoint.
+            click.echo(f"rewind: to resume from here: --after {source.checkpoint}", err=True)
+        raise
+
+
+def _print_live(options: Options, event: Event, source: Subscription | ContextReader) -> None:
     if options.as_json:
-        print_json({**event_fields(event), "checkpoint": subscription.checkpoint})
+        print_json({**event_fields(event), "checkpoint": source.checkpoint})
     else:
         text = f"{event.stream} {event.version}  {event.type}  {format_data(event.data)}{format_metadata(event)}"
         click.echo(f"{format_time(event.time)}  {text}")

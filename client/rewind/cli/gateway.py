@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from rewind.cli.bench import ExtraMissingError
-from rewind.cli.options import Options
+from rewind.cli.options import Options, context_option
 from rewind.cli.terminal import log_to_stderr
 from rewind.errors import RewindError
 from rewind.urls import PORT_MAX
@@ -29,7 +29,7 @@ BACKLOG = 1024
 logger = logging.getLogger("rewind.gateway")
 
 
-@click.command()
+@click.command(short_help="Serve events and consumer groups over HTTP.")
 @click.option("--listen", default="127.0.0.1:7073", show_default=True, metavar="HOST:PORT", help="Port 0 is any.")
 @click.option("--http-cert", metavar="FILE", help="A certificate for HTTPS, in PEM. It is read again when it changes.")
 @click.option("--http-key", metavar="FILE", help="The certificate's private key.")
@@ -50,6 +50,7 @@ logger = logging.getLogger("rewind.gateway")
     metavar="MB",
     help="The most memory for the events of all subscribers and consumer groups together.",
 )
+@context_option
 @click.pass_obj
 def gateway(
     options: Options,

@@ -1,8 +1,10 @@
 """`rewind group`: the context's consumer groups, their progress, and their parked (dead-lettered) events."""
 
+import math
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -16,13 +18,15 @@ from rich.text import Text
 from rewind.arguments import check_timeout
 from rewind.blocking.store import Store
 from rewind.calls.group_admin import PARKED_PAGE
-from rewind.cli.options import Options, pass_options, print_json, types_option
-from rewind.cli.output import escape_text, event_fields, result_console, result_table
+from rewind.cli.options import Options, context_option, pass_options, print_json, types_option
+from rewind.cli.output import escape_text, event_fields, format_time, result_console, result_table
 from rewind.cli.terminal import log_to_stderr
-from rewind.errors import InvalidArgument
+from rewind.errors import AccessDenied, InvalidArgument
+from rewind.events import Event
 from rewind.formats.start_positions import AFTER_FORMS, parse_after
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind_cluster.protocol.group_messages import ATTEMPTS_MAX
+from rewind_cluster.util.formatting import format_age
 from rewind_cluster.wire import UINT_MAX
 
 AT_ONCE = 16
@@ -80,17 +84,26 @@ def _totals(state: GroupStatus) -> dict[str, int]:
 @click.argument("name")
 @pass_options
 def show(options: Options, name: str) -> None:
-    """Show the progress and members of the group NAME."""
+    """Show the progress and members of the group NAME.
+
+    Each partition has its oldest unsettled event: the first that is neither acknowledged nor parked.
+    """
     with options.store() as store:
         state = store.group_status(name)
+        oldest = _oldest_unsettled(store, state)
     labels = {member.id: member.label for member in state.members}
-    rows = [_row_fields(partition, row, labels) for partition, row in state.partitions.items()]
+    rows = [
+        {**_row_fields(partition, row, labels), "oldest_unsettled": oldest.get(partition)}
+        for partition, row in state.partitions.items()
+    ]
     members = [_member_fields(member) for member in state.members]
     if options.as_json:
         print_json({"group": state.name, **_totals(state), "states": rows, "members": members})
         return
     console = result_console()
     console.print(_table(rows, plain=not console.is_terminal))
+    for partition, fields in oldest.items():
+        click.echo(f"oldest unsettled in partition {partition}: {_unsettled_text(fields)}")
     for member in members:
         has = ",".join(map(str, member["holds"])) or "nothing"
         wants = f", wants {escape_text(member['wanted'])}" if member["wanted"] else ""
@@ -98,6 +111,43 @@ def show(options: Options, name: str) -> None:
     # `wanted` describes a member's filter by event type and stream prefix, and is empty if it has none.
     if len({member["wanted"] for member in members} - {""}) > 1:
         click.echo(DIFFERENT_FILTERS_WARNING)
+
+
+def _oldest_unsettled(store: Store, state: GroupStatus) -> dict[int, dict[str, Any]]:
+    """Return the fields of each lagging partition's oldest unsettled event, the oldest first."""
+    try:
+        events = store._oldest_unsettled(state)  # noqa: SLF001 - It exists for this command.
+    except AccessDenied as error:
+        click.echo(f"rewind: the oldest unsettled events are not shown: {escape_text(str(error))}", err=True)
+        return {}
+    found: dict[int, dict[str, Any]] = {}
+    for partition, event in events.items():
+        row = state.partitions[partition]
+        found[partition] = {
+            "position": row.checkpoint + 1,
+            "attempts": row.attempts,
+            "retry_in_seconds": row.retry_in or None,
+        }
+        if isinstance(event, Event):
+            found[partition] |= {
+                "stream": event.stream,
+                "version": event.version,
+                "type": event.type,
+                "time": format_time(event.time),
+                "age_seconds": max(0, int(time.time() - event.time.timestamp())),
+            }
+    return dict(sorted(found.items(), key=lambda item: item[1].get("time", "")))
+
+
+def _unsettled_text(fields: dict[str, Any]) -> str:
+    if "stream" not in fields:
+        return f"position {fields['position']}, deleted or expired"
+    facts = [f"{fields['stream']} {fields['version']}  {fields['type']}  {format_age(fields['age_seconds'])} old"]
+    if attempts := fields["attempts"]:
+        facts.append(f"{attempts} failed attempt{'' if attempts == 1 else 's'}")
+    if seconds := fields["retry_in_seconds"]:
+        facts.append(f"retry in {format_age(math.ceil(seconds))}")
+    return escape_text(", ".join(facts))
 
 
 def _table(rows: Sequence[dict[str, Any]], *, plain: bool) -> Table:
@@ -252,6 +302,7 @@ def _print_result(options: Options, fields: dict[str, Any], text: str) -> None:
 )
 @click.option("--skip-expired", is_flag=True, help="Continue with a warning if events expire before they are posted.")
 @click.option("--base64", is_flag=True, help="Send all data as data_base64, even if it is JSON.")
+@context_option
 @click.pass_obj
 def push(
     options: Options,

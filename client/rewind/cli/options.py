@@ -9,10 +9,13 @@ from functools import wraps
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from rewind.aio.store import Connecting
+from rewind.arguments import check_context
 from rewind.blocking.store import Store
 from rewind.cli.terminal import json_writer
+from rewind.errors import InvalidArgument
 from rewind.formats.lines import dump
 from rewind.urls import Target
 
@@ -88,10 +91,28 @@ def wait_options(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]
     return decorate
 
 
+def _set_context(click_context: click.Context, _option: click.Parameter, name: str | None) -> None:
+    if name is None:
+        return
+    options = click_context.obj
+    is_typed = click_context.find_root().get_parameter_source("context_name") is ParameterSource.COMMANDLINE
+    if is_typed and name != options.context:
+        raise click.BadParameter("another context is named before the command; give only one")
+    try:
+        click_context.obj = replace(options, context=name, target=replace(options.target, context=check_context(name)))
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error)) from None
+
+
+# It is hidden, because `rewind --help` describes it, and many commands concern no context.
+context_option = click.option("--context", callback=_set_context, expose_value=False, hidden=True)
+
+
 def pass_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Pass the options to a command as its first argument. `--json` is also accepted after the command."""
+    """Pass the options to a command as its first argument. `--json` and `--context` may also follow the command."""
 
     @click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")
+    @context_option
     @click.pass_obj
     @wraps(command)
     def with_options(options: Options, /, *args: Any, as_json: bool, **kwargs: Any) -> Any:

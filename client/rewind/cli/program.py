@@ -65,8 +65,31 @@ REPEAT_APPEND = "read the stream first; a repetition takes effect once only if b
 _PYTHON_TERM = re.compile("|".join((r"(?<!\w)'[^']*'", *map(re.escape, TERMS))))
 _APPEND_ADVICE = re.compile(r"(?<=it may have been written: )(?:append|read) .*(?:once|twice|are set)")
 
+SECTIONS: dict[str, tuple[click.Command, ...]] = {
+    "Events": (append, read, tail, streams, marks, sql, import_events, export),
+    "Applications": (context, group, gateway),
+    "Deleting events": (delete, truncate, erase),
+    "Cluster": (status, node, partition, balance, settings, backup, deletions, bench),
+    "Security": (user, token, unsecure),
+}
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+
+class _Program(click.Group):
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """List the commands by topic."""
+        width = max(map(len, self.commands))
+        for title, commands in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl(
+                    [(f"{each.name:{width}}", each.get_short_help_str(sys.maxsize)) for each in commands]
+                )
+
+
+@click.group(
+    cls=_Program,
+    commands=[command for commands in SECTIONS.values() for command in commands],
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+)
 @click.version_option(package_name=DISTRIBUTION, version=installed_version(DISTRIBUTION), prog_name="rewind")
 @click.option(
     "--servers",
@@ -113,36 +136,6 @@ def cli(
     click_context.obj = Options(servers, context_name, as_json, timeout, credentials, target)
 
 
-for command in (
-    status,
-    append,
-    read,
-    tail,
-    streams,
-    marks,
-    delete,
-    truncate,
-    erase,
-    import_events,
-    export,
-    sql,
-    backup,
-    context,
-    group,
-    gateway,
-    node,
-    partition,
-    balance,
-    deletions,
-    settings,
-    user,
-    token,
-    unsecure,
-    bench,
-):
-    cli.add_command(command)
-
-
 def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit code."""
     try:
@@ -168,7 +161,7 @@ def _run(arguments: Sequence[str]) -> int:
         click.UsageError(escape_error(error.format_message()), getattr(error, "ctx", None)).show()
         if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in cli.params):
             click.echo(f"Put it before the command: rewind {error.option_name} … COMMAND", err=True)
-        elif isinstance(error, click.NoSuchOption) and not error.possibilities:
+        elif isinstance(error, click.NoSuchOption) and not error.possibilities and _takes_stream(error.ctx):
             _hint_at_dashes(error.option_name, arguments)
         return error.exit_code
     except (KeyboardInterrupt, click.Abort):
@@ -199,6 +192,11 @@ def _describe_error(error: RewindError | OSError) -> str:
         return f"{error.filename}: {error.strerror}" if error.filename else f"cannot write: {error.strerror}"
     text = _PYTHON_TERM.sub(lambda found: TERMS.get(found[0], found[0]), str(error))
     return _APPEND_ADVICE.sub(REPEAT_APPEND if isinstance(error, OutcomeUnknown) else "run the command again", text)
+
+
+def _takes_stream(click_context: click.Context | None) -> bool:
+    parameters = click_context.command.params if click_context else []
+    return any(isinstance(each, click.Argument) and each.name == "stream" for each in parameters)
 
 
 def _hint_at_dashes(option: str, arguments: Sequence[str]) -> None:

@@ -1,6 +1,7 @@
 """The ASGI application: it finds a request's route, authenticates its caller, and bounds its body and its response."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -11,11 +12,11 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from starlette.requests import ClientDisconnect, Request
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from rewind.aio.store import AsyncStore
 from rewind.errors import ContextNotFound, InvalidArgument, TooLarge, Unavailable
-from rewind.gateway import encodings, subscribing
+from rewind.gateway import encodings, metrics, subscribing
 from rewind.gateway.connections import LINGER_S, connection_of
 from rewind.gateway.limits import KIB, MIB, Limits, Quota
 from rewind.gateway.pages import PIECE_BYTES, Page, PageSender
@@ -64,21 +65,29 @@ class Application:
             polling.PATH: ("POST", self._poll),
             "/livez": ("GET", lambda _, send: self._send_json(send, OK)),
             "/readyz": ("GET", self._ready),
+            "/metrics": ("GET", self._send_metrics),
             "/openapi.json": ("GET", lambda _, send: self._send_json(send, description)),
         }
+        self._metrics = metrics.Metrics(self._handlers, routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request."""
-        request = Request(scope, receive)
+        request, began_s = Request(scope, receive), time.monotonic()
+
+        def send_and_count(message: Message) -> Awaitable[None]:
+            if "status" in message:
+                self._metrics.observe(scope["path"], message["status"], time.monotonic() - began_s)
+            return send(message)
+
         try:
-            await self._handler(request)(request, send)
+            await self._handler(request)(request, send_and_count)
         except ClientDisconnect:
             return
         except Exception as error:  # noqa: BLE001 - Every error becomes a problem document.
             problem = problem_of(error)
         else:
             return
-        await _refuse(request, send, problem)
+        await _refuse(request, send_and_count, problem)
 
     def _handler(self, request: Request) -> Handler:
         scope = request.scope
@@ -106,6 +115,14 @@ class Application:
         if not self._stores.is_ready:
             raise Unavailable(f"no node has answered for {self._limits.ready_s:g} s; the gateway's log says why")
         await self._send_json(send, OK)
+
+    async def _send_metrics(self, request: Request, send: Send) -> None:
+        if key := self._key(request):
+            await self._stores.caller(key)  # Any user may see them, as any may see the cluster's status.
+        body = "".join(self._metrics.lines()).encode()
+        headers = ((b"content-type", metrics.CONTENT_TYPE), (b"content-length", b"%d" % len(body)))
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        await send({"type": "http.response.body", "body": body})
 
     async def _call(self, route: Route, request: Request, send: Send) -> None:
         # The nodes accept the key before anything is parsed, so that a stranger cannot use up the quotas.

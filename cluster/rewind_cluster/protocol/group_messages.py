@@ -256,6 +256,8 @@ class GroupRow(Row, frozen=True):
     waiting: Number  # the number of positions that have failed and are not settled
     parked: Number
     replaying: Number
+    attempts: Number | None = None  # how often the event after the checkpoint has failed; None before version 0.6.0
+    retry_in_us: Number = 0  # the time left until its retry
 
     @property
     def lag(self) -> int:

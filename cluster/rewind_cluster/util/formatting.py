@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 GIGABYTE = 1_000_000_000
 MEGABYTE = 1_000_000
+KILOBYTE = 1000
 DECIMALS_BELOW_GB = 100  # Larger sizes have three digits even without a decimal.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
@@ -58,6 +59,10 @@ def format_bytes(count: int | None) -> str:
     """Return a size in about three digits, "?" if it is unknown."""
     if count is None:
         return "?"
+    if count < KILOBYTE:
+        return f"{count} B"
+    if count <= MEGABYTE - KILOBYTE:
+        return f"{-(-count // KILOBYTE)} kB"
     if count < GIGABYTE:
         return f"{-(-count // MEGABYTE)} MB"
     gigabytes = count / GIGABYTE

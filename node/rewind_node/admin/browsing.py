@@ -7,9 +7,10 @@ The module `authorization` checks access.
 import asyncio
 import base64
 import codecs
+import re
+import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable, Collection, Mapping
 from http import HTTPStatus
 from typing import Any, Self
 from uuid import UUID
@@ -17,33 +18,41 @@ from uuid import UUID
 from starlette.exceptions import HTTPException
 
 from rewind_cluster import wire
-from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import ClusterError
-from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stream_name
+from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stream_name, check_type_name
 from rewind_cluster.protocol.group_messages import check_group_name
-from rewind_cluster.tags import split_tags
+from rewind_cluster.tags import check_tags, split_tags
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND, parse_iso_time
 from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import (
+    ContextRow,
     EventRow,
     FindContexts,
     FindEvents,
+    FindMatches,
     FindParked,
+    FindPositions,
     FindRange,
     FindStreams,
+    FindUnsettled,
     FindVersions,
     ParkedEvent,
+    Positions,
     RangePage,
     StreamEvent,
+    UnsettledEvent,
 )
 
 PAGE = 50  # Streams or events per response.
-# A page of the largest events takes a lookup for each. Only a long run of deleted events takes more.
+# A page of the largest events takes a lookup for each. A search, or a long run of deleted events, takes more.
 ROUNDS_MAX = 4 * PAGE
+SEARCH_S = 5.0  # No further round begins after this long, so that a busy node answers before the request times out.
 STREAM_ROUNDS_MAX = 8  # Each round passes over thousands of deleted streams, and the node pauses after it.
 VERSION_DIGITS_MAX = 18
 DEPTH_MAX = 32  # Metadata is shown to this depth, because msgpack can nest deeper than the JSON encoder.
 EXACT_MAX = 2**53  # Browsers round larger numbers.
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+CURSOR = re.compile(r"(\d{1,20})-(\d{1,5})", re.ASCII)  # a timestamp and a partition
 
 Query = Mapping[str, str]
 
@@ -51,7 +60,7 @@ Query = Mapping[str, str]
 class _Partitions:
     """The partitions of a context, for one request. `missing` collects those that have not answered."""
 
-    def __init__(self, node: LookupClient, context: str, numbers: range) -> None:
+    def __init__(self, node: LookupClient, context: str, numbers: Collection[int]) -> None:
         self._node = node
         self._context = context
         self.numbers = numbers
@@ -60,7 +69,7 @@ class _Partitions:
     @classmethod
     async def of(cls, node: LookupClient, context: str) -> Self:
         """Look up a context's partitions."""
-        ((_, first, last),) = await node.ask(FindContexts, context)
+        ((_, first, last, *_),) = await node.ask(FindContexts, context)
         return cls(node, context, range(first, last + 1))
 
     async def ask(self, kind: type[Any], fields: Mapping[int, tuple[Any, ...]]) -> dict[int, Any]:
@@ -85,6 +94,39 @@ def context_of(query: Query) -> str:
 async def contexts(node: LookupClient, may_read: Callable[[str], bool]) -> dict[str, Any]:
     """Return the names of the contexts that may be read."""
     return {"contexts": sorted(name for name, *_ in await node.ask(FindContexts, None) if may_read(name))}
+
+
+async def positions(node: LookupClient, query: Query, may_read: Callable[[str], bool]) -> dict[str, Any]:
+    """Return a page of the contexts that may be read and sort after `after`, with their positions and retention."""
+    known = await node.ask(FindContexts, None, True)
+    rows = sorted(row for row in known if row.name > query.get("after", "") and may_read(row.name))
+    names: dict[int, list[str]] = defaultdict(list)
+    for row in rows[:PAGE]:
+        for number in range(row.first_partition, row.last_partition + 1):
+            names[number].append(row.name)
+    partitions = _Partitions(node, DEFAULT_CONTEXT, names)
+    answers = await partitions.ask(FindPositions, {number: (each,) for number, each in names.items()})
+    return {
+        "contexts": [_context(row, answers) for row in rows[:PAGE]],
+        "more": len(rows) > PAGE,
+        "missing_partitions": sorted(partitions.missing),
+    }
+
+
+def _context(row: ContextRow, answers: Mapping[int, Mapping[str, Positions]]) -> dict[str, Any]:
+    """Return a context's figures. Unless all its partitions have answered they are None, instead of too low."""
+    found = [answer[row.name] for answer in answers.values() if row.name in answer]
+    is_whole = len(found) == row.last_partition - row.first_partition + 1
+    timestamp = max(each.timestamp for each in found) if is_whole else 0
+    return {
+        "context": row.name,
+        "partition": row.first_partition if row.ordered else None,
+        "positions": sum(each.newest for each in found) if is_whole else None,
+        "expired": sum(each.expired for each in found) if is_whole else None,
+        "last_append": _time(timestamp) if timestamp else None,
+        "max_age_seconds": row.max_age_us / 1e6 or None,
+        "max_events": row.max_events or None,
+    }
 
 
 async def streams(node: LookupClient, query: Query) -> dict[str, Any]:
@@ -162,35 +204,107 @@ async def event(node: LookupClient, query: Query) -> dict[str, Any]:
     return {**_event(row), "partition": partition, "metadata": _metadata(metadata), **({"tags": tags} if tags else {})}
 
 
+class _Search:
+    """The events that a request wants. Events are ordered by timestamp and partition, and those below `end` count."""
+
+    def __init__(self, query: Query) -> None:
+        self._type = query.get("type", "") and _checked("type", query["type"], check_type_name)
+        self._tag = query.get("tag", "") and _checked("tag", query["tag"], lambda tag: check_tags([tag])[0])
+        self._end = min((TIMESTAMP_MAX, 0), _until(query), _before(query))
+
+    async def ask(self, partitions: _Partitions, starts: Mapping[int, int | None], count: int) -> dict[int, RangePage]:
+        """Return a page from each of some partitions, from a position down, or with None from the search's start."""
+        timestamp, partition = self._end
+        if not self._type and not self._tag and timestamp == TIMESTAMP_MAX:  # Older nodes can answer this too.
+            return await partitions.ask(FindRange, {number: (start, count) for number, start in starts.items()})
+        fields = {
+            number: (start, count, max(0, timestamp - (number >= partition)), self._type, self._tag)
+            for number, start in starts.items()
+        }
+        return await partitions.ask(FindMatches, fields)
+
+
+def _until(query: Query) -> tuple[int, int]:
+    if not query.get("until"):
+        return TIMESTAMP_MAX, 0
+    try:
+        return ((parse_iso_time(query["until"]) - EPOCH) // MICROSECOND + 1) << COUNTER_BITS, 0
+    except ValueError:
+        text = "until: give a time like 2025-03-01T12:00 (UTC), and write the + of an offset as %2B"
+        raise HTTPException(HTTPStatus.BAD_REQUEST, text) from None
+
+
+def _before(query: Query) -> tuple[int, int]:
+    if not query.get("before"):
+        return TIMESTAMP_MAX, 0
+    if found := CURSOR.fullmatch(query["before"]):
+        return int(found[1]), int(found[2])
+    raise HTTPException(HTTPStatus.BAD_REQUEST, "before: give the field next of the previous page, unchanged")
+
+
 async def latest(node: LookupClient, query: Query) -> dict[str, Any]:
-    """Return a page of a context's newest events. It takes no cut, so that it works without a quorum."""
+    """Return a page of a context's newest events with `type` and `tag`, up to the time `until`.
+
+    If there may be `more`, give `next` as `before`. A search that has `stopped_early` returns a short or empty page,
+    which is complete back to `searched_to`. It takes no cut, so that it works without a quorum.
+    """
+    search, deadline_s = _Search(query), time.monotonic() + SEARCH_S
     partitions = await _Partitions.of(node, context_of(query))
     newest: list[tuple[int, int, StreamEvent]] = []  # Each event comes after its timestamp and its partition.
     # A partition is asked for twice its share, and again while its next event could belong to the page.
-    share = min(PAGE, 2 * PAGE // len(partitions.numbers) + 1)
-    wanted: dict[int, tuple[int | None, int]] = dict.fromkeys(partitions.numbers, (None, share))
+    count = min(PAGE, 2 * PAGE // len(partitions.numbers) + 1)
+    starts: dict[int, int | None] = dict.fromkeys(partitions.numbers)
     unfinished: dict[int, RangePage] = {}
     for _ in range(ROUNDS_MAX + len(partitions.numbers)):
-        pages = await partitions.ask(FindRange, wanted)
+        pages = await search.ask(partitions, starts, count)
         newest += ((each.row.timestamp, number, each) for number, page in pages.items() for each in page.events)
-        newest = sorted(newest, reverse=True)[:PAGE]
-        oldest = newest[-1][0] if len(newest) == PAGE else 0
-        unfinished = {
-            number: page
-            for number, page in (unfinished | pages).items()
-            if page.next_position and page.timestamp > oldest
-        }
-        if not unfinished:
+        newest = sorted(newest, reverse=True)[: PAGE + 1]
+        unfinished |= {number: page for number, page in pages.items() if page.next_position}
+        # Below this timestamp, a partition may have events that are newer than those found in the others.
+        reached, slowest = max(((page.timestamp, number) for number, page in unfinished.items()), default=(0, 0))
+        certain = [each for each in newest[:PAGE] if each[0] >= reached]
+        if not unfinished or len(certain) == PAGE or time.monotonic() >= deadline_s:
             break
         # Only the partition with the newest rest is asked, because after a large append it fills the page alone.
-        first = max(unfinished, key=lambda number: unfinished[number].timestamp)
-        wanted = {first: (unfinished.pop(first).next_position, PAGE)}
-    else:
-        partitions.missing.update(wanted, unfinished)
-    return {
-        "events": [{"stream": stream, "partition": number, **_event(row)} for _, number, (stream, row) in newest],
+        starts, count = {slowest: unfinished.pop(slowest).next_position}, PAGE
+    answer = {
+        "events": [{"stream": stream, "partition": number, **_event(row)} for _, number, (stream, row) in certain],
+        "more": bool(reached) or len(newest) > PAGE,
+        "stopped_early": bool(reached) and len(certain) < PAGE,
         "missing_partitions": sorted(partitions.missing),
     }
+    if answer["stopped_early"]:
+        return {**answer, "next": f"{reached}-0", "searched_to": _time(reached)}
+    return {**answer, "next": f"{certain[-1][0]}-{certain[-1][1]}"} if answer["more"] else answer
+
+
+async def unsettled(node: LookupClient, query: Query) -> dict[str, Any]:
+    """Return the oldest event of each partition that a group has neither acknowledged nor parked, oldest first."""
+    context, group = context_of(query), _checked("group", query.get("group", ""), check_group_name)
+    partitions = await _Partitions.of(node, context)
+    answers = await partitions.ask(FindUnsettled, dict.fromkeys(partitions.numbers, (group,)))
+    if all(rows is None for rows in answers.values()) and not partitions.missing:
+        raise _no_group(context, group)
+    found = sorted((row.timestamp, number, row) for number, rows in answers.items() for row in rows or ())
+    return {
+        "events": [_unsettled_event(number, row) for _, number, row in found],
+        "missing_partitions": sorted(partitions.missing),
+    }
+
+
+def _unsettled_event(partition: int, row: UnsettledEvent) -> dict[str, Any]:
+    age_s = max(0, int(time.time() - (row.timestamp >> COUNTER_BITS) / 1e6))
+    return {
+        **({} if row.event is None else {"stream": row.event.stream, **_event(row.event.row), "age_seconds": age_s}),
+        "partition": partition,
+        "position": row.position,
+        "attempts": row.attempts,
+        "retry_in_seconds": row.retry_in_us / 1e6 or None,
+    }
+
+
+def _no_group(context: str, group: str) -> HTTPException:
+    return HTTPException(HTTPStatus.NOT_FOUND, f"context {context} has no group {group!r}: see rewind group list")
 
 
 async def parked(node: LookupClient, query: Query) -> dict[str, Any]:
@@ -200,7 +314,7 @@ async def parked(node: LookupClient, query: Query) -> dict[str, Any]:
     answers = await partitions.ask(FindParked, dict.fromkeys(partitions.numbers, (group, 0, 0)))
     counts = {number: count for number, (count, _) in answers.items() if count is not None}
     if not counts and not partitions.missing:
-        raise HTTPException(HTTPStatus.NOT_FOUND, f"context {context} has no group {group!r}: see rewind group list")
+        raise _no_group(context, group)
     found: list[dict[str, Any]] = []
     for number in sorted(counts):
         after = 0
@@ -245,12 +359,16 @@ def _event(row: EventRow) -> dict[str, Any]:
     return {
         "version": row.version,
         "position": row.position,
-        "time": (EPOCH + timedelta(microseconds=row.timestamp >> COUNTER_BITS)).isoformat(timespec="microseconds"),
+        "time": _time(row.timestamp),
         "id": str(UUID(bytes=row.id)),
         "type": row.type,
         "bytes": row.size,
         **data,
     }
+
+
+def _time(timestamp: int) -> str:
+    return (EPOCH + (timestamp >> COUNTER_BITS) * MICROSECOND).isoformat(timespec="microseconds")
 
 
 def _metadata(packed: bytes | None) -> Any:

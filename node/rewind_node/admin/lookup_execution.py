@@ -13,26 +13,35 @@ from typing import Any
 
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
 from rewind_cluster.columns import Events, unpack_events
+from rewind_cluster.control_records import Retention
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_REASON
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import check_stream_name, slot
 from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
+from rewind_cluster.queries import MatchRow, Query
 from rewind_node.admin.lookups import (
     ROWS_MAX,
+    ContextRow,
     EventRow,
     FindContexts,
     FindEvents,
+    FindMatches,
     FindParked,
+    FindPositions,
     FindRange,
     FindStreams,
+    FindUnsettled,
     FindVersions,
     Found,
+    LookupSince06,
     NotFound,
     ParkedEvent,
     PartitionLookup,
+    Positions,
     RangePage,
     StreamEvent,
     StreamsPage,
+    UnsettledEvent,
 )
 from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
 from rewind_node.partition.reads.range_reader import Limits, Range
@@ -42,6 +51,8 @@ from rewind_node.storage.page_cache import WAITING, Waiting
 
 # A lookup stops after reading this many bytes of records: an eighth of a client read's limit.
 READ_BYTES_MAX = 128 * 1024
+SEARCH_COST_FACTOR = 4  # A search may examine so many times more, because it unpacks only what matches.
+VERSIONS_BEFORE_06 = tuple(f"0.{minor}." for minor in range(6))
 PAGES_MAX = 16  # A listing passes over at most so many pages of deleted streams, because it must not stall the node.
 PREVIEW_BYTES = 160  # A list shows this much of each event's data: one line of a wide screen.
 
@@ -53,10 +64,15 @@ def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
     if state.me.id not in state.map.nodes:  # This node is still joining, so the list would lack contexts.
         return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT)
     names = state.map.context_numbers if lookup.name is None else [lookup.name]
-    contexts = [_context(state.map, name) for name in names]
-    # An ordered context lives in one partition. Any other has `partition` 0, and spans all data partitions.
-    last = len(state.map.partitions)
-    return Found(lookup.request, [[each.name, each.partition or 1, each.partition or last] for each in contexts])
+    rows = [_context_row(state.map, _context(state.map, name)) for name in names]
+    return Found(lookup.request, rows if lookup.detailed else [row[:3] for row in rows])
+
+
+def _context_row(cluster_map: ClusterMap, context: ContextInfo) -> ContextRow:
+    # An ordered context lives in one partition. Any other spans all data partitions.
+    first, last = context.partition or 1, context.partition or len(cluster_map.partitions)
+    retention = cluster_map.retentions.get(context.number, Retention(context.number))
+    return ContextRow(context.name, first, last, bool(context.partition), retention.max_age_us, retention.max_events)
 
 
 def best_node(state: State, lookup: PartitionLookup) -> str:
@@ -67,6 +83,8 @@ def best_node(state: State, lookup: PartitionLookup) -> str:
     own = state.replicas.get(number)
     progress = {state.me.id: -1 if own is None else own.applied}
     for node, report in state.peers.current_reports(state.now_us).items():
+        if isinstance(lookup, LookupSince06) and (report.status.version or "0.1.").startswith(VERSIONS_BEFORE_06):
+            continue
         for row in report.status.replicas if report.supports_lookups else ():
             if row.partition == number and row.role != "quarantined":
                 progress[node] = row.applied
@@ -86,7 +104,7 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound | Waiting:
     replica = state.replicas.get(partition)
     if isinstance(replica, DataPartition) and replica.damage is None and replica.is_complete:
         results: list[object] = []
-        attempt = partial(state.store.engine.cache.attempt, "lookup", _read, replica, context, lookup)
+        attempt = partial(state.store.engine.cache.attempt, "lookup", _read, state, replica, context, lookup)
         if replica.guard(lambda: results.append(attempt())):
             return WAITING if results[0] is WAITING else Found(lookup.request, results[0])
         state.touch(replica)  # The read has found corruption, which the loop must now handle.
@@ -120,15 +138,32 @@ def _names(lookup: PartitionLookup) -> list[str]:
     return [lookup.stream] if isinstance(lookup, FindEvents) else []
 
 
-def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> object:
+def _read(state: State, replica: DataPartition, context: int, lookup: PartitionLookup) -> object:
+    if isinstance(lookup, FindPositions):
+        numbers = state.cluster_map.context_numbers
+        return {
+            name: _positions(state, replica, numbers[name]) for name in lookup.contexts[:ROWS_MAX] if name in numbers
+        }
+    if isinstance(lookup, FindUnsettled):
+        return _unsettled(replica, context, lookup.group, state.clocks.agreed_us(state.now_us))
     if isinstance(lookup, FindVersions):
         replica.store.engine.cache.read_each(partial(replica.index.head, context), deque(_names(lookup)))
         return [replica.index.head(context, stream) for stream in _names(lookup)]
     if isinstance(lookup, FindParked):
         return _parked(replica, context, lookup)
+    return _page(state, replica, context, lookup)
+
+
+def _page(
+    state: State, replica: DataPartition, context: int, lookup: FindMatches | FindRange | FindStreams | FindEvents
+) -> object:
     count = max(1, min(lookup.count_max, ROWS_MAX))
+    if isinstance(lookup, FindMatches):
+        position = lookup.position or state.ranges.position_at(replica.index, context, lookup.timestamp)
+        match = MatchRow((lookup.event_type,) if lookup.event_type else (), (lookup.tag,) if lookup.tag else ())
+        return list(_range(replica, context, position, count, Selection.of(Query([match]), "")))
     if isinstance(lookup, FindRange):
-        return list(_range(replica, context, lookup.position, count))
+        return list(_range(replica, context, lookup.position, count, Selection()))
     if isinstance(lookup, FindStreams):
         page = _streams(replica, context, lookup, count)
         return page if lookup.wants_page else page["names"]
@@ -164,15 +199,41 @@ def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int
     return [replica.partition, head, rows]
 
 
-def _range(replica: DataPartition, context: int, position: int | None, count: int) -> RangePage:
+def _range(replica: DataPartition, context: int, position: int | None, count: int, selection: Selection) -> RangePage:
     head = replica.index.position(context)
     newest = head if position is None else min(position, head)
-    limits = Limits(count, READ_BYTES_MAX, READ_BYTES_MAX)
-    found = replica.read_range(context, newest, Selection(), limits, reverse=True)
+    limits = Limits(count, READ_BYTES_MAX, READ_BYTES_MAX * (1 if selection.query is None else SEARCH_COST_FACTOR))
+    found = replica.read_range(context, newest, selection, limits, reverse=True)
     events = list(islice(_newest_first(found), count))
+    rest, timestamp = found.through, found.last_timestamp
     if len(events) == count:  # The reader returns whole appends, so it may have gone further.
-        return RangePage(events, events[-1].row.position - 1, events[-1].row.timestamp)
-    return RangePage(events, found.through, found.last_timestamp)
+        rest, timestamp = events[-1].row.position - 1, events[-1].row.timestamp
+    return RangePage(events, rest if rest > found.expired else 0, timestamp)
+
+
+def _positions(state: State, replica: DataPartition, context: int) -> Positions:
+    newest, watermark = replica.index.position(context), replica.index.deletions.watermark(context)
+    if newest <= watermark.position:
+        return Positions(newest, newest, watermark.timestamp if newest else 0)
+    return Positions(newest, watermark.position, state.ranges.timestamp_at(replica.index, context, newest))
+
+
+def _unsettled(replica: DataPartition, context: int, name: str, time_us: int) -> list[UnsettledEvent] | None:
+    group = replica.index.groups.find(context, name)
+    if group is None:
+        return None
+    if group.lag(replica.index.position(context)) <= 0:
+        return []
+    position = group.settled_through + 1
+    event, found = _event_at(replica, context, position)
+    timestamp = found.last_timestamp if event is None else event.row.timestamp
+    return [UnsettledEvent(timestamp, position, *group.oldest_retry(time_us), event)]
+
+
+def _event_at(replica: DataPartition, context: int, position: int) -> tuple[StreamEvent | None, Range]:
+    """Return the event at a position, unless it is deleted or has expired, and the range that was read for it."""
+    found = replica.read_range(context, position, Selection(), Limits(1, 1, 1), reverse=True)
+    return next((each for each in islice(_newest_first(found), 1) if each.row.position == position), None), found
 
 
 def _parked(replica: DataPartition, context: int, lookup: FindParked) -> list[Any]:
@@ -182,8 +243,7 @@ def _parked(replica: DataPartition, context: int, lookup: FindParked) -> list[An
     positions = sorted(position for position in group.parked if position > lookup.after)
     rows, cost = [], 0
     for position in positions[: min(lookup.count_max, ROWS_MAX)]:
-        found = replica.read_range(context, position, Selection(), Limits(1, 1, 1), reverse=True)
-        event = next((each for each in islice(_newest_first(found), 1) if each.row.position == position), None)
+        event, found = _event_at(replica, context, position)
         attempts, reason, replay = group.parked[position]
         # A reason may quote its event, and the leader removes it only some time after the event's content.
         is_gone = event is None or (event.row.id == ERASED_ID and not event.row.size)

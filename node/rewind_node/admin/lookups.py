@@ -14,10 +14,14 @@ ROWS_MAX = 200  # Streams or events per lookup: more than a page of the dashboar
 
 @message(LOOKUP_CODEC, 1)
 class FindContexts:
-    """Asks for the name and the first and last partition of the context with this name, or of all."""
+    """Asks for the name and the first and last partition of the context with this name, or of all.
+
+    With `detailed`, each `ContextRow` has its other fields too.
+    """
 
     request: int
     name: str | None
+    detailed: bool = False
 
 
 @message(LOOKUP_CODEC, 2)
@@ -86,6 +90,40 @@ class FindParked:
     group: str
     after: int
     count_max: int
+
+
+@message(LOOKUP_CODEC, 7)
+class FindMatches:
+    """Like `FindRange`, for events with this type and tag ("": any). Without a position, it begins at `timestamp`."""
+
+    request: int
+    context: str
+    partition: int
+    position: int | None
+    count_max: int
+    timestamp: int
+    event_type: str
+    tag: str
+
+
+@message(LOOKUP_CODEC, 8)
+class FindUnsettled:
+    """Asks for a list of a group's oldest `UnsettledEvent`, if it has one. None: the partition lacks the group."""
+
+    request: int
+    context: str
+    partition: int
+    group: str
+
+
+@message(LOOKUP_CODEC, 9)
+class FindPositions:
+    """Asks for the `Positions` of each of `contexts` that exists, by name. `context` is the default one."""
+
+    request: int
+    context: str
+    partition: int
+    contexts: Items[str]
 
 
 @message(LOOKUP_CODEC, 10)
@@ -164,12 +202,45 @@ class ParkedEvent(NamedTuple):
     event: StreamEvent | None
 
 
-PartitionLookup = FindStreams | FindVersions | FindEvents | FindRange | FindParked
+class UnsettledEvent(NamedTuple):
+    """An event that is neither acknowledged nor parked. If it is gone, `event` is None and `timestamp` approximate."""
+
+    timestamp: int
+    position: int
+    attempts: int
+    retry_in_us: int
+    event: StreamEvent | None
+
+
+class ContextRow(NamedTuple):
+    """A context with its retention policy, in which 0 is no limit."""
+
+    name: str
+    first_partition: int
+    last_partition: int
+    ordered: bool = False
+    max_age_us: int = 0
+    max_events: int = 0
+
+
+class Positions(NamedTuple):
+    """A context's newest and last expired position in one partition, and the timestamp of the newest."""
+
+    newest: int
+    expired: int
+    timestamp: int
+
+
+LookupSince06 = FindMatches | FindUnsettled | FindPositions  # Nodes before version 0.6.0 do not answer these.
+PartitionLookup = FindStreams | FindVersions | FindEvents | FindRange | FindParked | LookupSince06
 RESULT_TYPES: dict[type[Any], Any] = {
-    FindContexts: list[tuple[str, int, int]],
+    FindContexts: list[ContextRow],
     FindStreams: StreamsPage | list[str],
     FindVersions: list[int],
     FindEvents: tuple[int, int, list[EventRow]],
     FindRange: RangePage,
+    FindMatches: RangePage,
+    FindUnsettled: list[UnsettledEvent] | None,
+    FindPositions: dict[str, Positions],
     FindParked: tuple[int | None, list[ParkedEvent]],
 }

@@ -9,7 +9,7 @@ GET /readyz?peers    the same, and 503 for a minute after another node has vanis
 GET /metrics         for Prometheus
 GET /api/status      the cluster as this node sees it
 GET /api/throughput  the cluster's events per second over the last hour
-GET /api/contexts, /api/streams, /api/events, /api/event   see `browsing`
+GET /api/contexts, positions, streams, events, event, latest, parked, unsettled   see `browsing`
 GET /                a page that shows all this
 """
 
@@ -43,7 +43,7 @@ from rewind_node.admin.throughput import STEP_S, Throughput
 from rewind_node.config.options import HttpOptions
 
 DASHBOARD_FOLDER = Path(__file__).with_name("dashboard")
-SCRIPTS = ("elements.js", "chart.js", "cluster.js", "data.js", "events.js", "start.js")
+SCRIPTS = ("elements.js", "chart.js", "cluster.js", "data.js", "events.js", "groups.js", "contexts.js", "start.js")
 NOTHING_ALLOWED = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
 SNAPSHOT_AGE_MAX_S = 5.0  # The loop publishes about once a second. After this long it counts as hung.
@@ -169,6 +169,8 @@ class Application:
             Route("/api/event", partial(self._browse, browsing.event)),
             Route("/api/latest", partial(self._browse, browsing.latest)),
             Route("/api/parked", partial(self._browse, browsing.parked)),
+            Route("/api/unsettled", partial(self._browse, browsing.unsettled)),
+            Route("/api/positions", self._positions),
             Route("/", self._dashboard),
         ]
         self._routing = Starlette(routes=self.routes, exception_handlers={HTTPException: _refusal})
@@ -229,10 +231,19 @@ class Application:
         self._authorizer.check_page(request)
         return HTMLResponse(self._page.html, headers={"Content-Security-Policy": self._page.policy})
 
-    async def _contexts(self, request: Request) -> Response:
+    def _may_read(self, request: Request) -> Callable[[str], bool]:
         token = self._authorizer.check_reader(request)
+        return lambda name: token is None or token.may_read(name)
+
+    async def _contexts(self, request: Request) -> Response:
+        may_read = self._may_read(request)
         async with self._browsing_slot():
-            return JSONResponse(await browsing.contexts(self._node, lambda name: token is None or token.may_read(name)))
+            return JSONResponse(await browsing.contexts(self._node, may_read))
+
+    async def _positions(self, request: Request) -> Response:
+        may_read = self._may_read(request)
+        async with self._browsing_slot():
+            return JSONResponse(await browsing.positions(self._node, request.query_params, may_read))
 
     async def _browse(self, browse: Browse, request: Request) -> Response:
         self._authorizer.check_events(request, browsing.context_of(request.query_params))

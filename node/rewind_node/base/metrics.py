@@ -123,6 +123,14 @@ class Metrics:
         default_factory=Histogram,
         metadata=_histogram("store_commit_seconds", "Time of a store transaction's commit, fsync included."),
     )
+    append_seconds: Histogram = field(
+        default_factory=Histogram,
+        metadata=_histogram("append_seconds", "Time from a leader's receiving an append to its acknowledgement."),
+    )
+    read_seconds: Histogram = field(
+        default_factory=Histogram,
+        metadata=_histogram("read_seconds", "Time from receiving a request for a page of events to its reply."),
+    )
     turn_seconds: Histogram = field(
         default_factory=Histogram,
         metadata=_histogram("turn_seconds", "Time of one iteration of the loop, without the wait for messages."),

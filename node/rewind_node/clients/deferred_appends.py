@@ -36,6 +36,7 @@ class _Batch:
     size: int
     stored: list[tuple[int, str]]
     unread: deque[tuple[int, str]]  # those that are not loaded yet
+    arrived_us: int
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +64,7 @@ class DeferredAppends:
             stored = [(header.context, each) for each in leader.index.streams.only_stored(header.context, streams)]
         size = message_bytes + RUN_BYTES + sum(RUN_BYTES + PART_BYTES * len(run.streams) for run in runs)
         queue = self.queues.setdefault((client, header.partition), _Queue())
-        queue.batches.append(_Batch(header, runs, size, stored, deque(stored)))
+        queue.batches.append(_Batch(header, runs, size, stored, deque(stored), self._state.now_us))
         queue.size += size
         self._size += size
         while self._size > DEFERRED_BYTES_MAX:
@@ -100,7 +101,9 @@ class DeferredAppends:
         """Submit the batches of a queue in order, until one has to wait again."""
         while (queue := self.queues.get((client, partition))) is not None and self._is_read(queue):
             first = queue.batches[0]
+            client.deferred_us = first.arrived_us
             first.runs = self._submit(client, first.header, first.runs)
+            client.deferred_us = 0
             if first.runs:
                 return
             self._pop(client, partition)

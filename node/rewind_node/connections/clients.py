@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 PROGRAM_SHOWN_MAX = 64  # Logs and the status show this many characters of a client's program name.
 
 Answer = list[Any]  # the reply to an append as `AppendsDone` holds it: sequence number, code, details
+Timing = tuple[bool, int, int]  # answered requests: whether reads or appends, when they arrived, and how many
 
 
 class Client:
@@ -37,6 +38,7 @@ class Client:
         "caller",
         "connected_us",
         "contexts",
+        "deferred_us",
         "ended",
         "file",
         "heard_us",
@@ -62,6 +64,7 @@ class Client:
         self.contexts: set[int] = set()  # the contexts that it has used, each of which is audited once
         self.ended = False  # set when a user's connection state is dropped; pending replies are then discarded
         self.connected_us = self.heard_us = self.probed_us = now_us
+        self.deferred_us = 0  # While a deferred batch of appends is submitted, this is when it arrived.
         self.refused: dict[int, int] = {}
         self._send_epochs: dict[int, SendEpoch] = {}  # the newest send epoch of each partition
 
@@ -114,6 +117,7 @@ class Outbox:
         self._refusals = refusals
         self.messages: list[tuple[bytes, Frames]] = []
         self.answered: list[SendEpoch] = []
+        self.timings: list[Timing] = []  # The loop moves these into the latency histograms when it sends the replies.
         # This counts the turn's payload frames, and the bytes read to build them. Partitions stop serving reads when it
         # reaches a limit. `Node.begin_turn` resets it.
         self.bytes = 0

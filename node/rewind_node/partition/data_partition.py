@@ -47,7 +47,7 @@ from rewind_cluster.protocol.ranges import (
 )
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_node.base.metrics import Metrics
-from rewind_node.connections.clients import Client, Outbox, SendEpoch
+from rewind_node.connections.clients import Client, Outbox, SendEpoch, Timing
 from rewind_node.partition.appends.appender import Appender
 from rewind_node.partition.appends.conditions import Conditions
 from rewind_node.partition.appends.steady import SteadyAppender
@@ -477,6 +477,7 @@ class DataPartition(Replica):
         def fail(reason: str) -> None:
             self._outbox.fail(client, message.request, Code.NOT_READY, reason)
 
+        timing = True, client.heard_us, 1
         at_least = message.at_least
         if isinstance(message, ReadAll):
             at_least = max(at_least, message.after or 0)
@@ -491,7 +492,7 @@ class DataPartition(Replica):
                 text = f"position {at_least} is beyond the newest event of partition {self.partition}"
                 self._outbox.fail(client, message.request, Code.BEYOND_HEAD, text)
             else:
-                self._serve(client, message)
+                self._serve(client, message, timing)
 
         def ready() -> bool:
             if client.route in self._outbox.congested and isinstance(message, PAGED_READS):
@@ -501,7 +502,9 @@ class DataPartition(Replica):
         if not fresh:
             self.listen()
         read = PendingRead(0, message.deadline_us, ready, serve, fail)
-        read.from_memory = partial(self._serve_cached_stream, client, message) if type(message) is ReadStream else None
+        read.from_memory = (
+            partial(self._serve_cached_stream, client, message, timing) if type(message) is ReadStream else None
+        )
         read.is_sequential = type(message) is ListStreams or (type(message) is ReadAll and message.query is None)
         is_congested = client.route in self._outbox.congested
         if not self.add_read(read, fresh=fresh, is_congested=is_congested):
@@ -512,17 +515,19 @@ class DataPartition(Replica):
         position = self.store.engine.cache.attempt((self, context), self.index.position, context)
         return 0 if position is WAITING else position
 
-    def _serve(self, client: Client, message: Read) -> None:
+    def _serve(self, client: Client, message: Read, timing: Timing) -> None:
         if self.index.deletions.watermarks and self.index.deletions.watermark(message.context).deleted_at:
             self._outbox.fail(client, message.request, *DELETED)  # This node's map lags behind its replica.
         elif isinstance(message, ReadStream):
             self._serve_stream(client, message)
+            self._outbox.timings.append(timing)
         elif isinstance(message, GetVersion):
             version = self.index.head(message.context, message.stream)
             position = self.index.position(message.context)
             self._outbox.send(client, VersionIs(message.request, version, position, self._clock.latest))
         elif isinstance(message, ReadAll):
             self._serve_all(client, message)
+            self._outbox.timings.append(timing)
         elif isinstance(message, GetPosition):
             self._serve_position(client, message)
         elif isinstance(message, FindTime):
@@ -558,7 +563,7 @@ class DataPartition(Replica):
             self._outbox.charge(ENTRY_COST_BYTES * position.bit_length() if retention.max_age_us else 0)
         self._outbox.send(client, PositionIs(message.request, position, self._clock.latest, expired, due))
 
-    def _serve_cached_stream(self, client: Client, message: ReadStream) -> bool:
+    def _serve_cached_stream(self, client: Client, message: ReadStream, timing: Timing) -> bool:
         position = self.index.positions.known_heads.get(message.context, -1)
         if message.reverse or message.bytes_max <= CACHED_STREAM_BYTES_MAX or message.at_least > position:
             return False
@@ -571,6 +576,7 @@ class DataPartition(Replica):
         rows, version, opened_bytes = cached
         self._outbox.send(client, StreamIs(message.request, version, position, False, self._clock.latest), rows)
         self._outbox.bytes += opened_bytes
+        self._outbox.timings.append(timing)
         return True
 
     # Short form: `_serve_cached_stream`.

@@ -58,7 +58,7 @@ def test_a_removal_names_the_nodes_whose_data_is_needed_and_promises_nothing(clu
 
     lines, result = operate(cluster, "node remove", node="n4,n5")
 
-    assert lines == ["partition 2 goes to n1: 0 MB", f"partition 3 waits: {NO_MAJORITY}"]
+    assert lines == ["partition 2 goes to n1: 0 B", f"partition 3 waits: {NO_MAJORITY}"]
     assert [move["partition"] for move in result["moves"]] == [2]
 
 
@@ -138,7 +138,7 @@ def test_a_move_says_that_it_waits_for_another_replica_that_is_down(cluster):
 
     lines, _ = operate(cluster, "partition move", partition="1", source="n1", target="n4")
 
-    assert lines == ["partition 1 goes to n4: 0 MB", waits]
+    assert lines == ["partition 1 goes to n4: 0 B", waits]
     assert waits in work(cluster)
 
 

@@ -261,7 +261,7 @@ def test_a_partition_is_moved_and_led_as_the_operator_says(cluster):
 
     assert moved == [PlacementChange(1, ("n2", "n5", "n1"), pinned=True)]
     assert led == [PlacementChange(1, ("n1", "n2", "n3"), pinned=True)]
-    assert forecast(cluster, moved).lines() == ["partition 1 goes to n5: 0 MB", "each keeps 3 replicas"]
+    assert forecast(cluster, moved).lines() == ["partition 1 goes to n5: 0 B", "each keeps 3 replicas"]
     assert forecast(cluster, led).lines() == ["n1 is to lead partition 1"]
 
 

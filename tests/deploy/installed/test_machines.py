@@ -116,7 +116,7 @@ def test_each_query_of_the_dashboard_has_an_answer_with_the_labels_of_its_legend
     (job,) = {series[label] for series in machines.ask(metric)}
 
     assert len(targets) > 20
-    for target in targets:
+    for target in (each for each in targets if "$gateway" not in each["expr"]):  # The gateway's tests check those.
         query = target["expr"].replace("$job", job).replace("$__rate_interval", "10m").removesuffix(" or vector(0)")
         machines.wait_answered(query)
         assert set(re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))) <= machines.ask(query)[0].keys()

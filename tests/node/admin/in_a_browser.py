@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import timedelta
 from urllib.parse import urlencode
 
 import pytest
@@ -30,11 +31,16 @@ def nodes(tmp_path_factory) -> Iterator[LocalCluster]:
         with rewind.connect(f"rewind://{cluster.servers}/default") as store:
             store.append("long", [NewEvent("Counted", b'{"n":%d}' % (2**63 + number)) for number in range(1, 61)])
             with store.group("mailer") as group:
-                next(iter(group)).park(MARKUP)
+                next(group).park(MARKUP)
+                next(group).nack(retry_after=3000)
+            store.create_context("ledger", ordered=True)
+            store.set_retention("ledger", max_age=timedelta(hours=36))
+            store.with_context("ledger").append("entry", [NewEvent("Booked", b"")] * 3)
             store.append("person", [NewEvent("Said", word) for word in (b"one", b"two", b"three")])
             store.erase("person", [3])
             store.truncate_stream("person", 2, force=True)
             store.append(MARKUP, NewEvent(MARKUP, f"{MARKUP}\u202e".encode(), metadata={MARKUP: MARKUP}, tags=[MARKUP]))
+            store.append("effect", NewEvent("Caused", b"", metadata={"causation_id": f"{MARKUP}:1"}, tags=[MARKUP]))
             store.append("W" * 255, NewEvent("W" * 255, BINARY))
             for append in [store.submit(f"order-{number}", NewEvent("Placed", b"")) for number in range(10_000)]:
                 append.result()
@@ -59,7 +65,7 @@ def page(browser, nodes) -> Iterator[Page]:
             faults.append(route.request.url)
             route.abort()
 
-    with browser.new_page(base_url=f"{root}rewind") as page:
+    with browser.new_page(base_url=f"{root}rewind", timezone_id="Asia/Kolkata") as page:
         page.route("**/*", proxy)
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda line: "Content Security" in line.text and faults.append(line.text))
@@ -140,6 +146,73 @@ def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
     expect(page.locator("#figures")).to_contain_text("deleted datawaits")
 
 
+def test_events_are_found_by_type_page_by_page_and_by_local_time(page):
+    page.goto("#events")
+    page.fill("#type", "Counted")
+    page.press("#type", "Enter")
+    expect(page.locator("summary b")).to_have_text(["Counted"] * PAGE)
+    page.get_by_text("Older events").click()
+    expect(page.locator("summary code")).to_have_text([f'{{"n":{2**63 + number}}}' for number in range(60, 0, -1)])
+    second = page.locator("summary time").first.inner_text().replace(" ", "T").removesuffix(":00")
+
+    page.fill("#until", "2020-01-01T05:30")
+    page.click("#filter button")
+    expect(page.locator("#events .hint")).to_have_text("No event matches.")
+    assert "until=2020-01-01T00%3A00" in page.url
+
+    page.fill("#until", second)
+    page.click("#filter button")
+    page.reload()
+    expect(page.locator("summary")).to_have_count(PAGE)
+    expect(page.locator("#until")).to_have_value(second)
+
+
+def test_a_search_that_stopped_early_says_so_and_continues(page):
+    stopped = {"more": True, "stopped_early": True, "next": f"{2**63}-0", "searched_to": "2041-01-01T00:00Z"}
+    page.route(
+        "**/api/latest?*type=Caused",
+        lambda route: route.fulfill(json={"events": [], "missing_partitions": [], **stopped}),
+    )
+    page.goto("#events?type=Caused")
+    expect(page.locator("#events .hint")).to_contain_text("stopped early, at 2041-01-01 05:30")
+
+    page.get_by_text("Search further").click()
+
+    expect(page.locator("summary b")).to_have_text(["Caused"])
+
+
+def test_a_cause_and_a_tag_are_links_whatever_their_text(page):
+    page.goto("#events?stream=effect&version=1")
+    page.get_by_role("link", name=f"{MARKUP}:1").click()
+    expect(page.locator("#stream")).to_have_text(MARKUP)
+    expect(page.locator(".event dl")).to_contain_text("partition")
+
+    page.click("a.tag")
+
+    expect(page.locator("summary a")).to_have_text(["effect", MARKUP])
+    expect(page.locator("#tag")).to_have_value(MARKUP)
+    expect(page.locator("img")).to_have_count(0)
+
+
+def test_a_group_leads_to_its_oldest_unsettled_event(page):
+    oldest = page.locator("[data-column='oldest unsettled']")
+    expect(oldest).to_have_text(re.compile(r"long \d+ \w+ old, 1 failed attempt, retry in \d+ min"))
+
+    oldest.locator("a").click()
+
+    expect(page.locator("summary code").first).to_contain_text(str(2**63 + 2))
+
+
+def test_contexts_are_listed_with_positions_and_retention(page):
+    page.click("#to-contexts")
+    expect(page.locator("#stored [data-column=retention]")).to_have_text(["forever", "36 h"])
+    expect(page.locator("#stored [data-column=positions]").last).to_have_text("3")
+
+    page.get_by_role("link", name="ledger").click()
+
+    expect(page.locator("summary b")).to_have_text(["Booked"] * 3)
+
+
 def test_text_stays_text(page):
     page.click("#to-events")
     page.locator("#streams a").first.click()
@@ -180,6 +253,7 @@ def test_the_longest_names_and_the_largest_event_fit_a_phone_and_can_be_saved(pa
 
     for address, awaited in (
         ("#", ".node"),
+        ("#contexts", "#stored a"),
         ("#events", "#streams a"),
         ("#events?latest=1", "summary"),
         ("#events?group=mailer", ".reason"),

@@ -19,7 +19,8 @@ CLOSED = {"is_secure": True, "beyond_loopback": True}
 TLS = ("http.crt", "http.key")
 PROBES = {"/livez", "/readyz"}
 CLUSTER = {"/", "/metrics", "/api/status", "/api/throughput"}
-EVENTS = {"/api/contexts", "/api/streams", "/api/events", "/api/event", "/api/latest", "/api/parked"}
+CONTEXTS = {"/api/contexts", "/api/positions"}
+EVENTS = {*CONTEXTS, "/api/unsettled", "/api/streams", "/api/events", "/api/event", "/api/latest", "/api/parked"}
 
 
 class Node:
@@ -99,12 +100,14 @@ def test_a_browser_is_asked_for_the_token_as_a_password():
 
 
 def test_a_token_reads_its_contexts_and_learns_of_no_others():
-    node, denied = Node(is_secure=True), {403: EVENTS - {"/api/contexts"}}
+    node, denied = Node(is_secure=True), {403: EVENTS - CONTEXTS}
 
     assert node.refusals("salaries", **READER) == node.refusals("none", **READER) == node.refusals(**WATCHER) == denied
     assert node.refusals("orders&context=salaries", **READER) == denied
     assert node.get("/api/contexts", **READER).json == {"contexts": ["orders", "orders-eu"]}
     assert node.get("/api/contexts", **WATCHER).json == {"contexts": []}
+    assert [row["context"] for row in node.get("/api/positions", **READER).json["contexts"]] == ["orders", "orders-eu"]
+    assert node.get("/api/positions", **WATCHER).json["contexts"] == []
 
 
 def test_a_removed_token_is_refused_from_the_next_snapshot_on():

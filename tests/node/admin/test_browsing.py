@@ -20,7 +20,7 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch
+from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch, SetRetention
 from rewind_cluster.protocol.group_messages import Park
 from rewind_cluster.tags import join_tags
 from rewind_node.admin import browsing, lookup_client, lookup_execution, lookup_scheduler
@@ -423,3 +423,124 @@ def test_streams_are_listed_between_this_version_and_one_that_knows_no_pages(alo
     alone.cluster.client().append("s", named("a"))
 
     assert get(alone, "streams").json["streams"] == [{"stream": "s", "version": 1}]
+
+
+@pytest.fixture
+def shop(make_cluster):
+    """Return a host with 36 numbered events in three partitions. Each second is `Even`, and each third has a tag."""
+    cluster = make_cluster(1, partitions=3, level=feature_levels.PROGRAM).start()
+    cluster.until(lambda: cluster.hosts[0].state.map.level == feature_levels.PROGRAM)
+    client = cluster.client()
+    for first in range(0, 36, 3):
+        numbers = range(first, first + 3)
+        types, data = ["Odd" if each % 2 else "Even" for each in numbers], [b"%d" % each for each in numbers]
+        events = Events(os.urandom(48), types, data, [join_tags(["a&b"], msgpack.packb({})), None, None])
+        client.append(f"s{first % 7}", pack_events(events))
+    return cluster.hosts[0]
+
+
+def search(host, **query):
+    """Return the numbers in the events of all pages, and the pages."""
+    pages = [get(host, "latest", **query).json]
+    while pages[-1]["more"]:
+        assert len(pages) < 100
+        pages.append(get(host, "latest", **query, before=pages[-1]["next"]).json)
+    assert not any(page["missing_partitions"] for page in pages)
+    return [int(each["text"]) for page in pages for each in page["events"] if each["text"].isdigit()], pages
+
+
+@pytest.mark.parametrize("limit", [None, "ROUNDS_MAX", "SEARCH_S"])
+@pytest.mark.parametrize(
+    ("query", "step"), [({}, 1), ({"type": "Even"}, 2), ({"tag": "a&b"}, 3), ({"type": "Even", "tag": "a&b"}, 6)]
+)
+def test_the_pages_of_a_search_have_each_match_once_wherever_it_stops(shop, monkeypatch, limit, query, step):
+    monkeypatch.setattr(browsing, "PAGE", 20 if limit else 4)
+    if limit:
+        monkeypatch.setattr(browsing, limit, 0)
+        monkeypatch.setattr(lookup_execution, "READ_BYTES_MAX", 1)
+    delete(shop.cluster, "s3", Tombstone.DELETED)
+    delete(shop.cluster, "s5", Tombstone.ERASED)
+
+    numbers, pages = search(shop, **query)
+
+    assert numbers == [each for each in reversed(range(0, 36, step)) if each // 3 * 3 % 7 not in (3, 5)]
+    assert pages[0]["stopped_early"] == ("searched_to" in pages[0]) == bool(limit)
+    assert "tag" not in query or sum(len(page["events"]) for page in pages) == len(numbers)
+
+
+def test_a_page_may_end_between_events_with_the_same_timestamp(apart, named, monkeypatch):
+    cluster = apart[0].cluster
+    for host in cluster.hosts:
+        host.state.clock.latest = cluster.now_us + 500_000 << 12
+    for number, stream in enumerate(("far", "by")):
+        cluster.client(stream).append(stream, named(str(number)))
+    monkeypatch.setattr(browsing, "PAGE", 1)
+    monkeypatch.setattr(lookup_execution, "VERSIONS_BEFORE_06", ())
+
+    numbers, pages = search(apart[0])
+
+    assert pages[0]["next"].split("-")[0] == pages[1]["next"].split("-")[0]
+    assert sorted(numbers) == [0, 1]
+
+
+def test_a_search_includes_the_moment_of_until(shop):
+    time = next(each["time"] for each in get(shop, "latest").json["events"] if each["text"] == "8")
+
+    assert search(shop, until=time, type="Even")[0] == [8, 6, 4, 2, 0]
+    assert [len(search(shop, until=each)[0]) for each in ("0001-01-01T00:00+05:00", "2100-01-01", "9999-12-31")] == [
+        0,
+        36,
+        36,
+    ]
+
+
+@pytest.mark.parametrize(("key", "value"), [("until", "14:05"), ("before", "7"), ("tag", "x" * 999), ("type", "\0")])
+def test_an_invalid_search_names_its_parameter(alone, key, value):
+    answer = get(alone, "latest", **{key: value})
+
+    assert (answer.status, answer.json["error"].split(":")[0]) == (400, key)
+
+
+def test_a_partition_that_only_an_older_node_has_is_listed_but_not_searched_or_counted(apart):
+    holder, other = apart
+    report = other.state.peers.reports[holder.node_id]
+    report.status = msgspec.structs.replace(report.status, version="0.10.0")
+    assert get(other, "positions").json["contexts"][0]["positions"] == 4
+
+    report.status = msgspec.structs.replace(report.status, version="0.5.0")
+
+    assert get(other, "latest").json["missing_partitions"] == []
+    assert get(other, "latest", type="Happened").json["missing_partitions"] == [other.cluster.partition_of("far")]
+    assert get(other, "positions").json["contexts"][0]["positions"] is None
+
+
+def test_the_oldest_unsettled_event_follows_the_parked_ones_and_may_be_deleted(current, named):
+    current.cluster.client().append("s", named("a", "b", "c"))
+    park(current.cluster, "s", 1)
+
+    (oldest,) = get(current, "unsettled", group="mailer").json["events"]
+    delete(current.cluster, "s", Tombstone.DELETED)
+    (gone,) = get(current, "unsettled", group="mailer").json["events"]
+
+    assert (oldest["stream"], oldest["text"], gone.get("stream"), gone["position"]) == ("s", "b", None, 2)
+    assert get(current, "unsettled", group="other").status == 404
+
+
+def test_expired_events_keep_their_positions_and_are_not_found(shop):
+    client = shop.cluster.client("operator")
+    client.hello(shop)
+    client.send(
+        shop, SetRetention(request=9, name="default", max_age_us=0, max_events=3, deadline_us=client.deadline_us)
+    )
+    replicas = [shop.state.replicas[shop.cluster.partition_of(f"s{each}")] for each in range(7)]
+    shop.cluster.until(
+        lambda: all(each.index.position(1) - each.index.deletions.watermark(1).position == 3 for each in replicas),
+        20_000,
+    )
+
+    (row,) = get(shop, "positions").json["contexts"]
+    numbers, (page,) = search(shop, tag="a&b")
+
+    assert (row["positions"], row["expired"], row["max_events"]) == (36, 36 - 3 * len(numbers), 3)
+    assert row["last_append"] == page["events"][0]["time"]
+    assert get(shop, "positions", after="default").json["contexts"] == []

@@ -445,3 +445,16 @@ def test_appends_that_need_no_disk_never_overtake_a_deferred_one(cluster, writer
     positions = [writer.answer(run)[1][0][1] for run in runs]
 
     assert positions == sorted(positions)
+
+
+@pytest.mark.slow
+def test_the_latency_of_a_deferred_append_includes_its_wait_for_the_disk(cluster, writer, leader, hanging):
+    before_s = leader.state.metrics.append_seconds.sum
+    (run,) = writer.send(writer.run(stream=STREAMS[3]))
+    cluster.turns(50)
+    writer.send(writer.run(stream=STREAMS[4]))
+
+    hanging()
+
+    assert writer.codes(run) == [Code.OK]
+    assert leader.state.metrics.append_seconds.sum - before_s >= 0.05

@@ -67,7 +67,7 @@ def test_the_first_claim_of_a_new_group_begins_where_it_asks(member, operator):
 
     assert isinstance(claim, ClaimIs)
     assert (claim.checkpoint, claim.settled, claim.attempts, claim.replays) == (7, [], [], [])
-    assert operator.row() == GroupRow("mailer", member.id, claim.epoch, 7, EVENTS, 0, 0, 0, 0)
+    assert operator.row() == GroupRow("mailer", member.id, claim.epoch, 7, EVENTS, 0, 0, 0, 0, 0)
 
 
 def test_settled_ranges_join_the_checkpoint_when_what_is_between_is_settled(member):
@@ -308,7 +308,7 @@ def test_operators_see_park_replay_and_discard(member, operator):
     assert shown == [ParkedRow(3, 5, "first", False), ParkedRow(6, 2, "second", True)]
     assert (reported.replays, reported.checkpoint) == ([6], 4)
     assert operator.parked() == [ParkedRow(3, 5, "first", False)]
-    assert astuple(operator.row())[3:] == (4, EVENTS, 2, 0, 1, 0)
+    assert astuple(operator.row())[3:] == (4, EVENTS, 2, 0, 1, 0, 0, 0)
 
 
 def test_a_reset_ends_the_claim_and_the_next_claim_begins_there(member, operator):

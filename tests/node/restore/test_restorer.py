@@ -348,7 +348,7 @@ def test_too_little_disk_space_is_found_before_and_during_the_copy(history, engi
     def run(room_bytes):
         Restorer(Store(engine), history.repository, RestoreOptions(), room_bytes=room_bytes).restore()
 
-    with pytest.raises(StorageFullError, match="needs 1 MB"):
+    with pytest.raises(StorageFullError, match=r"needs \d+ k?B"):
         run(lambda: 1000)
     assert Store(engine).last_index(1) == 0
     with pytest.raises(StorageFullError, match="needs more"):

@@ -18,7 +18,7 @@ PLANTS = (
                 """
                 + node.committed()
                 + _send_peers(node, transport)
-                + _send_clients(node, transport)
+                + _send_clients(node, transport, clock)
                   started_us = clock()
                 """,
             ),

@@ -3,6 +3,7 @@
 const INTERVAL_MS = 2000, STATUS_TIMEOUT_MS = 5000;
 const TIGHT = 0.85; // the used share of a node's disk space above which the bar warns
 const CERTIFICATE_WARNING_S = 30 * 86400;
+const TIME_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
 const NOTICES = { // headings, by field of the status
   attention: ["Needs attention", "Stop no node now. docs/operate/runbook.md explains each line."],
   work: ["In progress", ""],
@@ -43,7 +44,7 @@ function disk(node) {
 }
 
 function duration(seconds) {
-  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= size) ?? [1, "s"];
+  const [size, unit] = TIME_UNITS.find(([size]) => seconds >= size) ?? [1, "s"];
   return `${number(Math.floor(seconds / size))} ${unit}`;
 }
 
@@ -104,8 +105,9 @@ function groupRow(group) {
     cell("idle partitions", group.idle ? "bad" : "", `${number(group.idle)} of ${number(group.partitions)}`),
     cell("lag", "", number(group.lag)),
     cell("parked", group.parked ? "bad" : "", group.parked
-      ? link(addressOf({context: group.context, group: group.group}), "underlined", number(group.parked))
-      : number(group.parked)));
+      ? link(groupAddress(group), "underlined", number(group.parked))
+      : number(group.parked)),
+    cell("oldest unsettled", "left wide", oldestLink(group)));
 }
 
 function replicaCell(partition, node) {
@@ -138,7 +140,7 @@ function partitionRow(partition, status) {
   return element("tr", "", name,
     cell("size", "", bytes(partition.bytes)),
     cell("term", "", number(partition.term)),
-    cell("committed", "", number(partition.commit)),
+    cell("log entries", "", number(partition.commit)),
     rateCell(partition, status),
     ...status.nodes.map(node => replicaCell(partition, node)));
 }
@@ -201,12 +203,13 @@ function showStatus(status) {
   find("consumers").hidden = !status.groups.length;
   fill("groups", status.groups.map(groupRow));
   fill("columns", [element("tr", "",
-    ...["partition", "size", "term", "committed", "events/s"].map(text => element("th", "", text)),
+    ...["partition", "size", "term", "log entries", "events/s"].map(text => element("th", "", text)),
     ...status.nodes.map(columnHead))]);
   fill("partitions", status.partitions.map(partition => partitionRow(partition, status)));
   showDetails(status);
   fill("source", [element("p", "", `Cluster ${status.cluster_id ?? UNKNOWN}, as ${status.node} sees it`)]);
   seen.status = status;
+  loadOldest(status.groups);
 }
 
 async function watchCluster() {

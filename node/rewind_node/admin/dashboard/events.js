@@ -9,6 +9,8 @@ let shown = {}; // the last query of each pane, and the readable contexts
 const queryOf = values => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
 const addressOf = place => `#events?${queryOf(place)}`;
 const hint = (text, className = "") => element("p", `hint ${className}`, visible(text));
+const isRefusal = ({status}) => status === 401 || status === 403;
+const localTime = time => new Date(time).toLocaleString("sv"); // ISO format, in the browser's time zone
 
 function here() {
   const context = shown.contexts?.includes("default") ? "default" : shown.contexts?.[0];
@@ -17,7 +19,7 @@ function here() {
 
 async function read(path, query) {
   const answer = await get(`${path}?${queryOf(query)}`, READ_TIMEOUT_MS, token ? {Authorization: `Bearer ${token}`} : {});
-  if (answer.status === 401 || answer.status === 403) find("unlock").hidden = false;
+  if (isRefusal(answer)) find("unlock").hidden = false;
   return answer;
 }
 
@@ -47,7 +49,7 @@ const failure = (answer, load) => [more("Try again", load, hint(answer.error, "b
 
 function missingHints(what, answer) {
   const missing = answer.missing_partitions.join(", ");
-  return missing ? [hint(`${what} may be missing. Partitions out of reach: ${missing}.`, "bad")] : [];
+  return missing ? [hint(`${what} may be missing. Partitions out of reach, or only on nodes of an older version: ${missing}.`, "bad")] : [];
 }
 
 async function streamRows(query) {
@@ -71,32 +73,29 @@ function markCurrent(row) {
   return row;
 }
 
-const readerRows = query => (query.stream ? eventRows : query.group ? parkedRows : latestRows)(query);
+const readerRows = query => (query.stream ? eventRows : query.group ? groupRows : latestRows)(query);
 
-async function latestRows({context}) {
-  const answer = await read("latest", {context});
-  if (answer.error) return failure(answer, () => latestRows({context}));
+async function latestRows({context, type, tag, until, before}) {
+  const query = {context, type, tag, until, before}, answer = await read("latest", query);
+  if (answer.error) return failure(answer, () => latestRows(query));
   const rows = [...missingHints("Events", answer), ...answer.events.map(event => eventRow(event, {context}))];
-  return rows.length ? rows : [hint(`${context} has no events.`)];
+  if (answer.more) {
+    const notes = answer.stopped_early
+      ? [hint(`The search stopped early, at ${localTime(answer.searched_to)}. Older events may match.`)] : [];
+    rows.push(older(notes.length ? "Search further" : "Older events", answer.next, before => latestRows({...query, before}), ...notes));
+  }
+  if (rows.length) return rows;
+  return [hint(before ? "There are no more events." : type || tag || until ? "No event matches." : `${context} has no events.`)];
 }
 
-async function parkedRows({context, group}) {
-  const answer = await read("parked", {context, group});
-  if (answer.error) return failure(answer, () => parkedRows({context, group}));
-  const rows = [...missingHints("Events", answer), ...answer.events.map(event => parkedRow(event, context))];
-  const advice = (text, verb) =>
-    element("p", "hint", text, element("code", "", `rewind --context ${context} group ${verb} ${group}`));
-  if (answer.more) rows.push(advice(`These are the first ${answer.events.length}. To list more:`, "parked"));
-  if (answer.events.length) rows.push(advice("To deliver the parked events again:", "replay"));
-  return rows.length ? rows : [hint(`${group} has no parked events.`)];
-}
-
-function parkedRow(event, context) {
-  const state = `${counted(event.attempts, "attempt")}${event.replaying ? ", being replayed" : ""}: `;
-  const reason = element("div", "reason bad", element("span", "quiet", state), named(event.reason));
-  if (event.stream) return eventRow(event, {context}, reason);
-  const place = `partition ${event.partition}, position ${number(event.position)}`;
-  return element("div", "deleted", element("i", "quiet", `deleted or expired: ${place}`), reason);
+// A button for the page that begins at `next`. It turns Follow off, which would remove that page again.
+function older(text, next, load, ...notes) {
+  const place = more(text, () => {
+    find("follow").checked = false;
+    return load(next);
+  }, ...notes);
+  place.dataset.next = next; // `fill` must not keep the button of an earlier page
+  return place;
 }
 
 async function eventRows(query) {
@@ -107,7 +106,10 @@ async function eventRows(query) {
   }
   const rows = answer.events.map(event => eventRow(event, query));
   if (query.time && !answer.events.some(event => isEventAt(event, query))) rows.unshift(hint(EVENT_GONE, "bad"));
-  if (answer.more) rows.push(more("Older events", () => eventRows({...query, time: "", version: answer.events.at(-1).version - 1})));
+  else if (query.version && query.version === place.version && !answer.events.some(event => isEventAt(event, query))) {
+    rows.unshift(hint(`The stream has no event of version ${query.version}.`, "bad"));
+  }
+  if (answer.more) rows.push(older("Older events", answer.events.at(-1).version - 1, version => eventRows({...query, time: "", version})));
   else if (answer.events.at(-1)?.version !== 1) rows.push(hint("Earlier events were deleted or have expired."));
   return rows;
 }
@@ -122,7 +124,7 @@ function eventRow(event, {context, stream = event.stream}, ...notes) {
     event.stream ? link(addressOf({context, stream}), "", named(stream)) : element("span", "quiet", number(event.version)),
     element("b", "", named(event.type)),
     isErased(event) ? element("i", "quiet", "erased") : element("code", "", preview(event)),
-    element("time", "quiet", new Date(event.time).toLocaleString("sv")), // ISO format, in the browser's time zone
+    element("time", "quiet", localTime(event.time)),
     ...notes));
   row.dataset.position = event.position; // `fill` must tell apart two events that look the same
   row.addEventListener("toggle", async () => row.append(...await eventView(query)), {once: true});
@@ -140,12 +142,22 @@ async function eventView(query) {
       fact("ID", link(addressOf(query), "", event.id)),
       fact("time, UTC", event.time.replace("T", " ").replace("+00:00", "")),
       fact("version", number(event.version)),
+      fact("partition", number(event.partition)),
       fact("position", number(event.position)),
-      ...event.tags ? [fact("tags", element("span", "", ...event.tags.map(tag => element("bdi", "tag", visible(tag)))))] : []),
+      ...event.tags ? [fact("tags", element("span", "", ...event.tags.map(tag => tagLink(tag, query))))] : [],
+      ...causeFacts(event.metadata.causation_id, query)),
     heading(`data, ${bytes(event.bytes)}`, button("Save", "", () => save(event))),
     dataView(event));
   if (Object.keys(event.metadata).length) view.append(heading("metadata"), textView(JSON.stringify(event.metadata)));
   return [view];
+}
+
+const tagLink = (tag, {context}) => link(addressOf({context, tag}), "tag", named(tag));
+
+// Reactors write STREAM:VERSION. Any other form, such as an event's ID, is in no index, and so stays text.
+function causeFacts(cause, {context}) {
+  const [, stream, version] = typeof cause === "string" && cause.match(/^(.+):([1-9]\d{0,17})$/s) || [];
+  return stream ? [fact("caused by", link(addressOf({context, stream, version}), "", named(cause)))] : [];
 }
 
 async function loadContexts() {
@@ -153,28 +165,38 @@ async function loadContexts() {
   const nothing = "this token may read no context; an administrator makes another: rewind token add NAME --read CONTEXT";
   find("refusal").textContent = error ?? (contexts.length ? "" : nothing);
   find("unlock").hidden = error ? status !== 401 : contexts.length > 0;
-  find("panes").hidden = !contexts.length;
   fill("context", contexts.map(name => new Option(name)));
   shown.contexts = contexts;
 }
 
 async function showBrowser() {
   if (!shown.contexts?.length) await loadContexts();
-  if (!shown.contexts?.length) return;
+  find("panes").hidden = !shown.contexts?.length || view() !== "events";
+  find("stored").hidden = !shown.contexts?.length || view() !== "contexts";
+  if (!find("stored").hidden) showPane("context-rows", {}, contextRows);
+  if (!find("panes").hidden) showEvents();
+}
+
+function showEvents() {
+  const {type = "", tag = "", until = ""} = here(), isSearch = Boolean(type || tag || until);
   const {context, prefix = "", stream = "", version = "", time = "", group = "", latest = ""} = here();
   find("context").value = context;
   if (document.activeElement !== find("prefix")) find("prefix").value = prefix;
   find("version").value = version;
   find("back").href = addressOf({context, prefix});
   find("latest").href = addressOf({context, prefix, latest: 1}); // a narrow window shows them only on request
-  find("latest").setAttribute("aria-current", !stream && !group);
+  find("latest").setAttribute("aria-current", !stream && !group && !isSearch);
+  find("filter").hidden = Boolean(stream || group);
   find("version").hidden = !stream;
   find("newest").hidden = find("following").hidden = !stream && Boolean(group);
-  find("panes").classList.toggle("reading", Boolean(stream || group || latest));
+  find("panes").classList.toggle("reading", Boolean(stream || group || latest || isSearch));
   find("streams").querySelectorAll("a").forEach(markCurrent);
-  fill("stream", [named(stream || (group ? `Parked events of ${group}` : "Latest events"))]);
+  fill("stream", [named(stream || (group ? `Group ${group}` : isSearch ? "Matching events" : "Latest events"))]);
   showPane("streams", {context, prefix}, streamRows);
-  showPane("events", {context, stream, version, time, group}, query => {
+  showPane("events", {context, stream, version, time, group, type, tag, until}, query => {
+    find("type").value = type;
+    find("tag").value = tag;
+    find("until").value = until && localTime(until);
     for (const id of ["length", "events"]) find(id).replaceChildren(); // never show events under another stream's name
     return readerRows(query);
   });
@@ -188,8 +210,8 @@ function isFollowing() {
 // Reloads the events while Follow is on. An answer is dropped if the user has opened an event or moved on meanwhile.
 async function follow() {
   try {
-    const wanted = shown.events, {context, stream} = here();
-    const rows = isFollowing() && await readerRows({context, stream});
+    const wanted = shown.events, {context, stream, type, tag, until} = here();
+    const rows = isFollowing() && await readerRows({context, stream, type, tag, until});
     if (rows && shown.events === wanted && isFollowing()) fill("events", rows);
   } finally {
     setTimeout(follow, FOLLOW_MS);

@@ -357,6 +357,9 @@ class Appender:
             )
             pending = Pending(send_epoch.session, first, last, waiters)
             draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
+            client = send_epoch.client
+            draft.waiters.arrived_us = min(draft.waiters.arrived_us, client.deferred_us or client.heard_us)
+            draft.waiters.other_appends += last - first + 1
             session.pending.add(pending)
             self._uncommitted.heads[context].update(validated.heads)
             if validated.tag_count:
@@ -477,11 +480,14 @@ class Appender:
     def answer_committed(self) -> None:
         """Answer the newly committed appends."""
         if self._raft.commit > self._uncommitted.answered:
+            self._uncommitted.time_appends(self._raft.commit, self._outbox)
             self._answer(self._uncommitted.committed(self._raft.commit))
 
     # Short form: `UncommittedState.apply_singles`.
     def apply(self, entry: Entry) -> Applied:
         """Apply a committed entry to the index, answer its remaining waiters, and return its contents."""
+        if entry.index > self._uncommitted.answered:
+            self._uncommitted.time_appends(entry.index, self._outbox)
         applied = self._index.apply(entry, self._uncommitted.records(entry))
         if entry.context in self._overlays:
             self._conditions.applied(entry)

@@ -79,6 +79,8 @@ class SteadyAppender(Appender):
         if draft is None:
             draft = self._drafts[context] = Draft(context, uncommitted.position(context) + 1)
             self.has_proposals = True
+        if not draft.event_count:
+            draft.waiters.arrived_us = client.heard_us
         run = _new_tuple(RecordBatch, (number, sequence, low, draft.event_count, streams, [version + 1], counts, None))
         pending = Pending(number, sequence, sequence, [(send_epoch, sequence, sequence)])
         draft.add(pack_run(run, events), count, RUN, run, pending)

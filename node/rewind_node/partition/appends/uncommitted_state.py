@@ -21,6 +21,7 @@ from rewind_cluster.deletion.records import Deletion, LowWatermark, pack_deletio
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.protocol.client_messages import Code
+from rewind_cluster.raft.options import FOREVER_US
 from rewind_cluster.records import (
     NO_SESSION,
     RUN,
@@ -63,6 +64,8 @@ class Waiters(msgspec.Struct, eq=False):
     records: list[Record] = []  # the entry's records, if this leader proposed it
     tag_bytes: int = 0  # what its tags have added to `tail_bytes`
     singles: int = 0  # so many of its records are from `SteadyAppender.append_single`
+    other_appends: int = 0
+    arrived_us: int = FOREVER_US  # when its first append arrived; the latency of all is counted from then
 
 
 class TailSession:
@@ -223,6 +226,12 @@ class UncommittedState:
         self.answered = index
         return resolved
 
+    def time_appends(self, last: int, outbox: Outbox) -> None:
+        """Note the latency of the appends that are about to be answered, up to entry `last`."""
+        for number in range(max(self.answered, self._index.applied) + 1, last + 1):
+            if (tracked := self._waiters.get(number)) and (count := tracked[0].singles + tracked[0].other_appends):
+                outbox.timings.append((False, tracked[0].arrived_us, count))
+
     # Short form: `apply_singles`.
     def applied(self, entry: Entry, applied: Applied) -> tuple[list[Resolved], list[tuple[Client, int]]]:
         """Remove an applied entry's effects from the tail.
@@ -268,6 +277,8 @@ class UncommittedState:
             del self._waiters[entry.index]
             self.tail_bytes -= len(entry.data) + waiters.tag_bytes
             events += entry.event_count
+            if entry.index > self.answered:
+                outbox.timings.append((False, waiters.arrived_us, waiters.singles))
             for number, pending in enumerate(waiters.pending):
                 _, sequence, _, _, (stream,), (version,), counts, _ = applied.runs[number]
                 if heads.get(stream) == (version if counts is None else version + counts[0] - 1):

@@ -131,6 +131,12 @@ class GroupState:
         """Return the remaining delays of the positions that await redelivery."""
         return [Delay(position, delay.left_us(time_us)) for position, delay in sorted(self.retry_delays.items())]
 
+    def oldest_retry(self, time_us: int) -> tuple[int, int]:
+        """Return how often the oldest unsettled event has failed, and the microseconds left until its retry."""
+        position = self.settled_through + 1
+        failures, delay = self.failed.get(position), self.retry_delays.get(position)
+        return failures.attempts if failures else 0, delay.left_us(time_us) if delay else 0
+
     def is_settled(self, position: int) -> bool:
         """Return whether a position needs no delivery. In a backlog, only the first event's position is known."""
         return _covers(self.checkpoint, self.settled, position) and position not in _backlog_starts(self.backlogs)

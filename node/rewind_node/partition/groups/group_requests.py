@@ -313,6 +313,7 @@ class GroupRequestHandler:
         if state is None:
             return None
         head = self._index.position(context)
+        attempts, retry_in_us = state.oldest_retry(self._time_us)
         return GroupRow(
             group=group,
             owner=state.owner,
@@ -323,6 +324,8 @@ class GroupRequestHandler:
             waiting=len(state.failed),
             parked=len(state.parked),
             replaying=len(state.replays),
+            attempts=attempts,
+            retry_in_us=retry_in_us,
         )
 
     def list_parked(self, client: Client, message: ListParked) -> None:

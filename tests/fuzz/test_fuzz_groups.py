@@ -36,7 +36,8 @@ def test_any_rows_are_of_their_kind_or_a_protocol_error(kind: Any) -> None:
         except ProtocolError:
             return
 
-        assert [astuple(row) for row in made] == [tuple(row[: len(kind.__struct_fields__)]) for row in rows]
+        for row, sent in zip(made, rows, strict=True):  # A field that is left out has its default.
+            assert astuple(row)[: len(sent)] == tuple(sent[: len(kind.__struct_fields__)])
         assert all(0 <= field <= UINT_MAX for row in made for field in astuple(row) if type(field) is int)
 
     check()

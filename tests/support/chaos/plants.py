@@ -191,7 +191,7 @@ BUGS = (
                     """
                     + node.committed()
                     + _send_peers(node, transport)
-                    + _send_clients(node, transport)
+                    + _send_clients(node, transport, clock)
                       started_us = clock()
                     """,
                 ),

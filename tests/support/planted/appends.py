@@ -23,6 +23,7 @@ PLANTS = (
                 Appender.answer_committed,
                 """
                 - if self._raft.commit > self._uncommitted.answered:
+                -     self._uncommitted.time_appends(self._raft.commit, self._outbox)
                 -     self._answer(self._uncommitted.committed(self._raft.commit))
                 + self._answer(self._uncommitted.committed(self._raft.log.last_index))
                 """,

@@ -18,7 +18,8 @@ from rewind.calls.steps import Steps
 from rewind.core.base.request_types import ReadConsistency, get_position
 from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.core.feed import Now
-from rewind.core.groups.requests import Missing, read_event
+from rewind.core.groups.requests import read_event
+from rewind.core.reading.rereader import Missing
 from rewind.engine.thread import now_us
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event

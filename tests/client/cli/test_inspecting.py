@@ -71,7 +71,7 @@ def test_a_tail_misses_nothing_between_the_last_events_and_the_new_ones(run, sto
 
 
 @pytest.mark.parametrize(
-    "words", ["tail --limit 5", "tail --last 1 --after start", "tail --after now --no-follow", "--context other marks"]
+    "words", ["tail -n 5", "tail --last 1 --after start", "tail --after now --no-follow", "--context other marks"]
 )
 def test_wrong_usage_is_refused_without_advice_on_streams(run, words):
     code, _, errors = run(words)

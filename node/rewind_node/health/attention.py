@@ -15,7 +15,7 @@ reach.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rewind_cluster import feature_levels
@@ -100,9 +100,13 @@ def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionSta
     return [line]
 
 
-def disk_notes(nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return a line for each node that waits much for its disk. It is slow but safe, so it needs no attention."""
+def disk_notes(nodes: Sequence[NodeStatus], slow: Collection[str]) -> list[str]:
+    """Return a line for each node that commits (`slow`, by ID) or reads slowly. That is safe, so it is only a note."""
     return [
+        f"node {row['name']} has a much slower disk than the others, and so avoids leading: check or replace the disk"
+        for row in nodes
+        if row["id"] in slow
+    ] + [
         f"node {row['name']} waits much for its disk, because the data in use does not fit into its memory: "
         "if that lasts, give it more memory or a faster disk"
         for row in nodes

@@ -47,6 +47,8 @@ def report(state: State) -> PeerStatus:
         retention_time_us=state.retention_time_us,
         backup_problem=state.last_backup.problem(state.cluster_id, state.wall_us),
         level_is_due=is_level_due(state),
+        commit_us=state.disk_speed.commit_us,
+        disk_is_slow=state.disk_speed.is_slow,
     )
 
 
@@ -113,6 +115,7 @@ class Reporter:
         state = self._state
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
         _measure_disk_waits(state)
+        _measure_disk_speed(state)
         state.activity.advance(state.now_us)
         state.last_backup.observe_clock(state.wall_us)
         state.metrics.backup_age = state.last_backup.metric_age_s(state.wall_us)
@@ -150,6 +153,18 @@ def _measure_disk_waits(state: State) -> None:
     metrics.major_faults = cache.pages.major_faults()
     metrics.disk_waiters, metrics.disk_waits = len(cache.waits), cache.wait_count
     metrics.disk_wait_s = cache.waited_s + cache.blocked_s
+
+
+def _measure_disk_speed(state: State) -> None:
+    speed, was_slow = state.disk_speed, state.disk_speed.is_slow
+    reports = state.peers.current_reports(state.now_us).values()
+    speed.sample(state.metrics.commit_seconds, [each.status.commit_us for each in reports], state.now_us)
+    if speed.is_slow and not state.storage_full:
+        state.stored_clock.write()  # This causes a commit, so that an idle node notices its recovery too.
+    if speed.is_slow and not was_slow:
+        state.log.warning("this disk is much slower than the others: avoiding leadership", commit_us=speed.commit_us)
+    elif was_slow and not speed.is_slow:
+        state.log.info("this disk is no longer much slower than the others")
 
 
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:

@@ -100,7 +100,7 @@ def status(state: State) -> Status:
         "notes": [
             *redundancy_notes(nodes, replicas),
             *risks.notes,
-            *disk_notes(nodes),
+            *disk_notes(nodes, [node for node, each in reports.items() if each.status.disk_is_slow]),
             *backup_notes(state),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],

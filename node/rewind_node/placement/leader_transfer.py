@@ -9,6 +9,9 @@ bootstrap order, evened out over the nodes; every node computes the same result,
 
 Leadership returns to the preferred leader once that has been connected and caught up for a while, because a node that
 has just restarted is busy. Partition 0 goes to one of its voters that leads fewer data partitions.
+
+A node with a slow disk (`rewind_node.trackers.disk_speed`) still serves. So it hands over only to a node that could
+take over at once, and it remains the last resort of a leader that has to go.
 """
 
 from collections import Counter
@@ -43,6 +46,16 @@ def keeps_leadership(state: State, node: str) -> bool:
     return is_active and state.peers.is_up(node) and node not in state.peers.full
 
 
+def _is_slow(state: State, raft: Raft, voter: ReplicaId) -> bool:
+    report = state.peers.reports.get(raft.membership.members[voter].node)
+    return report is not None and report.status.disk_is_slow
+
+
+def _drawbacks(state: State, raft: Raft, voter: ReplicaId) -> tuple[int, bool]:
+    """Return a sort key for transfer targets: how many replicas one cannot reach, and whether its disk is slow."""
+    return len(unreachable_from(state, raft, voter)), _is_slow(state, raft, voter)
+
+
 def is_electable(state: State, raft: Raft, voter: ReplicaId) -> bool:
     """Return whether a voter can reach enough of the others to win an election."""
     return not any(is_cut_off(state, raft, voter, voters) for voters in raft.membership.voter_sets)
@@ -53,7 +66,7 @@ def _is_eligible(state: State, raft: Raft, voter: ReplicaId) -> bool:
 
 
 def choose_transfer_target(state: State, raft: Raft, number: int) -> ReplicaId | None:
-    """Return an eligible transfer target that is as caught up as any and reaches the most replicas, or None.
+    """Return an eligible transfer target that is as caught up as any and has the least drawbacks, or None.
 
     A voter that lacks the latest entries only because they have not been sent yet counts as caught up. `number` breaks
     ties, so that a caller that increments it spreads its leaderships over several nodes.
@@ -72,16 +85,16 @@ def choose_transfer_target(state: State, raft: Raft, number: int) -> ReplicaId |
         for match, voter, is_idle in eligible
         if match == best_match or (is_idle and match >= best_match - CAUGHT_UP_LAG_MAX)
     ]
-    unreachable = {voter: len(unreachable_from(state, raft, voter)) for voter in caught_up}
-    targets = [voter for voter in caught_up if unreachable[voter] == min(unreachable.values())]
+    drawbacks = {voter: _drawbacks(state, raft, voter) for voter in caught_up}
+    targets = [voter for voter in caught_up if drawbacks[voter] == min(drawbacks.values())]
     return targets[number % len(targets)]
 
 
 def rank_transfer_targets(state: State, raft: Raft, candidates: Collection[ReplicaId]) -> list[ReplicaId]:
-    """Return the eligible transfer targets: caught-up ones first, then by replicas reached, then in the given order."""
+    """Return the eligible transfer targets: caught-up ones first, then by drawbacks, then in the given order."""
     complete = complete_replicas(state, raft)
     eligible = [target for target in candidates if _is_eligible(state, raft, target)]
-    return sorted(eligible, key=lambda target: (target not in complete, len(unreachable_from(state, raft, target))))
+    return sorted(eligible, key=lambda target: (target not in complete, _drawbacks(state, raft, target)))
 
 
 class LeaderBalancer:
@@ -96,7 +109,7 @@ class LeaderBalancer:
         self._next_us = 0
 
     def work(self) -> None:
-        """Compute preferred leaders step by step, then transfer at most one leadership a second."""
+        """Compute preferred leaders step by step, then transfer one leadership a second, or all from a slow disk."""
         state = self._state
         if state.map is None or state.now_us < self._next_us:
             return
@@ -107,6 +120,8 @@ class LeaderBalancer:
             return
         self._next_us = state.now_us + INTERVAL_US
         self._transfer_one()
+        if state.disk_speed.is_slow:
+            self._transfer_all()
 
     def _reset_order(self) -> None:
         """Read each partition's eligible nodes from the map. If they have changed, balancing starts over."""
@@ -154,6 +169,17 @@ class LeaderBalancer:
                 self._transfer(replica, preferred)
                 return
 
+    def _transfer_all(self) -> None:
+        """Transfer each leadership for which there is a caught-up target without drawbacks."""
+        state = self._state
+        led = [replica for replica in state.replicas.values() if may_change(replica, state.now_us)]
+        for number, replica in enumerate(led):
+            target = choose_transfer_target(state, replica.raft, number)
+            if target is not None and not any(_drawbacks(state, replica.raft, target)):
+                node = state.node_of(replica, target)
+                if node in self._eligible_nodes(replica):
+                    self._transfer(replica, node)
+
     def _preferred_controller(self) -> str:
         """Return the preferred leader of partition 0, which this node leads now.
 
@@ -174,7 +200,8 @@ class LeaderBalancer:
     def _eligible_nodes(self, replica: Replica) -> set[str]:
         """Return the nodes that could lead a partition from now on."""
         state, raft = self._state, replica.raft
-        voters = complete_replicas(state, raft).intersection(raft.membership.voters)
+        complete = complete_replicas(state, raft).intersection(raft.membership.voters)
+        voters = [voter for voter in complete if not _is_slow(state, raft, voter)]
         eligible = [raft.membership.members[voter].node for voter in voters if is_electable(state, raft, voter)]
         return set(filter(self._is_up, eligible))
 

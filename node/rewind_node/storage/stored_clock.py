@@ -33,7 +33,11 @@ class StoredClock:
         """Add a new bound to the next commit once the clock (`latest`) is within half the margin of the old one."""
         if latest + MARGIN // 2 > self._written:
             self._written = latest + MARGIN
-            self._store.put_node_value(CLOCK_KEY, layout.U64.pack(self._written))
+            self.write()
+
+    def write(self) -> None:
+        """Add the current bound to the next commit. Repeating this changes nothing."""
+        self._store.put_node_value(CLOCK_KEY, layout.U64.pack(self._written))
 
     def committed(self) -> None:
         """Record that the bound written last is on disk."""

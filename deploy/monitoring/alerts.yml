@@ -110,6 +110,14 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} takes over 0.1 s for a commit, and appends wait for it"
 
+      - alert: RewindNodeAvoidsLeading
+        # The window covers the pauses of a disk that is slow only while its node leads.
+        expr: max_over_time(rewind_avoids_leading[5m]) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} avoids leading: check its slow disk, or drain the node"
+
       - alert: RewindDiskFillsUp
         # The forecast needs five hours of history, because a new cluster's first minutes always trend downwards.
         expr: >

@@ -156,6 +156,19 @@ tests:
           - exp_labels: {severity: warning, job: rewind, instance: a}
             exp_annotations: {summary: "the disk of a takes over 0.1 s for a commit, and appends wait for it"}
 
+  - name: a node that keeps avoiding leadership is told, but not one that did so once
+    interval: 1m
+    input_series:
+      - {series: 'rewind_avoids_leading{job="rewind", instance="a"}', values: "0 1 0 0 1 0 0 1 0 0 1 0 0"}
+      - {series: 'rewind_avoids_leading{job="rewind", instance="b"}', values: "0 1 1 0x9"}
+    alert_rule_test:
+      - {alertname: RewindNodeAvoidsLeading, eval_time: 5m, exp_alerts: []}
+      - alertname: RewindNodeAvoidsLeading
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "a avoids leading: check its slow disk, or drain the node"}
+
   - name: a disk that fills up is told a day before
     interval: 10m
     input_series:

@@ -175,6 +175,8 @@ class PartitionFeed:
         self.probed_us = 0  # when the leader was last asked for the newest position
         self.probe: Request | None = None  # the request in flight for the partition's newest position
         self.expected: tuple[int, int] | None = None  # the leader's position from the last probe, and the probe's time
+        self.replica_position = 0  # the newest position of the replica, by its last message
+        self.leader_position: tuple[int, int] | None = None  # from the last probe of a busy feed, with its time
         self.was_served = False
         self.refused_us: dict[str, int] = {}  # when each node, by its ID, first refused the feed as overloaded
         newest = subscription.newest.get(partition)
@@ -217,6 +219,11 @@ class PartitionFeed:
         """
         return self.connection is not None and not self._buffered_bytes and not self._is_paused
 
+    @property
+    def is_at_head(self) -> bool:
+        """Whether it has all that its replica has, and room for more. Then only the replica can make it lag."""
+        return self.through >= self.replica_position and self.has_room
+
     # ── to the replica ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def begin(self, connection: Connection, now_us: int) -> None:
@@ -225,7 +232,7 @@ class PartitionFeed:
         self.number = connection.number()
         self.received_us = self.began_us = self.moved_us = now_us
         self.behind_us = 0
-        self.expected = None
+        self.expected = self.leader_position = None
         self._unreported_bytes = 0
         self._is_first_range, self._keeps_head = self._is_first_range or not self._keeps_head, False
         event_filter = self.subscription.event_filter
@@ -298,6 +305,7 @@ class PartitionFeed:
                 skip_expired=subscription.skip_expired,
             )
         self.received_us = now_us
+        self.replica_position = message.position
         self.was_served = True
         self.refused_us.clear()
         self._renew_lease(message, now_us)

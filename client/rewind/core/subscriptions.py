@@ -12,8 +12,8 @@ their limit of feeds.
 The first subscriptions of a store have dedicated feeds, which the nodes filter. Further ones share a feed for each
 partition, see `rewind.core.receiving.fanout`.
 
-A replica can also be responsive and yet lag forever. So a feed that has been idle for a while asks the partition's
-leader for the newest position, and leaves a replica that does not reach it.
+A replica can also be responsive and yet lag forever. So a feed that is idle, or gets live events from a follower,
+regularly asks the partition's leader for the newest position, and leaves a replica that does not reach it.
 """
 
 import logging
@@ -48,7 +48,7 @@ from rewind_cluster.wire import Frame
 CHECK_INTERVAL_US = 500_000  # how often all feeds are checked
 HEARTBEAT_TIMEOUT_US = 3_000_000  # a feed leaves its replica after three missed heartbeats
 LAG_TIMEOUT_US = 1_000_000  # a replica can briefly lag behind what another has delivered
-IDLE_CHECK_US = 10_000_000  # a feed that is idle this long checks the leader's position
+IDLE_CHECK_US = 10_000_000  # a feed that is idle, or live at a follower, checks the leader's position this often
 PROBE_TIMEOUT_US = 5_000_000
 CATCH_UP_TIMEOUT_US = 2_000_000  # a feed must reach the leader's probed position within this time
 # A node of 0.2.0 serves twice as many feeds on one connection. The other half is left for shared feeds and groups.
@@ -453,7 +453,7 @@ class Subscriptions:
             watermark.warn_if_stalled(now_us)
 
     def _check_feed(self, feed: PartitionFeed, now_us: int) -> None:
-        """Move a feed whose replica is silent, lags or is not the preferred leader. Probe the leader if it is idle.
+        """Move a feed whose replica is silent, lags or is not the preferred leader. Probe the leader if that is due.
 
         `feed.expected` is a position that is known to exist, and the time since which the feed has waited for it.
         """
@@ -472,7 +472,15 @@ class Subscriptions:
         ):
             reason = f"position {feed.expected[0]} is known to the leader and does not come"
             self._resubscribe(feed, reason, now_us, logging.WARNING)
-        elif now_us - max(feed.moved_us, feed.probed_us) >= IDLE_CHECK_US and feed.is_starved and feed.probe is None:
+        elif (
+            feed.leader_position is not None
+            and feed.through < feed.leader_position[0]
+            and feed.received_us - max(feed.leader_position[1], progress_us) >= CATCH_UP_TIMEOUT_US
+            and feed.is_at_head
+        ):
+            reason = f"it lags seconds behind the leader's position {feed.leader_position[0]}"
+            self._resubscribe(feed, reason, now_us, logging.WARNING)
+        elif now_us - max(feed.began_us, feed.probed_us) >= IDLE_CHECK_US and self._needs_probe(feed, now_us):
             self._probe(feed, now_us)
         elif feed.has_room and self._preferred_leader(feed, now_us) not in (None, feed.connection):
             self._choose_again(feed)
@@ -501,6 +509,12 @@ class Subscriptions:
                 self._connections.describe_states(),
             )  # fmt: skip
 
+    def _needs_probe(self, feed: PartitionFeed, now_us: int) -> bool:
+        assert feed.connection is not None
+        is_idle = now_us - feed.moved_us >= IDLE_CHECK_US and feed.is_starved
+        is_at_follower = feed.connection.node_id != self._routing.leader(feed.partition).node_id
+        return feed.probe is None and (is_idle or (is_at_follower and feed.is_at_head))
+
     def _probe(self, feed: PartitionFeed, now_us: int) -> None:
         newest = ReadConsistency(fresh=True, at_least=0)
         probe = get_position(feed.subscription.origin, feed.partition, newest, PROBE_TIMEOUT_US)
@@ -518,5 +532,8 @@ class Subscriptions:
             return self._fanout.answered(request)
         feed.probe = None
         if request.error is None and request.result > feed.through:
-            feed.expected = (request.result, request.sent_us)
+            if feed.probed_us - feed.moved_us >= IDLE_CHECK_US and feed.is_starved:
+                feed.expected = (request.result, request.sent_us)
+            else:  # The time counts from the answer, because a busy leader's position is newer than the request.
+                feed.leader_position = (request.result, self._check_us)
         return True

@@ -150,6 +150,9 @@ class Metrics:
         default=0.0,
         metadata=_counter("disk_wait_seconds_total", "Time that work has waited for reads from the disk, added up."),
     )
+    avoids_leading: int = field(
+        default=0, metadata=_gauge("avoids_leading", "1 while this node's disk is much slower than the others, else 0.")
+    )
     leader_changes: int = field(
         default=0, metadata=_counter("leader_changes_total", "Times that this node saw a partition get another leader.")
     )

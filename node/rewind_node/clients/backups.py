@@ -9,6 +9,7 @@ from rewind_cluster.protocol.client_messages import BackupNoted, Code, NoteBacku
 from rewind_node.connections.clients import Client
 from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.state import State
+from rewind_node.trackers.disk_speed import SLOW_DISK
 
 
 class BackupRequests:
@@ -20,7 +21,9 @@ class BackupRequests:
 
     def read_log(self, client: Client, message: ReadLog) -> None:
         """Queue a log read at the throttle, which limits the share of a busy node's time that backups take."""
-        if self._check_level(client, message.request):
+        if self._state.sheds_readers(message.partition):  # A backup reaches the leader at least, for its cuts.
+            self._state.outbox.fail(client, message.request, Code.NOT_READY, SLOW_DISK)
+        elif self._check_level(client, message.request):
             self._throttle.queue_log_read(client, message)
 
     def note_backup(self, client: Client, message: NoteBackup) -> None:

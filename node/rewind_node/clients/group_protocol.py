@@ -45,6 +45,8 @@ GroupRequest = (
     AttendGroup | ClaimGroup | SettleGroup | ResetGroup | DeleteGroup | ReplayParked | ListGroups | ListParked
 )
 
+LISTING_COST_BYTES = 128 * 1024  # With this, a turn's read limit allows 32 lists of groups or of parked events.
+
 
 class GroupProtocol:
     """The dispatcher of consumer group requests.
@@ -126,7 +128,13 @@ class GroupProtocol:
         def fail(reason: str) -> None:
             self._fail(client, message.request, Code.NOT_READY, reason, message.partition)
 
-        if not replica.add_read(PendingRead(0, message.deadline_us, lambda: True, serve, fail), fresh=True):
+        def serve_and_charge() -> None:
+            serve()
+            replica.charge(LISTING_COST_BYTES)
+
+        read = PendingRead(0, message.deadline_us, lambda: True, serve_and_charge, fail, client=client)
+        read.abandoned_us = message.deadline_us
+        if not replica.add_read(read, fresh=True):
             text = "too many reads are waiting; retry later"
             self._fail(client, message.request, Code.OVERLOADED, text, message.partition)
 

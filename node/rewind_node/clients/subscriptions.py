@@ -42,6 +42,7 @@ from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import State
 from rewind_node.storage.page_cache import WAITING
+from rewind_node.trackers.disk_speed import SLOW_DISK
 
 MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages
 
@@ -62,6 +63,8 @@ LISTEN_US = 1_000_000  # Thrifty replication resumes this long after a follower'
 CROWDED_SUBSCRIBERS = 8
 CROWDED_EVENTS = 200
 CROWDED_INTERVAL_US = 1_000_000
+# A node with a slow disk ends its subscriptions this often. It refuses none, because a client may reach no other node.
+SHED_INTERVAL_US = 10_000_000
 LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is isolated and another node may serve better
 
 ReplicaStatus = tuple[
@@ -172,6 +175,7 @@ class Subscriptions:
         self._last_read: tuple[object, Range] | None = None
         self._pushed: Counter[int] = Counter()  # the events pushed since `_counted_us`, by partition
         self._counted_us = 0
+        self._shed_us: dict[int, int] = {}  # when each partition's subscribers may next be sent away
         self._crowded: int | None = None
 
     def __len__(self) -> int:
@@ -472,6 +476,8 @@ class Subscriptions:
     def maintain(self) -> None:
         """Send heartbeats, and end the subscriptions that can no longer be served here."""
         self._watch_leaders()
+        if self._state.disk_speed.is_slow:
+            self._shed()
         if self._state.now_us - self._counted_us >= CROWDED_INTERVAL_US:
             self._find_crowded()
         for partition in list(self._by_partition):
@@ -484,6 +490,13 @@ class Subscriptions:
                 self._send_ended(subscription.client, subscription.number, *DELETED)
             elif self._needs_heartbeat(subscription):
                 self._send_heartbeat(subscription)
+
+    def _shed(self) -> None:
+        state = self._state
+        for partition in list(self._by_partition):
+            if state.sheds_readers(partition) and state.now_us >= self._shed_us.get(partition, 0):
+                self._shed_us[partition] = state.now_us + SHED_INTERVAL_US
+                self.end_partition(partition, Code.NOT_READY, SLOW_DISK)
 
     def _find_crowded(self) -> None:
         self._crowded, self._counted_us = None, self._state.now_us

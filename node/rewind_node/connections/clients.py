@@ -43,6 +43,7 @@ class Client:
         "file",
         "heard_us",
         "id",
+        "is_closed",
         "knows_deletions",
         "probed_us",
         "program",
@@ -63,6 +64,7 @@ class Client:
         self.file: LoadedFile | None = None
         self.contexts: set[int] = set()  # the contexts that it has used, each of which is audited once
         self.ended = False  # set when a user's connection state is dropped; pending replies are then discarded
+        self.is_closed = False  # Nobody waits for its queued reads any more.
         self.connected_us = self.heard_us = self.probed_us = now_us
         self.deferred_us = 0  # While a deferred batch of appends is submitted, this is when it arrived.
         self.refused: dict[int, int] = {}
@@ -89,8 +91,9 @@ class Client:
             send_epoch = self._send_epochs[partition] = SendEpoch(self, partition, session, epoch)
         return send_epoch
 
-    def drop_send_epochs(self) -> None:
-        """Break the reference cycles of a closed connection, because a node rarely runs the garbage collector."""
+    def close(self) -> None:
+        """Mark the connection as closed, and break its reference cycles, because a node rarely collects garbage."""
+        self.is_closed = True
         self._send_epochs.clear()
 
 

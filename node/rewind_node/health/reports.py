@@ -159,6 +159,7 @@ def _measure_disk_speed(state: State) -> None:
     speed, was_slow = state.disk_speed, state.disk_speed.is_slow
     reports = state.peers.current_reports(state.now_us).values()
     speed.sample(state.metrics.commit_seconds, [each.status.commit_us for each in reports], state.now_us)
+    state.metrics.avoids_leading = int(speed.is_slow)
     if speed.is_slow and not state.storage_full:
         state.stored_clock.write()  # This causes a commit, so that an idle node notices its recovery too.
     if speed.is_slow and not was_slow:

@@ -84,6 +84,7 @@ PAGED_READS = (
     GetMarks,
 )  # Their replies are large, so they wait for a congested client.
 NAMES_MAX = 1000  # stream names per reply
+NAME_COST_BYTES = 1024  # Listing a name counts as this much against the turn's limit, so a full page is like a chunk.
 SHORT_PAGE_NAMES = 64  # A listing that misses the page cache tries so many, because its pages come one after another.
 # An older client stops listing at a reply without names, so up to this many pages are searched for an undeleted stream.
 EMPTY_PAGES_MAX = 16
@@ -149,6 +150,10 @@ class DataPartition(Replica):
     def answers_full(self) -> bool:
         """Whether this turn's read responses have reached their byte limit."""
         return self._outbox.bytes >= TURN_ANSWER_BYTES_MAX
+
+    def charge(self, size: int) -> None:
+        """Count work without a response against that limit."""
+        self._outbox.charge(size)
 
     @property
     def is_complete(self) -> bool:
@@ -501,10 +506,11 @@ class DataPartition(Replica):
 
         if not fresh:
             self.listen()
-        read = PendingRead(0, message.deadline_us, ready, serve, fail)
-        read.from_memory = (
-            partial(self._serve_cached_stream, client, message, timing) if type(message) is ReadStream else None
-        )
+        read = PendingRead(0, message.deadline_us, ready, serve, fail, client=client)
+        # The deadline of a read from any replica only says when to try another, if this one lags.
+        read.abandoned_us = message.deadline_us if message.fresh else FOREVER_US
+        if type(message) is ReadStream:
+            read.from_memory = partial(self._serve_cached_stream, client, message, timing)
         read.is_sequential = type(message) is ListStreams or (type(message) is ReadAll and message.query is None)
         is_congested = client.route in self._outbox.congested
         if not self.add_read(read, fresh=fresh, is_congested=is_congested):
@@ -675,6 +681,7 @@ class DataPartition(Replica):
             return
         position, more = self.index.position(message.context), bool(last_examined)
         self._outbox.send(client, StreamsAre(message.request, names, position, more, self._clock.latest, last_examined))
+        self._outbox.charge(NAME_COST_BYTES * (count if more else len(names)))
 
     def stream_names(
         self, context: int, prefix: str, after: str | None, count: int, pages: int

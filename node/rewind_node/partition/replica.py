@@ -23,6 +23,7 @@ from rewind_cluster.raft.messages import Envelope, ReplicaId
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.steady import SteadyRaft
+from rewind_node.connections.clients import Client
 from rewind_node.storage.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
 from rewind_node.storage.store import ReplicaState, Store
 
@@ -34,6 +35,7 @@ APPLY_BYTES_MAX = 4 * 1024 * 1024  # applied per turn, because a replica that ca
 # A steady replica advances its checkpoint whenever it has logged this much, so that it keeps pace in small slices.
 CHECKPOINT_STEP_BYTES = 32 * 1024
 READS_MAX = 10_000  # pending reads per replica; further reads are refused as `OVERLOADED`
+WAIT_COST_BYTES = 32 * 1024  # An attempt that misses the page cache counts as this much, so a turn makes 128 at most.
 # A new leader with more unapplied entries than this transfers leadership, because applying them takes half a second,
 # much longer than a transfer.
 BEHIND_ENTRIES_MAX = 10_000
@@ -62,6 +64,8 @@ class PendingRead(msgspec.Struct, eq=False):
     is_sequential: bool = False
     writes: bool = False
     from_memory: Callable[[], bool] | None = None  # a short form of `try_serve`, which needs no attempt
+    client: Client | None = None  # None for cuts, which serve several clients, and in partition 0
+    abandoned_us: int = FOREVER_US  # After this its caller no longer waits, which some do beyond `deadline_us`.
 
     def try_serve(self) -> bool:
         """Serve it if it is ready, and return whether it was."""
@@ -79,9 +83,9 @@ class Replica(ABC):
     # With these in its dictionary too, a subclass would have over 30 attributes. That slows all lookups in CPython.
     __slots__ = (
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_due_reads",
-        "_has_new_round", "_has_transferred", "_must_commit", "_reads", "_reads_left", "_state_changed",
+        "_has_new_round", "_has_transferred", "_must_commit", "_reads", "_state_changed",
         "_stored_applied", "applied", "awaiting_sync", "compacted", "damage", "freed_bytes", "last_transfer",
-        "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "senders", "store",
+        "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "reads_left", "senders", "store",
     )  # fmt: skip
 
     def __init__(
@@ -104,7 +108,7 @@ class Replica(ABC):
         self._state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
-        self._reads_left = False  # more reads are ready, and will be served in the next turn
+        self.reads_left = False  # more reads are ready, and will be served in the next turn
         self._has_due_reads = False  # a queued read may be past its read-index round, or need none
         self._has_new_round = False  # a read-index round has succeeded in this turn
         self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
@@ -146,6 +150,9 @@ class Replica(ABC):
     def answers_full(self) -> bool:
         """Whether this turn's read responses have reached their byte limit."""
         return False
+
+    def charge(self, size: int) -> None:  # noqa: B027 - for subclasses
+        """Count work without a response against that limit."""
 
     @property
     def is_complete(self) -> bool:
@@ -276,24 +283,25 @@ class Replica(ABC):
             self._advance(now_us)
         if self._state_changed and not self.guard(self.put_state):
             self._drop_unsynced()
-        self._reads_left = bool(self._reads) and self._serve_reads(now_us)
+        self.reads_left = bool(self._reads) and self.serve_reads(now_us)
         return must_commit
 
     def apply_steady(self) -> None:  # noqa: B027 - for subclasses
         """Apply, as a steady leader, the committed entries that have a short form. `advance_steady` does the others."""
 
-    def serve_steady(self) -> None:
+    def serve_steady(self, now_us: int) -> None:
         """Serve, as a steady leader, the reads whose round has just succeeded and that need only memory.
 
-        All partitions' replies and entries wait for this. So other reads, and any backlog, are left to `_serve_reads`.
+        All partitions' replies and entries wait for this. So other reads, and any backlog, are left to `serve_reads`.
         """
-        if self._reads_left or self.damage is not None:
+        if self.reads_left or self.damage is not None:
             return
         reads, self._reads, self._has_due_reads = self._reads, [], False
         for number, read in enumerate(reads):
             if read.index is not None:
+                is_due = read.index <= self.applied and now_us <= read.abandoned_us
                 try:
-                    if read.from_memory and read.index <= self.applied and not self.answers_full and read.from_memory():
+                    if is_due and read.from_memory and not self.answers_full and read.from_memory():
                         continue
                 except DamagedError as error:
                     self._reads += reads[number:]
@@ -320,7 +328,7 @@ class Replica(ABC):
         if self._state_changed:
             self.guard(self.put_state)
         if self._reads:
-            self._reads_left = self._serve_reads(now_us)
+            self.reads_left = self.serve_reads(now_us)
 
     @property
     def is_apply_blocked(self) -> bool:
@@ -348,7 +356,7 @@ class Replica(ABC):
         is_behind = self.applied < self.raft.commit and self.damage is None and not self._apply_deferred
         if is_behind and self._apply_blocked and self.store.engine.cache.waits:
             is_behind = False  # The end of a wait gives every replica a turn.
-        if self.awaiting_sync or self._reads_left or is_behind:
+        if self.awaiting_sync or self.reads_left or is_behind:
             return 0
         return min(self.raft.deadline_us, self.next_proposal_us()) if self.led_term else self.raft.deadline_us
 
@@ -535,7 +543,7 @@ class Replica(ABC):
 
     @property
     def read_deadline_us(self) -> int:
-        """The deadline of the read that has waited longest. There must be one."""
+        """The deadline of the first read in the queue. There must be one."""
         return self._reads[0].deadline_us
 
     def confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
@@ -548,8 +556,11 @@ class Replica(ABC):
                     read.index, self._has_due_reads = index, True
 
     # Short form: `serve_steady`.
-    def _serve_reads(self, now_us: int) -> bool:
-        """Serve the ready reads that fit into this turn, and return whether some are left for the next."""
+    def serve_reads(self, now_us: int) -> bool:
+        """Serve the ready reads that fit into this turn, and return whether some are left for the next.
+
+        Clients take turns: the one whose read has reached the limit goes to the end of the queue.
+        """
         if self.damage is not None:
             # Quarantining again fails the reads that were queued after the corruption was found.
             self.quarantine(self.damage)
@@ -558,6 +569,8 @@ class Replica(ABC):
         for number, read in enumerate(reads):
             if self.answers_full:
                 self._reads += reads[number:]
+                if number:
+                    self._move_to_end(reads[number - 1].client)
                 return True
             try:
                 if not self._serve_read(read, now_us):
@@ -569,19 +582,29 @@ class Replica(ABC):
         self._has_due_reads = bool(self._reads) and any(read.index is not None for read in self._reads)
         return False
 
+    def _move_to_end(self, client: Client | None) -> None:
+        if others := [read for read in self._reads if read.client is not client]:
+            self._reads = others + [read for read in self._reads if read.client is client]
+
     def _serve_read(self, read: PendingRead, now_us: int) -> bool:
         """Serve a read or fail it, and return whether it is finished."""
-        if read.index is not None and read.index <= self.applied:
+        if read.client is not None and read.client.is_closed:
+            read.fail("the connection was closed before this replica could serve the read")
+            return True
+        if read.index is not None and read.index <= self.applied and now_us <= read.abandoned_us:
             if read.from_memory is not None and read.from_memory():
                 return True
-            attempt, timeout_s = self.store.engine.cache.attempt, (read.deadline_us - now_us) / 1e6
+            cache, timeout_s = self.store.engine.cache, (read.deadline_us - now_us) / 1e6
+            wait_count = cache.wait_count
             outcome = (
                 read.try_serve()
                 if read.writes
-                else attempt(read, read.try_serve, sequential=read.is_sequential, timeout_s=timeout_s)
+                else cache.attempt(read, read.try_serve, sequential=read.is_sequential, timeout_s=timeout_s)
             )
             if outcome is True:
                 return True
+            if cache.wait_count != wait_count:  # A read that is still waiting has made no attempt.
+                self.charge(WAIT_COST_BYTES)
         if is_late := now_us > read.deadline_us:
             read.fail("the deadline passed before this replica could serve the read")
         return is_late

@@ -14,6 +14,7 @@ SLOW_FACTOR = 5  # equal disks differ by less, although a leader and its followe
 SCORE_MAX = 8  # in samples; if all disks slow down at once, the others' reports show it well before
 SAMPLE_AGE_MAX_US = 3_000_000  # an idle node's last sample expires long before it could fill another node's score
 OTHERS_MIN = 2  # with fewer other nodes at work, appends wait for this disk whoever leads
+SLOW_DISK = "this node's disk is much slower than the others; ask another node"
 
 
 class DiskSpeed:

@@ -363,6 +363,21 @@ def test_a_replica_that_stands_still_is_found_out(one: Any, caplog: pytest.LogCa
     assert "known to the leader and does not come" in caplog.text
 
 
+@pytest.mark.parametrize("lag_s", [1, 5])
+def test_a_follower_whose_events_keep_coming_is_left_only_if_it_is_seconds_behind(one: Any, lag_s: int) -> None:
+    one.subscribe()
+    one.settle()
+    (node,) = serving(one)
+    one.push(one.cluster.elect(1, one.cluster.other(node)))
+
+    for position in range(1, 16):
+        node.newest_max = max(1, position - lag_s)
+        add(one, 1)
+        one.advance(SECOND_US)
+
+    assert (serving(one) == [node]) == (lag_s == 1)
+
+
 def test_a_quiet_context_is_no_reason_to_move(one: Any) -> None:
     add(one, 3)
     one.subscribe()

@@ -187,7 +187,7 @@ def history(seed, hosts):
 @pytest.mark.parametrize(("seed", "hosts"), [(1, 3), (2, 3), (3, 3), (4, 5)])
 def test_replies_and_logs_are_the_same_without_the_short_forms(seed, hosts, monkeypatch):
     # An early read rightly misses an append that commits later in its turn. So early reads are left to the scripts.
-    monkeypatch.setattr(DataPartition, "serve_steady", lambda _: None)
+    monkeypatch.setattr(DataPartition, "serve_steady", lambda *_: None)
     unused = {"serve_steady", *(("partner_acknowledged", "partner_confirmed") if hosts == 5 else ())}
 
     taken = compare(lambda: history(seed, hosts), monkeypatch)

@@ -2,9 +2,10 @@
 
 import pytest
 from node_cores.cluster import DEFAULT
+from node_cores.eviction import Eviction
 
 from rewind_cluster.feature_levels import V0_5
-from rewind_cluster.protocol.client_messages import ReadStream, StreamIs
+from rewind_cluster.protocol.client_messages import Failed, ListStreams, ReadStream, StreamIs, StreamsAre
 from rewind_node.partition import data_partition
 from rewind_node.partition.indexes.stream_cache import CACHED_EVENTS_MIN
 
@@ -60,3 +61,60 @@ def test_reads_whose_replies_were_discarded_do_not_count_against_later_turns(cli
     send_reads(client, "uncached")
 
     assert client.cluster.until(lambda: answered(client), turns=5) == [0]
+
+
+@pytest.mark.parametrize("stream", ["cached", "uncached"])
+def test_a_linearizable_read_is_not_served_after_its_deadline(client, stream):
+    leader = client.cluster.leader(1)
+    send_reads(client, stream)
+    client.cluster.until(lambda: leader.state.replicas[1].reads_waiting)
+    (read,) = leader.state.replicas[1]._reads
+    elapsed_us = read.deadline_us - client.cluster.now_us
+    read.deadline_us -= elapsed_us
+    read.abandoned_us -= elapsed_us
+
+    answer, _ = client.await_message(lambda message: isinstance(message, StreamIs | Failed))
+
+    assert "deadline passed" in answer.text
+
+
+def test_a_read_from_any_replica_is_served_after_its_deadline(client, monkeypatch):
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 0)
+    deadline_us = client.cluster.now_us + 50_000
+    client.send(client.cluster.leader(1), ReadStream(0, 1, DEFAULT, "cached", 0, 1, 1, False, False, 0, deadline_us))
+    client.cluster.until(lambda: client.cluster.now_us > deadline_us)
+
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 1)
+
+    assert client.cluster.until(lambda: answered(client)) == [0]
+
+
+def test_the_reads_of_a_closed_connection_are_not_served(client, monkeypatch):
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 1)
+    leader = client.cluster.leader(1)
+    send_reads(client, "uncached", "uncached")
+    client.cluster.until(lambda: answered(client))
+
+    leader.core.client_protocol.disconnected(client.route(leader))
+    client.cluster.until(lambda: not leader.state.replicas[1].reads_waiting)
+
+    assert answered(client) == [0]
+
+
+def test_listings_count_against_the_limit(client, monkeypatch):
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 1)
+    for number in range(3):
+        client.send(client.cluster.leader(1), ListStreams(number, 1, DEFAULT, "", None, 9, True, 0, client.deadline_us))
+
+    assert client.cluster.until(lambda: sum(isinstance(each, StreamsAre) for _, each, _ in client.received)) == 1
+
+
+def test_attempts_that_wait_for_the_disk_count_against_the_limit(client, monkeypatch):
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 1)
+    leader = client.cluster.leader(1)
+    Eviction(leader).faults = 1
+    client.cluster.turns(1)
+    send_reads(client, *["uncached"] * 5)
+
+    assert client.cluster.until(lambda: leader.engine.cache.wait_count) == 1
+    client.cluster.until(lambda: len(answered(client)) == 5)

@@ -5,6 +5,7 @@ from node_cores.small_world import SmallWorld
 
 from rewind_cluster.control_records import NodeState, PlacementChange, StateChange
 from rewind_cluster.names import CONTROL
+from rewind_cluster.protocol.client_messages import Failed, LogIs, ReadLog
 from rewind_node.health.status import status
 from rewind_node.placement import leader_transfer
 
@@ -54,6 +55,7 @@ def test_a_slow_node_leads_nothing_until_its_commits_are_fast_again(world):
     other, _ = slow_down(world, slow)
     handed_over = terms(world)
     assert (slow.node.leads, named(other)) == (0, [slow.name])
+    assert [host.node.state.metrics.avoids_leading for host in (slow, other)] == [1, 0]
     write(world, 8)
     world.wait(15 * SECOND_US)  # being idle is no recovery
     assert terms(world) == handed_over
@@ -82,6 +84,18 @@ def test_single_long_syncs_move_no_leadership(world):
         write(world, 3)
 
     assert terms(world) == before
+
+
+def test_a_slow_follower_sends_backups_to_other_replicas(world):
+    slow, answers = world.leads(1), []
+    other, _ = slow_down(world, slow)
+
+    for host in (slow, other):
+        read = ReadLog(1, 1, 1, 1, host.monotonic_us + 5 * SECOND_US)
+        world.clients[0].ask_node(host, read, lambda answer, _: answers.append(type(answer)))
+        world.wait(2 * SECOND_US)
+
+    assert answers == [Failed, LogIs]
 
 
 def test_a_pinned_leader_hands_over_too(world):

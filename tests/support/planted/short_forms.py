@@ -220,8 +220,8 @@ PLANTS = (
         Change(
             Replica.serve_steady,
             """
-            - if read.from_memory and read.index <= self.applied and not self.answers_full and read.from_memory():
-            + if read.from_memory and not self.answers_full and read.from_memory():
+            - is_due = read.index <= self.applied and now_us <= read.abandoned_us
+            + is_due = now_us <= read.abandoned_us
             """,
         ),
     ),

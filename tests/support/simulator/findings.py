@@ -21,6 +21,9 @@ GROUP_BEHIND = "group stays behind"
 TERMS_RISE = "terms rise"
 CALL_NEVER_ENDS = "call never ends"
 SURPRISE = "error without a reason"
+# While something is slow.
+READS_STARVE = "reads are not served"
+WORK_AT_SLOW_NODE = "work stays at a slow node"
 # Of an elastic cluster.
 REPLICA_ID_TWICE = "replica ID used twice"
 WITHDRAWN_TOO_SOON = "replica withdrawn too soon"

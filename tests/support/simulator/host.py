@@ -60,6 +60,7 @@ class Host(Machine):
 
     def __init__(self, world: "World", number: int, name: str, *, is_seed: bool) -> None:
         super().__init__(world, number, name)
+        self.read_us = 0  # A turn that reads for clients takes this much longer.
         self.is_seed = is_seed
         self.place = name  # where it is reached
         self.moves = 0
@@ -350,7 +351,7 @@ class Host(Machine):
             self.busy_us = watch.now_us
             world.at(watch.now_us, self._end_at, self.starts, error)
             return
-        self.busy_us = watch.now_us = watch.now_us + TURN_US
+        self.busy_us = watch.now_us = watch.now_us + TURN_US + (self.read_us if node.state.outbox.bytes else 0)
         world.trace(self.number, len(transport.steps_us), len(self.engine.commits) - commits, self.busy_us - begun_us)
         if over:
             world.at(self.busy_us, self._end_at, self.starts, None)

@@ -25,7 +25,7 @@ class Shape:
     `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
     `split`: how many partitions the restore after the first disaster makes of each.
     `tags`: see `simulator.deletions.tags`. `large`: see `simulator.faults.large_appends`.
-    `cold`: see `simulator.faults.cache_misses`.
+    `cold`: see `simulator.faults.cache_misses`. `slow`: see `simulator.faults.slowness`.
     `machines`: a letter for each host, which is its `host` label; see `simulator.faults.shared_machines`.
     """
 
@@ -49,6 +49,7 @@ class Shape:
     large: bool = False
     cold: bool = False
     machines: str = ""
+    slow: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from simulator.clients.tenants import draw_tenant_operations
 from simulator.deletions import plans as deletions
 from simulator.deletions.tags import plans as tags
 from simulator.disasters import plans as disasters
-from simulator.faults import during_joint_consensus, elastic, large_appends, outages, shared_machines
+from simulator.faults import during_joint_consensus, elastic, large_appends, outages, shared_machines, slowness
 from simulator.faults.clock_faults import draw_clock_faults
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
@@ -152,6 +152,8 @@ def _shape_of(seed: int, profile: Profile) -> Shape:
         shape = small_runs.small_shape(source(seed, "miniature shape"), shape)
     if seed >= short_runs.FIRST_SEED:
         shape = short_runs.short_shape(source(seed, "short shape"), shape, short_runs.theme_of(seed))
+    if seed in slowness.SEEDS:
+        return slowness.slow_shape(shape)
     if seed in shared_machines.SEEDS:
         return shared_machines.shared_shape(random, shape)
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
@@ -167,6 +169,8 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
             faults += [outages.draw_outage(random, shape) for _ in range(random.choice(OUTAGES))]
         return faults
     ordinary = [fault for fault in ordinary if fault.kind != "wipe"]
+    if shape.slow:
+        return slowness.draw_slow_faults(source(seed, "slowness"), shape, ordinary)
     if shape.machines:
         return shared_machines.draw_machine_faults(source(seed, "machines"), shape, ordinary)
     if shape.short:

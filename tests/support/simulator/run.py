@@ -23,10 +23,12 @@ from simulator.disasters import plans as disasters
 from simulator.disasters.generations import run_generations
 from simulator.faults.kinds import apply
 from simulator.faults.large_appends import small_size_limits
+from simulator.faults.slowness import slow_run_limits
 from simulator.findings import Finding, of_exception, of_violation
 from simulator.health import Health
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
+from simulator.liveness import check_progress
 from simulator.plan import Plan
 from simulator.short_timeouts import frequent_deletions, shortened_timeouts
 from simulator.verdict import Verdict
@@ -86,6 +88,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
         with (
             timeouts if plan.shape.elastic else nullcontext(),
             counted_paths(world) if plan.shape.tags else nullcontext(),
+            slow_run_limits() if plan.shape.slow else nullcontext(),
             small_size_limits() if plan.shape.large else nullcontext(),
         ):
             findings = _course(world, plan, workload, leaderships, inherited)
@@ -117,6 +120,8 @@ def _course(
     last_us = max((operation.at_us for operation in plan.operations), default=0)
     world.run_until(max(plan.shape.duration_us, last_us))
     verdict = Verdict(world, plan, workload)
+    if plan.shape.slow:
+        verdict.findings += check_progress(world, plan, workload)
     verdict.reach()
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
     timely = steady and all(fault.kind not in ("clock-jump", "clock-set-back") for fault in plan.faults)

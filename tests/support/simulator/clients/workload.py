@@ -123,11 +123,11 @@ class Workload:
             if not life.caught_up:
                 yield f"{life.what} does not say that it has caught up"
             for partition, position in life.positions.items():
-                head = self._head(partition, life.context)
+                head = self.head(partition, life.context)
                 if head is None or position < head:
                     yield f"{life.what} is at position {position} of {head} of partition {partition}"
 
-    def _head(self, partition: int, context: int) -> int | None:
+    def head(self, partition: int, context: int) -> int | None:
         """Return the newest position of a context at a partition's leader, or None if there is none."""
         replica = self._leading(partition)
         return None if replica is None else replica.index.position(context)

@@ -19,6 +19,7 @@ from simulator.faults import (
     identities,
     outages,
     shared_machines,
+    slowness,
     stragglers,
 )
 from simulator.faults.fault_actions import ActiveFault
@@ -131,6 +132,7 @@ def heal_all(world: World) -> None:
     for host in world.hosts:
         host.resume()
         host.spare()
+        host.read_us = 0
         engine = host.engine
         engine.slowness, engine.stuck_until_us, engine.failing = 1, 0, False
         engine.give_space()
@@ -182,6 +184,7 @@ _DOINGS: Mapping[str, Callable[[ActiveFault], None]] = {
     "clock-jump": fault_actions.clock_jump,
     **clock_faults.CLOCK_FAULTS,
     **shared_machines.MACHINE_FAULTS,
+    **slowness.SLOW_FAULTS,
     "transfer": fault_actions.transfer,
     "membership": fault_actions.membership,
     "duel": fault_actions.duel,

@@ -1,0 +1,61 @@
+"""The cluster makes progress while something is slow, and the checker finds planted bugs that prevent it."""
+
+from dataclasses import replace
+
+import pytest
+from planted.plant import Change, Plant, planted
+from simulator import liveness
+from simulator.faults.slowness import DISK, LINK, READER, SEEDS
+from simulator.findings import CONSUMER_BEHIND, READS_STARVE, WORK_AT_SLOW_NODE
+from simulator.network import CALM
+from simulator.plan import Fault, Plan
+from simulator.profiles import draw_plan
+from simulator.run import run
+from simulator.verdict import Verdict
+
+from rewind.core import subscriptions as feeds
+from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.core.node import Node
+from rewind_node.partition.replica import Replica
+from rewind_node.placement.leader_transfer import LeaderBalancer
+
+LIMITS_US = {READER: 3_000_000, DISK: 8_000_000, LINK: 17_000_000}  # Without other faults, less time is enough.
+BUGS = {  # the fault, the finding, and the function with the condition that never holds
+    "partitions read in a fixed order": (READER, READS_STARVE, Node.persist, "state.read_backlog"),
+    "clients read in the order of arrival": (READER, READS_STARVE, Replica.serve_reads, "number"),
+    "slow node keeps leading": (DISK, WORK_AT_SLOW_NODE, LeaderBalancer.work, "state.disk_speed.is_slow"),
+    "slow node keeps subscribers": (DISK, WORK_AT_SLOW_NODE, Subscriptions.maintain, "self._state.disk_speed.is_slow"),
+    "feed ignores the leader's position": (
+        LINK,
+        CONSUMER_BEHIND,
+        feeds.Subscriptions.answered,
+        "request.error is None and request.result > feed.through",
+    ),
+}
+
+
+def findings_under(kind, monkeypatch):
+    """Return the kinds of the progress checker's findings in a run with only one fault."""
+    monkeypatch.setattr(liveness, "LIMIT_US", LIMITS_US[kind])
+    monkeypatch.setattr(Verdict, "reach", lambda _: None)
+    monkeypatch.setattr("simulator.run.check", lambda *_, **__: [])
+    shape = replace(draw_plan(SEEDS[0]).shape, network=CALM, large=False, clients=1)
+    plan = Plan(SEEDS[0], shape, (Fault(shape.duration_us - 1, kind, (0,), 0, 1),), ())
+    return {finding.kind for finding in run(plan).findings}
+
+
+@pytest.mark.parametrize("kind", LIMITS_US)
+def test_the_cluster_makes_progress(kind, monkeypatch):
+    assert findings_under(kind, monkeypatch) == set()
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_found(name, monkeypatch):
+    kind, finding, function, condition = BUGS[name]
+
+    with planted(Plant(name, name, finding, 0, (), (Change(function, f"- if {condition}:\n+ if False:"),))):
+        assert finding in findings_under(kind, monkeypatch)
+
+
+def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
+    assert run(draw_plan(SEEDS[0])).findings == ()

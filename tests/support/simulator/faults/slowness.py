@@ -1,0 +1,111 @@
+"""Slowness: short runs with a slow disk, a slow link or a greedy reader, among ordinary faults.
+
+These faults last until they are healed, and `simulator.liveness` demands progress under them.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from random import Random
+from unittest.mock import patch
+
+from rewind.core.base.request_types import ReadConsistency, read_chunk
+from rewind.core.base.requests import Request
+from rewind_node.partition import data_partition
+from rewind_node.trackers import disk_speed
+from simulator.clients.client_machine import ClientMachine
+from simulator.faults.fault_actions import ActiveFault
+from simulator.plan import Fault, Shape
+from simulator.world import World
+
+SEEDS = range(800_001, 900_001)
+DURATION_US = 3_500_000
+BEGIN_US = (1_500_000, 3_000_000)
+DISK, LINK, READER = "degraded-disk", "slow-link", "greedy-reader"
+# With both a slow disk and a slow link, three nodes would have no fast majority.
+MIXES = ((DISK, READER), (DISK,), (LINK,), (READER,), (LINK, READER))
+DISK_SLOWNESS = (80, 250)  # Commits take 0.13 to 0.4 s on average.
+READ_US = 60_000
+GREEDY_READS = 40  # They take a node over two seconds.
+GREEDY_TIMEOUT_US = 10_000_000
+GREEDY_INTERVAL_US = 200_000
+FIRST_EXTRA_CLIENT = 100  # Machine numbers below this are the world's own.
+
+
+def slow_shape(shape: Shape) -> Shape:
+    """Return a shape with more partitions than nodes, so that some share a leader."""
+    return replace(shape, late_nodes=0, partitions=4, duration_us=DURATION_US, old_level=0, ntp=True, slow=True)
+
+
+def draw_slow_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
+    """Return one or two kinds of slowness, and up to three ordinary faults that leave all replicas able to lead."""
+    ordinary = [fault for fault in ordinary if fault.kind != "flip-state"]
+    return random.sample(ordinary, min(len(ordinary), random.randint(0, 3))) + [
+        Fault(random.randint(*BEGIN_US), kind, (random.randrange(shape.nodes),), 0, random.getrandbits(32))
+        for kind in random.choice(MIXES)
+    ]
+
+
+@contextmanager
+def slow_run_limits() -> Iterator[None]:
+    """Let one read fill a turn, and judge a disk by fewer samples, within the block."""
+    with patch.object(data_partition, "TURN_ANSWER_BYTES_MAX", 1), patch.object(disk_speed, "SCORE_MAX", 3):
+        yield
+
+
+class ExtraClient(ClientMachine):
+    """A client that no fault strikes, and whose calls are not in the history."""
+
+    def __init__(self, world: World, number: int) -> None:
+        super().__init__(world, FIRST_EXTRA_CLIENT + number, f"extra-{number}")
+        self.start_machine()
+        self.connect()
+
+    def read(self, partition: int, timeout_us: int) -> Request:
+        """Begin a linearizable read in a partition."""
+        stream = next(name for name in map(str, range(1000)) if self.calls.partition_of(name) == partition)
+        request = read_chunk(
+            self.calls.origin, partition, stream, ReadConsistency(fresh=True, at_least=0), timeout_us,
+            after=None, count_max=1, bytes_max=1, reverse=False,
+        )  # fmt: skip
+        self.start(request)
+        return request
+
+    def stop(self) -> None:
+        """End the program, and close its connections."""
+        self.restart()
+        self._stopped()
+
+
+def degrade_disk(it: ActiveFault) -> None:
+    """Make a host's commits slow, but not so slow that an election would replace it."""
+    it.host.engine.slowness = it.random.randint(*DISK_SLOWNESS)
+
+
+def slow_link(it: ActiveFault) -> None:
+    """Let the other nodes' messages to a host queue up. Clients reach it as before."""
+    it.world.network.queueing_since_us[it.host] = it.world.now_us
+
+
+def read_greedily(it: ActiveFault) -> None:
+    """Keep many reads waiting in one partition of the node that leads the most."""
+    world, healings = it.world, it.world.healings
+    client = ExtraClient(world, 1 + healings)
+    for host in world.hosts:
+        host.read_us = READ_US
+
+    def refill(reads: list[Request]) -> None:
+        if world.healings != healings:
+            client.stop()
+            return
+        if client.calls is not None:
+            leaders = [world.leader(partition) for partition in client.calls.partitions]
+            partition = 1 + leaders.index(max(leaders, key=leaders.count))
+            reads = [read for read in reads if read.result is None and read.error is None]
+            reads += [client.read(partition, GREEDY_TIMEOUT_US) for _ in range(GREEDY_READS - len(reads))]
+        world.at(world.now_us + GREEDY_INTERVAL_US, refill, reads)
+
+    refill([])
+
+
+SLOW_FAULTS: Mapping[str, Callable[[ActiveFault], None]] = {DISK: degrade_disk, LINK: slow_link, READER: read_greedily}

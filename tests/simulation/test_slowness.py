@@ -19,7 +19,7 @@ from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.leader_transfer import LeaderBalancer
 
-LIMITS_US = {READER: 3_000_000, DISK: 8_000_000, LINK: 17_000_000}  # Without other faults, less time is enough.
+LIMITS_US = {READER: 3_000_000, DISK: 8_000_000, LINK: 14_000_000}  # Without other faults, less time is enough.
 BUGS = {  # the fault, the finding, and the function with the condition that never holds
     "partitions read in a fixed order": (READER, READS_STARVE, Node.persist, "state.read_backlog"),
     "clients read in the order of arrival": (READER, READS_STARVE, Replica.serve_reads, "number"),

@@ -106,6 +106,7 @@ class LeaderBalancer:
         self._order: dict[int, tuple[str, ...]] = {}  # eligible nodes, the preferred leader first
         self._balanced = False
         self._eligible_since_us: dict[tuple[int, str], int] = {}  # since when a node could lead, by partition and node
+        self._commits: dict[int, int] = {}  # the commit index of each led partition an interval ago
         self._next_us = 0
 
     def work(self) -> None:
@@ -160,12 +161,15 @@ class LeaderBalancer:
         self._eligible_since_us = {
             (partition, node): self._eligible_since_us.get((partition, node), state.now_us)
             for partition, replica in led.items()
-            for node in self._eligible_nodes(replica)
+            for node in self._eligible_nodes(replica) - self._lagging_nodes(replica)
         }
+        self._commits = {partition: replica.raft.commit for partition, replica in led.items()}
         for partition, replica in led.items():
             preferred = self._preferred_controller() if partition == CONTROL else self._order[partition][0]
             eligible_us = state.now_us - self._eligible_since_us.get((partition, preferred), state.now_us)
             if preferred != state.me.id and eligible_us >= STEADY_US and may_change(replica, state.now_us):
+                # A transfer that fails has stopped appends for an election timeout, so it is not repeated at once.
+                self._eligible_since_us.pop((partition, preferred), None)
                 self._transfer(replica, preferred)
                 return
 
@@ -204,6 +208,12 @@ class LeaderBalancer:
         voters = [voter for voter in complete if not _is_slow(state, raft, voter)]
         eligible = [raft.membership.members[voter].node for voter in voters if is_electable(state, raft, voter)]
         return set(filter(self._is_up, eligible))
+
+    def _lagging_nodes(self, replica: Replica) -> set[str]:
+        """Return the nodes that lack what was committed an interval ago. Behind a slow link, that may be little."""
+        raft, commit = replica.raft, self._commits.get(replica.partition, 0)
+        followers = filter(None, map(raft.progress, raft.membership.voters))
+        return {progress.node for progress in followers if progress.match < commit}
 
     def _is_up(self, node: str) -> bool:
         peers = self._state.peers

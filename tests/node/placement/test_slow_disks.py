@@ -98,6 +98,18 @@ def test_a_slow_follower_sends_backups_to_other_replicas(world):
     assert answers == [Failed, LogIs]
 
 
+def test_no_leadership_is_handed_to_a_node_behind_a_slow_link(world):
+    preferred, handovers = world.leads(1), []
+    world.replica(preferred, 1).raft.transfer(None, preferred.monotonic_us)
+    world.until(lambda: world.leader(1) not in (None, preferred))
+    world.listeners.append(lambda _, event, facts: handovers.append(("handing over" in event, facts.get("partition"))))
+
+    world.network.queueing_since_us[preferred] = world.now_us - SECOND_US // 2
+    write(world, 8)
+
+    assert (True, 1) not in handovers
+
+
 def test_a_pinned_leader_hands_over_too(world):
     slow = world.leads(1)
     others = [host.node_id for host in world.hosts if host.up and host is not slow]

@@ -26,7 +26,7 @@ ROUND_US = 1_000_000
 GOOD_ROUNDS = 2
 SLOW_READ_US = 2 * QUEUE_US_MAX + 2 * ROUND_US  # the read-index round under way, and the read's own
 FEEDS = 2  # for each partition
-# Restarts and elections (10 s), and two of a feed's probes (13 s each), because the first may precede the lag.
+# Restarts and elections (10 s), a context's lookup over a slow link (10 s), and a few of a feed's probes (7 s each).
 LIMIT_US = 40_000_000
 
 
@@ -70,7 +70,7 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
     for fault in faults:
         apply(world, fault)
     world.network.queueing_since_us.update(queues)
-    queues_full_us = max((since_us + 2 * QUEUE_US_MAX for since_us in queues.values()), default=0)
+    queues_full_us = max((since_us + QUEUE_US_MAX for since_us in queues.values()), default=0)
     slow_disks = [world.hosts[fault.nodes[0]] for fault in faults if fault.kind == slowness.DISK]
     observer, limit_us, good = Observer(world), world.now_us + LIMIT_US, 0
     try:

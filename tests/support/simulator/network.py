@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 RAFT_BATCH_CODES = {PEER_CODEC.encode(kind("", 0, False, [], 0))[1:2] for kind in (RaftBatch, InlineRaftBatch)}
 LATE_US_MAX = 400_000  # by how much a reordered batch comes late
-QUEUE_US_MAX = 4_000_000  # A slow link carries two thirds of its traffic, until its queue is this long.
+QUEUE_US_MAX = 5_000_000  # A slow link carries half of its traffic, until its queue is this long.
 RESEND_US = (200_000, 600_000)  # what TCP needs to notice that something was lost
 STALL_US_MAX = 300_000  # and to try again once a cut has healed
 RECONNECT_CUT_US = (100_000, 1_000_000)  # a connection request that got no answer is repeated at last
@@ -347,7 +347,7 @@ class Network:
         at_us = max(connection.clock_us[end], now_us + self.delay_us() + resend_us)
         if self.queueing_since_us and connection.port == "peer":
             since_us = self.queueing_since_us.get(connection.machine(1 - end), now_us)
-            at_us = max(at_us, now_us + min((now_us - since_us) // 2, QUEUE_US_MAX))
+            at_us = max(at_us, now_us + min(now_us - since_us, QUEUE_US_MAX))
         connection.clock_us[end] = at_us
         self._world.at(at_us, self._arrive, connection, end, frames, now_us)
 

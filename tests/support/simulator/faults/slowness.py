@@ -9,6 +9,7 @@ from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
+from rewind.core import subscriptions
 from rewind.core.base.request_types import ReadConsistency, read_chunk
 from rewind.core.base.requests import Request
 from rewind_node.partition import data_partition
@@ -48,8 +49,12 @@ def draw_slow_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> lis
 
 @contextmanager
 def slow_run_limits() -> Iterator[None]:
-    """Let one read fill a turn, and judge a disk by fewer samples, within the block."""
-    with patch.object(data_partition, "TURN_ANSWER_BYTES_MAX", 1), patch.object(disk_speed, "SCORE_MAX", 3):
+    """Let one read fill a turn, and judge disks and replicas sooner, within the block."""
+    with (
+        patch.object(data_partition, "TURN_ANSWER_BYTES_MAX", 1),
+        patch.object(disk_speed, "SCORE_MAX", 3),
+        patch.object(subscriptions, "IDLE_CHECK_US", 4_000_000),
+    ):
         yield
 
 

@@ -509,8 +509,9 @@ class DataPartition(Replica):
         read = PendingRead(0, message.deadline_us, ready, serve, fail, client=client)
         # The deadline of a read from any replica only says when to try another, if this one lags.
         read.abandoned_us = message.deadline_us if message.fresh else FOREVER_US
-        if type(message) is ReadStream:
-            read.from_memory = partial(self._serve_cached_stream, client, message, timing)
+        read.from_memory = (
+            partial(self._serve_cached_stream, client, message, timing) if type(message) is ReadStream else None
+        )
         read.is_sequential = type(message) is ListStreams or (type(message) is ReadAll and message.query is None)
         is_congested = client.route in self._outbox.congested
         if not self.add_read(read, fresh=fresh, is_congested=is_congested):

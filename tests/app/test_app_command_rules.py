@@ -290,6 +290,14 @@ def closing(total, event):
     return total if event.n > 5 else None
 
 
+def annotated_as_text(total, event) -> "int | None":
+    return closing(total, event)
+
+
+def optional_elsewhere(total: int | None, event) -> list[int | None]:
+    return closing(total, event)
+
+
 def annotated(total, event) -> int | None:  # noqa: RET503
     if event.n > 5:
         return total
@@ -300,9 +308,10 @@ def annotated(total, event) -> int | None:  # noqa: RET503
     [
         (int, forgetful, 1),
         (list, lambda items, event: (items or []).append(event), 1),
-        (int, closing, 0),
+        (int, closing, 1),
         (int, annotated, 0),
-        (int, lambda _, event: {}.get(event.n), 0),
+        (int, annotated_as_text, 0),
+        (int, optional_elsewhere, 1),
         (type(None), lambda *_: [].sort(), 0),
     ],
 )

@@ -1,12 +1,10 @@
 """The model of one kind of stream: an application's codec and functions, with the checks of what they do."""
 
-import dis
 import inspect
 import logging
-import re
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from typing import Any, Generic, TypeVar, cast
+from types import NoneType, UnionType
+from typing import Any, Generic, TypeVar, Union, cast, get_args, get_origin
 
 from rewind.app.codec import Codec, Erased, Metadata, Tombstone
 from rewind.arguments import bounded
@@ -16,8 +14,7 @@ from rewind.events import Event, NewEvent
 S = TypeVar("S")
 E = TypeVar("E")
 
-_NO_CONTENT = frozenset({Erased, Tombstone, type(None)})
-_NONE_AS_RESULT = re.compile(r"(return|else|\||lambda[^:]*:) None\b|None \||Optional\[")
+_NO_CONTENT = frozenset({Erased, Tombstone, NoneType})
 
 log = logging.getLogger("rewind.app")
 
@@ -58,7 +55,7 @@ class Model(Generic[S, E]):
     def evolve(self, state: S, value: E) -> S:
         """Return the state after an event's object."""
         if (result := self._evolve(state, value)) is None:
-            self._check_none(state, value)
+            self._check_none(value)
         return result
 
     def step(self, state: S, event: Event) -> S:
@@ -72,7 +69,7 @@ class Model(Generic[S, E]):
             error.add_note(f"evolve failed at event {event.version} of stream {event.stream!r}")
             raise
         if result is None:
-            self._check_none(state, value)
+            self._check_none(value)
         return result
 
     def read_back(self, stream: str, version: int, event: NewEvent) -> E:
@@ -85,14 +82,14 @@ class Model(Generic[S, E]):
             raise InvalidArgument(f"metadata must be a mapping, not {type(metadata).__name__}; nothing was written")
         return {key: metadata[key] for key in self._propagate if key in metadata} if metadata else {}
 
-    def _check_none(self, state: S, value: object) -> None:
+    def _check_none(self, value: object) -> None:
         if self._has_checked_none:
             return
         self._has_checked_none = True
-        if self.initial() is not None and _lacks_return(self._evolve, state):
+        if self.initial() is not None and not _is_annotated_optional(self._evolve):
             log.warning(
-                "%s returned None for %s, so the state is lost: return the state in every branch, also after changing "
-                "it in place. If None is a state, write `return None`",
+                "%s returned None for %s: return the state in every branch, also after changing it in place. If None "
+                "is a state, annotate the result, as in `-> Order | None`",
                 getattr(self._evolve, "__qualname__", "evolve"),
                 type(value).__name__,
             )
@@ -106,14 +103,11 @@ def _check_keys(propagate: object) -> tuple[str, ...]:
     raise InvalidArgument('propagate must list keys of metadata, such as ["correlation_id", "tenant"]')
 
 
-def _lacks_return(evolve: Callable[..., object], state: object) -> bool:
-    """Return whether a function that has returned None seems not to mean it. None is a state in some applications."""
-    with suppress(OSError, TypeError):
-        if _NONE_AS_RESULT.search(inspect.getsource(evolve)):
-            return False
-    if isinstance(state, list | dict | set):  # as in `lambda items, event: items.append(event)`
+def _is_annotated_optional(evolve: Callable[..., object]) -> bool:
+    """Return whether a function's annotated result includes None. One that cannot be evaluated may do so."""
+    try:
+        result = inspect.signature(evolve, eval_str=True).return_annotation
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
         return True
-    with suppress(TypeError):  # Can it run off its end? Otherwise None was the value of some expression.
-        code = " ".join(f"{each.opname} {each.argrepr}" for each in dis.get_instructions(evolve))
-        return "LOAD_CONST None RETURN_VALUE" in code or "RETURN_CONST None" in code
-    return True
+    result = getattr(result, "__value__", result)  # of a `type` statement
+    return get_origin(result) in (Union, UnionType) and NoneType in get_args(result)

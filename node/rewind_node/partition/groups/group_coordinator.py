@@ -12,7 +12,6 @@ they report and assigns no others, so that a leader change causes no rebalance.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from os.path import commonprefix
 
 from rewind_cluster.protocol.client_messages import Code, Failed
 from rewind_cluster.protocol.group_messages import (
@@ -129,8 +128,10 @@ def eligible_members(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
     lists = [each.types for each in known if each.types is not None]
     types = tuple(set(chain.from_iterable(lists))) if len(lists) == len(known) else None
     # The narrowest filter that covers all known ones: the union of their types, and their common prefix.
-    everything = Wanted(types, commonprefix([each.prefix for each in known]))  # noqa: RUF071 - no paths
-    widest = {each for each in known if each.covers(everything)}
+    prefix = min((each.prefix for each in known), key=len, default="")
+    while not all(each.prefix.startswith(prefix) for each in known):
+        prefix = prefix[:-1]
+    widest = {each for each in known if each.covers(Wanted(types, prefix))}
     return {member for member, each in wanted.items() if not widest or each is None or each in widest}
 
 

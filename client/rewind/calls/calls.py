@@ -19,7 +19,7 @@ from rewind.core.base import request_types
 from rewind.core.base.request_types import ReadConsistency
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter
-from rewind.core.feed import NOW, Now, StartPosition
+from rewind.core.feed import NOW, Now, StartPosition, StreamStart
 from rewind.core.groups.requests import MemberSpec, PendingMember
 from rewind.core.order.deletions import deletions_request
 from rewind.core.order.read import OrderedRead
@@ -441,24 +441,25 @@ class Calls:
     ) -> StartPosition:
         """Return the start position of a subscription to one stream."""
         name = arguments.check_stream(stream)
-        checkpoint = None
         if isinstance(after, str):
-            checkpoint, after = read_stream_checkpoint(after, self.origin, self.partition_of(name)), 0
-        version = None if after is NOW else arguments.check_after(0 if after is None else after)
+            start, after = StreamStart.CHECKPOINT, read_stream_checkpoint(after, self.origin, self.partition_of(name))
+        elif after is None or after is NOW:
+            start, after = StreamStart.OLDEST if after is None else StreamStart.NOW, 0
+        else:
+            start, after = StreamStart.VERSION, arguments.check_after(after)
         prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
         timeout_us = self.timeout(timeout)
         may_expire = self.origin.context in self._routing.expiring
-        if may_expire and version:
-            self._warn_of_reused_versions(name, version)
+        if may_expire and start is StreamStart.VERSION and after:
+            self._warn_of_reused_versions(name, after)
         return StreamStartPosition(
             self.origin,
             self.partition_of(name),
             name,
-            version,
+            start,
+            after,
             timeout_us,
             from_leaders=prefers_leaders,
-            starts_at_oldest=after is None,
-            checkpoint=checkpoint,
             skip_expired=arguments.check_flag("skip_expired", skip_expired),
             may_expire=may_expire,
         )

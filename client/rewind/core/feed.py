@@ -21,7 +21,7 @@ caught up returns credit only for half a window, or when a message shows that th
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, auto
 from typing import Final, Protocol
 
 from rewind.core.base.connection import Connection
@@ -106,6 +106,20 @@ class BatchConsumer(Protocol):
         """Handle the end of the subscription."""
 
 
+class StreamStart(Enum):
+    """Where a subscription to one stream starts."""
+
+    NOW = auto()  # after the stream's current version and position
+    OLDEST = auto()  # at the first event that is left, although earlier ones may have expired
+    VERSION = auto()
+    CHECKPOINT = auto()  # Only the position is known, and not the stream's version there.
+
+    @property
+    def selects_by_version(self) -> bool:
+        """Whether a version selects the first event, so that the position is only the first checkpoint."""
+        return self in (StreamStart.OLDEST, StreamStart.VERSION)
+
+
 class SubscriptionState:
     """The core's state of a subscription. `positions`: the position after which it starts, by partition.
 
@@ -139,9 +153,7 @@ class SubscriptionState:
         self.skip_expired = False  # whether it skips events that expired unread, instead of failing
         self.stream = ""  # the stream's name, in a subscription to a single stream
         self.version = 0  # the version of that stream after which the subscription starts
-        self.starts_at_oldest = False  # whether that stream's first events may have expired
-        self.starts_at_checkpoint = False  # whether only its position is known, and not that stream's version there
-        self.starts_at_version = False  # whether it selects by `version`, and `positions` is only its first checkpoint
+        self.start = StreamStart.CHECKPOINT
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // self.partition_count))
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:

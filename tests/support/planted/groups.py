@@ -148,7 +148,7 @@ PLANTS = (
             Change(
                 LocalMember._settle,
                 """
-                  claim.releasing = claim.lost = True
+                  claim.state = ClaimState.RELEASING
                 + report = type(report)([], [], [], [])
                 """,
             ),
@@ -165,8 +165,8 @@ PLANTS = (
             Change(
                 PartitionClaim._is_held_back,
                 """
-                - if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
-                + if self.stop_by_us is not None or self.lost:
+                - if self.state is not ClaimState.DELIVERING or not self.is_ours(now_us):
+                + if self.state is not ClaimState.DELIVERING:
                 """,
             ),
         ),

@@ -21,6 +21,7 @@ Settlements under an old claim are fenced off, whatever the clocks say.
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from heapq import heappop, heappush
 
 from rewind.core.base.rows import Filter
@@ -86,6 +87,15 @@ class ClaimTerms:
     retries_go_alone: bool = False
 
 
+class ClaimState(IntEnum):
+    """The states of a claim, in their order. A claim that is fenced off is dropped from any of them."""
+
+    DELIVERING = auto()
+    STOPPING = auto()  # The application may still settle the events that it holds.
+    RELEASING = auto()  # The report that releases the claim was sent.
+    DROPPED = auto()
+
+
 class PartitionClaim:
     """A partition that a member holds. `on_consumed` is called with each range whose last event was begun."""
 
@@ -108,9 +118,8 @@ class PartitionClaim:
         self.replaying: set[int] = set()  # replays that are begun and not yet confirmed as settled
         self.reading: set[str] = set()  # streams whose evicted events are being read
         self.wants_reads = False  # more evicted events may have to be read
-        self.stop_by_us: int | None = None  # set when delivery stops: the deadline for releasing the claim
-        self.releasing = False  # the report that releases the claim was sent
-        self.lost = False  # the claim has ended, or is being released
+        self.state = ClaimState.DELIVERING
+        self.stop_by_us = NEVER_US  # the deadline for releasing a claim that is stopping
         self.in_doubt = False  # a report got no answer, and may have been applied
         self.delivered = 0  # the number of events that the application holds
         self.scheduled_us = 0  # when the core will next process this claim
@@ -281,7 +290,7 @@ class PartitionClaim:
 
     def _is_held_back(self, now_us: int) -> bool:
         """Return whether delivery must pause: the claim is ending or in doubt, or a rule on poison events applies."""
-        if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
+        if self.state is not ClaimState.DELIVERING or not self.is_ours(now_us):
             return True
         return self.rereading.holds_back or self._poison.holds_back(now_us, self.delivered)
 
@@ -487,7 +496,9 @@ class PartitionClaim:
             firsts = (queue[0] for queue in self.window.queues.values())
             active = [held.position for held in firsts if held.state is not EventState.WAITING and not held.replayed]
             blocked_below = min([self._scanned + 1, *active])
-        return self.reporting.begin(now_us, blocked_below, self.window.backlogs(), is_last=self.stop_by_us is not None)
+        return self.reporting.begin(
+            now_us, blocked_below, self.window.backlogs(), is_last=self.state is not ClaimState.DELIVERING
+        )
 
     def observe_level(self, level: int, now_us: int) -> None:
         """Record the cluster's feature level: after an upgrade, it can store the running retry delays."""
@@ -574,7 +585,7 @@ class PartitionClaim:
     @property
     def may_be_due_earlier(self) -> bool:
         """Whether `due_us` may be before `scheduled_us`. It is a quick no while events are simply acknowledged."""
-        if self.wants_reads or self._delayed or self.stop_by_us is not None:
+        if self.wants_reads or self._delayed or self.state is not ClaimState.DELIVERING:
             return True
         if self._poison.serial_until_us or self._poison.isolated:
             return True
@@ -593,13 +604,19 @@ class PartitionClaim:
     @property
     def release_due_us(self) -> int:
         """The time at which to release a stopped claim: at once (0), unless the application still holds events."""
-        if self.stop_by_us is None:
+        if self.state is ClaimState.DELIVERING:
             return NEVER_US
-        return self.stop_by_us if self.delivered and not self.releasing else 0
+        return self.stop_by_us if self.delivered and self.state is ClaimState.STOPPING else 0
+
+    @property
+    def lost(self) -> bool:
+        """Whether its events can no longer be settled."""
+        return self.state >= ClaimState.RELEASING
 
     def stop(self, stop_by_us: int, now_us: int) -> None:
         """Stop delivering. The claim is released once the application holds no event, or at `stop_by_us`."""
-        self.stop_by_us = stop_by_us
+        assert self.state is ClaimState.DELIVERING
+        self.state, self.stop_by_us = ClaimState.STOPPING, stop_by_us
         self._report_delays(now_us)  # by our monotonic clock, whatever has happened to the nodes' clocks meanwhile
 
     def describe_queues(self) -> str:

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager
 from itertools import chain
 
 from rewind.core.feed import Batch
-from rewind.core.groups.claim import HeldEvent, PartitionClaim
+from rewind.core.groups.claim import ClaimState, HeldEvent, PartitionClaim
 from rewind.core.groups.failures import Blame, DeliveryLike, Failure, describe, find_failures, is_failure
 from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.window import EventState
@@ -249,13 +249,13 @@ class Deliveries:
     def put(self, claim: PartitionClaim, batch: Batch) -> None:
         """Queue a batch of received events for a claim, unless the claim is lost or is stopping."""
         with self.lock:
-            if not claim.lost and claim.stop_by_us is None:
+            if claim.state is ClaimState.DELIVERING:
                 claim.put(batch)
                 self.schedule(claim)
 
     def drop(self, claim: PartitionClaim) -> None:
         """Drop a claim. Its delivered events can no longer be settled."""
-        claim.lost = True
+        claim.state = ClaimState.DROPPED
         self._schedule.pop(claim, None)
         if self.claims.get(claim.partition) is claim:
             del self.claims[claim.partition]

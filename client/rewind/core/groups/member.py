@@ -22,7 +22,7 @@ from rewind.core.base.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.groups import requests
-from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
+from rewind.core.groups.claim import ClaimState, ClaimTerms, Granted, HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.requests import MemberSpec, SettleResult
@@ -291,10 +291,10 @@ class LocalMember:
 
     def _process_claim(self, claim: PartitionClaim, now_us: int) -> None:
         """Stop a claim whose partition was revoked, or keep it supplied with events; then report if that is due."""
-        if claim.stop_by_us is None and claim.partition not in self._assigned:
+        if claim.state is ClaimState.DELIVERING and claim.partition not in self._assigned:
             broker = self._spec.broker
             claim.stop(now_us + (REVOKE_TIMEOUT_US if broker is None else broker.revoke_timeout_us), now_us)
-        if claim.stop_by_us is not None:
+        if claim.state is not ClaimState.DELIVERING:
             if self.leaving:
                 claim.stop_by_us = min(claim.stop_by_us, now_us)
             self._unsubscribe(claim)
@@ -345,9 +345,9 @@ class LocalMember:
     def _settle(self, claim: PartitionClaim, now_us: int) -> None:
         """Send a claim's next report. A stopped claim's last report releases it, and from then on it counts as lost."""
         report = claim.begin_report(now_us)
-        if claim.release_due_us <= now_us and not claim.reporting.has_unreported:
-            claim.releasing = claim.lost = True
-        request = requests.settle(self._spec, claim, report, release=claim.releasing)
+        if claim.state is ClaimState.STOPPING and claim.release_due_us <= now_us and not claim.reporting.has_unreported:
+            claim.state = ClaimState.RELEASING
+        request = requests.settle(self._spec, claim, report, release=claim.state is ClaimState.RELEASING)
         self._begin(request, partial(self._settled, claim), now_us)
 
     def _settled(self, claim: PartitionClaim, request: Request) -> None:
@@ -371,7 +371,7 @@ class LocalMember:
     def _confirmed(self, claim: PartitionClaim, settled: SettleResult, requested_us: int) -> None:
         is_awaited = claim.awaits_confirmation(self.deliveries.clock())
         claim.renew(requested_us)
-        if claim.releasing:
+        if claim.state is ClaimState.RELEASING:
             self._log(logging.INFO, "%s: released partition %d", self._description, claim.partition)
             self._drop(claim)
             return
@@ -390,7 +390,7 @@ class LocalMember:
     def _read_evicted(self, claim: PartitionClaim, now_us: int) -> None:
         """Start reading the evicted events whose turn has come: one event's data, or a stream's backlog."""
         claim.wants_reads = False
-        if claim.stop_by_us is not None or claim.is_suspended or now_us < self._read_after_us:
+        if claim.state is not ClaimState.DELIVERING or claim.is_suspended or now_us < self._read_after_us:
             return
         if (reread := claim.rereading.request) is not None and reread not in self._pending:
             self._begin(reread, partial(self._reread, claim), now_us)

@@ -18,6 +18,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from itertools import dropwhile
 from operator import attrgetter
@@ -35,7 +36,7 @@ from rewind.core.base.request_types import (
 from rewind.core.base.requests import Request
 from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.base.rows import EventList, Filter, Rows
-from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, SubscriptionState
+from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, StreamStart, SubscriptionState
 from rewind.core.reading.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
 from rewind.core.reading.rereader import CopyLease
 from rewind.errors import DeadlineExceeded, EventsDeleted, ProtocolError, RewindError
@@ -103,6 +104,15 @@ class ReadBudget:
             subscriber.shared.schedule(subscriber)
 
 
+class SubscriberState(Enum):
+    """What a subscriber waits for."""
+
+    PAUSED = auto()  # for its consumer to free half of its window
+    CATCHING_UP = auto()  # for its next step, an answer, or the feed
+    ATTACHED = auto()  # for live events
+    REMOVED = auto()
+
+
 class Subscriber:
     """One partition of a subscription that a shared feed serves.
 
@@ -126,13 +136,13 @@ class Subscriber:
         "buffered_bytes",
         "has_reached_version",
         "head",
-        "is_busy",
         "is_first",
         "lease",
         "partition",
         "reads_by_position",
         "shared",
         "start",
+        "state",
         "subscription",
         "through",
         "version",
@@ -146,13 +156,13 @@ class Subscriber:
         self.partition = partition
         self.shared = shared
         self.start = subscription.positions[partition]
-        self.through = 0 if subscription.starts_at_version else self.start
+        self.through = 0 if subscription.start.selects_by_version else self.start
         self.version = subscription.version
-        self.reads_by_position = not subscription.stream or subscription.starts_at_checkpoint
+        self.reads_by_position = not subscription.stream or subscription.start is StreamStart.CHECKPOINT
         self.has_reached_version = self.reads_by_position or self.through > 0
         self.head = subscription.newest.get(partition)
         self.buffered_bytes = 0  # delivered, but not consumed yet
-        self.is_busy = False  # the subscriber is attached, or waits for something other than its consumer
+        self.state = SubscriberState.PAUSED
         self.is_first = True  # nothing was delivered yet
         self.lease = NO_LEASE  # the lease of the events that it is about to get
 
@@ -190,7 +200,7 @@ class Subscriber:
         if batch.progress is None:
             # A batch without `progress` came from catching up, so it was charged to the budget too.
             self.budget.release(batch.size)
-        if not self.is_busy:
+        if self.state is SubscriberState.PAUSED:
             self.shared.schedule(self)
 
 
@@ -201,9 +211,6 @@ class Index:
         self._subscribers: dict[Key, dict[Subscriber, None]] = {}
         # This counts subscribers by the length of their prefix. `match` looks a stream's name up cut to each length.
         self._prefix_lengths: Counter[int] = Counter()
-
-    def __contains__(self, subscriber: Subscriber) -> bool:
-        return subscriber in self._subscribers.get(subscriber.keys()[0], ())
 
     def add(self, subscriber: Subscriber) -> None:
         """Add a subscriber."""
@@ -278,17 +285,21 @@ class SharedFeed:
 
     def schedule(self, subscriber: Subscriber) -> None:
         """Have a subscriber take its next step in `dispatch`, if half of its window is free."""
-        subscriber.is_busy = subscriber.buffered_bytes <= self._fanout.window(subscriber) // 2
-        if subscriber.is_busy:
+        assert subscriber.state is not SubscriberState.ATTACHED
+        if subscriber.state is SubscriberState.REMOVED:
+            return
+        has_room = subscriber.buffered_bytes <= self._fanout.window(subscriber) // 2
+        subscriber.state = SubscriberState.CATCHING_UP if has_room else SubscriberState.PAUSED
+        if has_room:
             self._ready.append(subscriber)
             self._fanout.due[self] = None
 
     def remove(self, subscriber: Subscriber) -> None:
         """Remove a subscriber."""
-        if subscriber in self._index:
+        if subscriber.state is SubscriberState.ATTACHED:
             self._detach(subscriber)
         del self.subscribers[subscriber]
-        subscriber.is_busy = True  # so it is never scheduled again
+        subscriber.state = SubscriberState.REMOVED
 
     # ── live events ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -320,7 +331,7 @@ class SharedFeed:
 
     def _skip_expired(self, through: int) -> None:
         """Detach all subscribers before an expired range, so that each learns by reading whether it missed events."""
-        for subscriber in [each for each in self.subscribers if each in self._index]:
+        for subscriber in [each for each in self.subscribers if each.state is SubscriberState.ATTACHED]:
             self._detach(subscriber)
             self.schedule(subscriber)
         self._history.clear()
@@ -346,7 +357,7 @@ class SharedFeed:
     def _detach(self, subscriber: Subscriber) -> None:
         """Stop live delivery to a subscriber. An empty batch tells its receive buffer to stop following `published`."""
         self._index.remove(subscriber)
-        subscriber.is_busy = False
+        subscriber.state = SubscriberState.PAUSED
         self._deliver_events(subscriber, [], self._through, 0)
 
     def _deliver_events(
@@ -435,8 +446,10 @@ class SharedFeed:
                 size += _size(selected)
                 if size >= room and through < self._through:
                     self._deliver_events(subscriber, found, through, size)
-                    subscriber.is_busy = False
+                    subscriber.state = SubscriberState.PAUSED
                     return
+        assert subscriber.state is SubscriberState.CATCHING_UP
+        subscriber.state = SubscriberState.ATTACHED
         self._index.add(subscriber)
         self._deliver_events(subscriber, found, self._through, size, attached=True)
 
@@ -546,7 +559,7 @@ class SharedFeed:
             return
         # `first_version` is the stream's first event that is left. Versions below `truncated` were deleted, and those
         # between the two have expired. `StreamRead.accept` raises `EventsDeleted` if the event after `after` is gone.
-        may_skip = subscription.skip_expired or subscription.starts_at_oldest
+        may_skip = subscription.skip_expired or subscription.start is StreamStart.OLDEST
         # Deleted events are skipped in any case, because the tombstone reports them.
         after = max(subscriber.version, (chunk.first_version if may_skip else chunk.truncated) - 1)
         consistency = ReadConsistency(fresh=False, at_least=0)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from rewind.core.base.request_types import ReadConsistency, StreamChunk, get_version, read_chunk
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter
-from rewind.core.feed import StartPosition, SubscriptionState
+from rewind.core.feed import StartPosition, StreamStart, SubscriptionState
 from rewind.core.reading.seek import SeekResult
 from rewind.errors import Closed, DeadlineExceeded, RewindError
 from rewind.tokens import Origin
@@ -24,10 +24,9 @@ logger = logging.getLogger("rewind.client")
 
 
 class StreamStartPosition(StartPosition):
-    """The start position of a subscription to one stream: after `version`, or with None after its current version.
+    """The start position of a subscription to one stream.
 
-    `starts_at_oldest`: it starts at the first event that is left, although earlier ones may have expired.
-    `checkpoint`: it starts after this position instead. `may_expire`: the context has retention.
+    `after` is a position for `StreamStart.CHECKPOINT`, and else a version. `may_expire`: the context has retention.
     """
 
     def __init__(
@@ -35,37 +34,34 @@ class StreamStartPosition(StartPosition):
         origin: Origin,
         partition: int,
         stream: str,
-        version: int | None,
+        start: StreamStart,
+        after: int,
         timeout_us: int,
         *,
         from_leaders: bool,
-        starts_at_oldest: bool = False,
-        checkpoint: int | None = None,
         skip_expired: bool = False,
         may_expire: bool = False,
     ) -> None:
         super().__init__(
             origin,
-            {partition: checkpoint or 0},
+            {partition: after if start is StreamStart.CHECKPOINT else 0},
             Filter(None, stream),
             timeout_us,
             from_leaders=from_leaders,
             skip_expired=skip_expired,
         )
-        self._starts_at_oldest = starts_at_oldest
-        self._starts_at_checkpoint = checkpoint is not None
+        self._start = start
         self._partition = partition
         self._stream = stream
-        self._version = version
+        self._version = after if start is StreamStart.VERSION else 0
         self._position_of_version = 0
-        self._starts_at_version = version is not None and checkpoint is None
         self._may_expire = may_expire
 
     def requests(self) -> list[tuple[int, Request]]:
         """Return the request that validates the checkpoint or finds the position, if one is needed."""
-        if self._starts_at_checkpoint:
+        if self._start is StreamStart.CHECKPOINT:
             return super().requests()
-        if self._version is None:
+        if self._start is StreamStart.NOW:
             request = get_version(self._origin, self._partition, self._stream, FRESH, self.timeout_us)
             request.accept = self._accept_version
             return [(self._partition, request)]
@@ -95,7 +91,7 @@ class StreamStartPosition(StartPosition):
         assert partition == self._partition
         if isinstance(newest, StreamChunk):
             self._positions[partition] = self._position_in(newest)
-        elif self._starts_at_checkpoint:
+        elif self._start is StreamStart.CHECKPOINT:
             super().accept(partition, newest)
         else:
             assert isinstance(newest, int)
@@ -103,18 +99,17 @@ class StreamStartPosition(StartPosition):
 
     def _position_in(self, chunk: StreamChunk) -> int:
         """Return a position that no wanted event is at or below. It is 0 if some of them may have expired."""
-        assert self._version is not None
         if self._version == chunk.version or (self._version > chunk.version and not chunk.expired):
             return chunk.position
         is_left = self._version < chunk.version and chunk.first_version <= max(self._version + 1, chunk.truncated)
         first_wanted = next((event for event in chunk.events if event.version > self._version), None)
         if is_left and first_wanted is not None:
             return first_wanted.position - 1
-        return chunk.expired if is_left or self._starts_at_oldest else 0
+        return chunk.expired if is_left or self._start is StreamStart.OLDEST else 0
 
     def failed(self, error: RewindError) -> None:
         """Go on without the position of a version. The subscription itself retries, or reports a lasting error."""
-        if not self._starts_at_version or isinstance(error, Closed):
+        if not self._start.selects_by_version or isinstance(error, Closed):
             raise error
         if isinstance(error, DeadlineExceeded):
             logger.warning(
@@ -123,10 +118,7 @@ class StreamStartPosition(StartPosition):
 
     def subscription(self) -> SubscriptionState:
         """Return the subscription."""
-        assert self._version is not None
         subscription = super().subscription()
         subscription.stream, subscription.version = self._stream, self._version
-        subscription.starts_at_oldest = self._starts_at_oldest
-        subscription.starts_at_checkpoint = self._starts_at_checkpoint
-        subscription.starts_at_version = self._starts_at_version
+        subscription.start = self._start
         return subscription

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 
-from rewind.core.groups.claim import HeldEvent
+from rewind.core.groups.claim import ClaimState, HeldEvent
 from rewind.core.groups.deliveries import Deliveries
 from rewind.gateway.polls.receipts import Answers, Receipts
 
@@ -74,7 +74,7 @@ class _Lease:
 
     @property
     def is_claim_kept(self) -> bool:
-        return self.held is not None and not self.held.claim.lost and self.held.claim.stop_by_us is None
+        return self.held is not None and self.held.claim.state is ClaimState.DELIVERING
 
 
 class Leases:

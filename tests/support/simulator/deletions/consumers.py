@@ -213,10 +213,10 @@ class Follower(Consumer):
         state.consumer, feeds = self, self._machine.core.subscriptions
         self._buffer = LeasedBuffer(state, feeds, self._machine.tell, lambda: self._machine.monotonic_us)
         self._machine.tell(partial(feeds.add, state))
-        self._is_unplaced = bool(state.version) and state.starts_at_version and not any(state.positions.values())
+        self._is_unplaced = bool(state.version) and state.start.selects_by_version and not any(state.positions.values())
         if self._is_unplaced:
             self.history.unplaced.append((self._last_event, self._commits.ceiling(self._last_event.partition)))
-        if state.version and state.starts_at_version:
+        if state.version and state.start.selects_by_version:
             self.history.resumed_at[len(self.history.steps)] = max(state.positions.values())
         if self._checkpoint is None:
             self.history.starts = dict(state.positions)

@@ -46,7 +46,7 @@ LAYERS = {
         "events queries urls",
         "arguments credentials tokens",
         "errors",
-        "new_events tracing",
+        "advice new_events tracing",
     ),
     "rewind_cluster": (
         "backups planning",

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Literal, ParamSpec, TypeVar
 
+from rewind.advice import A_TIME, NOTHING_SENT, Advice, advised
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.tracing import Tracing
 from rewind_cluster import names, queries, tags
@@ -43,6 +44,14 @@ TIMESTAMP_MIN = 946_684_800_000_000 << COUNTER_BITS
 P = ParamSpec("P")
 T = TypeVar("T")
 
+GIVE_VERSION = Advice(
+    "give ANY, NO_STREAM or a number from 1 on",
+    cli="give any, none or a number from 1 on",
+    http="give the stream's version, or 0 for a new stream",
+)
+GIVE_TIME = Advice(*(f"give {time}, or the timestamp of an event" for time in A_TIME))
+NONE_FOR_ALL = Advice("None for all", cli="leave it out for all", http="leave it out for all")
+
 
 def with_client_errors(check: Callable[P, T]) -> Callable[P, T]:
     """Wrap a shared validation function so that it raises this package's errors."""
@@ -51,9 +60,9 @@ def with_client_errors(check: Callable[P, T]) -> Callable[P, T]:
         try:
             return check(*args, **kwargs)
         except TooLargeError as error:
-            raise TooLarge(f"{error}; nothing was sent") from None
+            raise TooLarge(f"{error}; {NOTHING_SENT}") from None
         except InvalidArgumentError as error:
-            raise InvalidArgument(f"{error}; nothing was sent") from None
+            raise InvalidArgument(f"{error}; {NOTHING_SENT}") from None
 
     return checked
 
@@ -80,7 +89,7 @@ def bounded(name: str, items: Iterable[T]) -> tuple[T, ...]:
     """Return the items of an iterable argument. Raises `TooLarge` if it seems to have no end."""
     taken = tuple(islice(items, ITEMS_MAX + 1))
     if len(taken) > ITEMS_MAX:
-        raise TooLarge(f"{name} has more than {ITEMS_MAX} items, which is far over the limit; nothing was sent")
+        raise TooLarge(f"{name} has more than {ITEMS_MAX} items, which is far over the limit; {NOTHING_SENT}")
     return taken
 
 
@@ -96,7 +105,7 @@ def check_timeout(timeout: object) -> int:
 def check_expected(expected: object) -> int:
     """Return the version that an append expects."""
     if type(expected) is not int or not ANY_VERSION <= expected <= VERSION_MAX:
-        raise InvalidArgument(f"expected {shown(expected)} is not a version: give ANY, NO_STREAM or a number from 1 on")
+        raise advised(InvalidArgument(f"expected {shown(expected)} is not a version:"), GIVE_VERSION)
     return expected
 
 
@@ -121,12 +130,10 @@ def check_until(until: object) -> int:
     if isinstance(until, datetime):
         return check_time(until, "until")
     if type(until) is not int or not 0 <= until <= TIMESTAMP_MAX:
-        raise InvalidArgument(f"until {shown(until)} is not a time: give a datetime, or the timestamp of an event")
+        raise advised(InvalidArgument(f"until {shown(until)} is not a time:"), GIVE_TIME)
     if 0 < until < TIMESTAMP_MIN:
-        raise InvalidArgument(
-            f"until {until} is too small for the timestamp of an event, which is not a Unix time: give a datetime, or "
-            "the timestamp of an event"
-        )
+        problem = f"until {until} is too small for the timestamp of an event, which is not a Unix time:"
+        raise advised(InvalidArgument(problem), GIVE_TIME)
     return until
 
 
@@ -140,7 +147,8 @@ def check_before(before: object) -> int | None:
 def check_limit(limit: object) -> int | None:
     """Return how many events to read at most, None for all."""
     if limit is not None and (type(limit) is not int or not 0 <= limit <= VERSION_MAX):
-        raise InvalidArgument(f"limit {shown(limit)} is not a number of events: give None for all, or 0 or more")
+        advice = Advice("give None for all, or 0 or more", cli="give 0 or more", http="give 0 or more")
+        raise advised(InvalidArgument(f"limit {shown(limit)} is not a number of events:"), advice)
     return limit
 
 
@@ -164,7 +172,7 @@ def check_types(types: object) -> tuple[str, ...] | None:
         raise InvalidArgument(f"types {shown(types)} is not a list of types: give several, or None for all")
     checked = tuple(dict.fromkeys(map(check_type, bounded("types", types))))
     if not 0 < len(checked) <= TYPES_MAX:
-        raise InvalidArgument(f"types names {len(checked)} types: give 1 to {TYPES_MAX}, or None for all")
+        raise advised(InvalidArgument(f"types names {len(checked)} types: give 1 to {TYPES_MAX}, or"), NONE_FOR_ALL)
     return checked
 
 
@@ -185,9 +193,11 @@ def check_fresh(consistency: object) -> bool:
 def check_retention(max_age: object, max_events: object) -> tuple[int, int]:
     """Return the limits of a retention policy: the age in microseconds and the number of events, 0 for no limit."""
     if max_age is not None and (not isinstance(max_age, timedelta) or not timedelta(0) < max_age <= AGE_MAX):
-        raise InvalidArgument(f"max_age {shown(max_age)} is not a positive timedelta of up to 1000 years, or None")
+        advice = Advice("timedelta of up to 1000 years, or None", cli="duration of up to 1000 years")
+        raise advised(InvalidArgument(f"max_age {shown(max_age)} is not a positive"), advice)
     if max_events is not None and (type(max_events) is not int or not 1 <= max_events <= VERSION_MAX):
-        raise InvalidArgument(f"max_events {shown(max_events)} is not a number of events: give 1 or more, or None")
+        advice = Advice("give 1 or more, or None", cli="give 1 or more")
+        raise advised(InvalidArgument(f"max_events {shown(max_events)} is not a number of events:"), advice)
     return (0 if max_age is None else max_age // timedelta(microseconds=1)), max_events or 0
 
 

@@ -28,6 +28,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar
 from uuid import UUID
 
+from rewind.advice import Advice
 from rewind.new_events import NewEvent, named_events
 from rewind_cluster.columns import Events
 
@@ -161,12 +162,14 @@ class GroupBehind(RewindError):  # noqa: N818
         super().__init__(stream, groups)
         self.stream = stream
         self.groups = tuple(groups)
+        self._problem = (
+            f"deletion in stream {stream!r}: groups have not processed its events: {', '.join(groups)}; "
+            "nothing was written: try again when they have, or"
+        )
+        self._advice = Advice("force the deletion", cli="give --force", http='send "force": true')
 
     def __str__(self) -> str:
-        return (
-            f"deletion in stream {self.stream!r}: groups have not processed its events: {', '.join(self.groups)}; "
-            "nothing was written: try again when they have, or force the deletion"
-        )
+        return f"{self._problem} {self._advice.python}"
 
 
 class ContextNotFound(RewindError):  # noqa: N818

@@ -18,6 +18,7 @@ from uuid import UUID
 
 import msgpack
 
+from rewind.advice import NOTHING_SENT, Advice, advised
 from rewind.arguments import bounded, check_tags, check_type
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event, NewEvent
@@ -117,7 +118,7 @@ def new_events(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> tuple[E
     size += sum(len(metadata) for metadata in metadatas or () if metadata is not None)
     # The size so far is an estimate. Only an append that may be near the limit is packed to learn its exact size.
     if size > APPEND_BYTES_MAX // 2 and (size := len(pack_events(columns))) > APPEND_BYTES_MAX:
-        raise TooLarge(f"an append of {size} bytes is over the limit of {APPEND_BYTES_MAX}; nothing was sent")
+        raise TooLarge(f"an append of {size} bytes is over the limit of {APPEND_BYTES_MAX}; {NOTHING_SENT}")
     return columns, size
 
 
@@ -125,9 +126,14 @@ def check_own_ids(given: NewEvent | tuple[NewEvent, ...]) -> None:
     """Raise `InvalidArgument` unless each event has an ID from the caller, and no two have the same."""
     ids = [given.id] if isinstance(given, NewEvent) else [event.id for event in given]
     if None in ids:
-        raise InvalidArgument("idempotent=True needs an ID on each event: NewEvent(..., id=UUID); nothing was sent")
+        raise _idempotent_needs("an ID on each event: NewEvent(..., id=UUID)")
     if len(set(ids)) < len(ids):
-        raise InvalidArgument("idempotent=True needs another ID for each event of the append; nothing was sent")
+        raise _idempotent_needs("another ID for each event of the append")
+
+
+def _idempotent_needs(what: str) -> InvalidArgument:
+    needs = f"needs {what}; {NOTHING_SENT}"
+    return advised(InvalidArgument(""), Advice(f"idempotent=True {needs}", http=f'"idempotent": true {needs}'))
 
 
 def with_metadata(events: Events, extra: Mapping[str, str]) -> Events:
@@ -161,7 +167,7 @@ def _checked_tuple(events: NewEvent | Iterable[NewEvent]) -> tuple[NewEvent, ...
     if not checked:
         raise InvalidArgument("an append without events; give one at least")
     if len(checked) > APPEND_EVENTS_MAX:
-        raise TooLarge(f"an append of {len(checked)} events is over the limit of {APPEND_EVENTS_MAX}; nothing was sent")
+        raise TooLarge(f"an append of {len(checked)} events is over the limit of {APPEND_EVENTS_MAX}; {NOTHING_SENT}")
     for event in checked:
         if not isinstance(event, NewEvent):
             raise _not_an_event(event)
@@ -172,9 +178,9 @@ def _not_an_event(given: object) -> InvalidArgument:
     if isinstance(given, Event):
         return InvalidArgument(
             "an Event that was read is not a NewEvent: copy it with "
-            "NewEvent(event.type, event.data, event.id, event.metadata, tags=event.tags); nothing was sent"
+            f"NewEvent(event.type, event.data, event.id, event.metadata, tags=event.tags); {NOTHING_SENT}"
         )
-    return InvalidArgument(f"{shown(given)} is not a NewEvent, nor a list of them; nothing was sent")
+    return InvalidArgument(f"{shown(given)} is not a NewEvent, nor a list of them; {NOTHING_SENT}")
 
 
 @native_fast_path(TYPE_BYTES_MAX, DATA_BYTES_MAX)
@@ -218,7 +224,7 @@ def _are_all(column: list[Any], kind: type) -> bool:
 
 def _id_bytes(given: object) -> bytes:
     if not isinstance(given, UUID):
-        raise InvalidArgument(f"an event's id {shown(given)} is not a uuid.UUID; nothing was sent")
+        raise InvalidArgument(f"an event's id {shown(given)} is not a uuid.UUID; {NOTHING_SENT}")
     return given.bytes
 
 
@@ -230,7 +236,7 @@ def _data(data: object) -> bytes:
     if len(data) > DATA_BYTES_MAX:
         raise TooLarge(
             f"an event's data of {len(data)} bytes is over the limit of {DATA_BYTES_MAX}: "
-            "keep it elsewhere and its address in the event; nothing was sent"
+            f"keep it elsewhere and its address in the event; {NOTHING_SENT}"
         )
     return data
 
@@ -243,11 +249,11 @@ def _metadata(event: NewEvent) -> bytes | None:
     if event.tags == ():
         return packed
     if packed and TAGS_KEY.encode() in packed and TAGS_KEY in msgpack.unpackb(packed, strict_map_key=False):
-        raise InvalidArgument(f"an event with tags cannot have the metadata key {TAGS_KEY}; nothing was sent")
+        raise InvalidArgument(f"an event with tags cannot have the metadata key {TAGS_KEY}; {NOTHING_SENT}")
     packed = join_tags(check_tags(event.tags), packed or EMPTY_MAP)
     if len(packed) > METADATA_BYTES_MAX:
         raise TooLarge(
-            f"metadata and tags of {len(packed)} bytes are over the limit of {METADATA_BYTES_MAX}; nothing was sent"
+            f"metadata and tags of {len(packed)} bytes are over the limit of {METADATA_BYTES_MAX}; {NOTHING_SENT}"
         )
     return packed
 
@@ -261,13 +267,13 @@ def pack_metadata(metadata: object) -> bytes:
     if type(metadata) is PackedMetadata:
         return bytes(metadata)
     if not isinstance(metadata, (dict, Mapping)):
-        raise InvalidArgument(f"an event's metadata {shown(metadata)} is not a mapping; nothing was sent")
+        raise InvalidArgument(f"an event's metadata {shown(metadata)} is not a mapping; {NOTHING_SENT}")
     try:
         packed: bytes = msgpack.packb(_plain_json(metadata))
     except (ValueError, RecursionError) as error:  # invalid Unicode, or pure-Python msgpack overflowed the stack
-        raise InvalidArgument(f"an event's metadata cannot be encoded: {error}; nothing was sent") from None
+        raise InvalidArgument(f"an event's metadata cannot be encoded: {error}; {NOTHING_SENT}") from None
     if len(packed) > METADATA_BYTES_MAX:
-        raise TooLarge(f"metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}; nothing was sent")
+        raise TooLarge(f"metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}; {NOTHING_SENT}")
     return packed
 
 
@@ -283,7 +289,7 @@ def _plain_json(metadata: Mapping[Any, object]) -> dict[str, object]:
     while pending:
         container, depth = pending.pop()
         if depth > NESTING_MAX:
-            raise InvalidArgument(f"metadata is nested deeper than the limit of {NESTING_MAX} levels; nothing was sent")
+            raise InvalidArgument(f"metadata is nested deeper than the limit of {NESTING_MAX} levels; {NOTHING_SENT}")
         is_map = type(container) is dict
         for key, value in container.items() if is_map else enumerate(container):
             if is_map:
@@ -297,23 +303,23 @@ def _plain_json(metadata: Mapping[Any, object]) -> dict[str, object]:
                 container[key] = inner = list(value) if isinstance(value, (list, tuple)) else dict(value)
                 pending.append((inner, depth + 1))
             if size > METADATA_BYTES_MAX:
-                raise TooLarge(f"metadata is over the limit of {METADATA_BYTES_MAX} bytes; nothing was sent")
+                raise TooLarge(f"metadata is over the limit of {METADATA_BYTES_MAX} bytes; {NOTHING_SENT}")
     return copy
 
 
 def _key(key: object) -> str:
     if not isinstance(key, str):
-        raise InvalidArgument(f"metadata has the key {shown(key)}, which is not a text; nothing was sent")
+        raise InvalidArgument(f"metadata has the key {shown(key)}, which is not a text; {NOTHING_SENT}")
     return key
 
 
 def _check_scalar(value: object) -> None:
     if isinstance(value, int):
         if not INTEGER_MIN <= value <= INTEGER_MAX:
-            raise InvalidArgument(f"metadata holds the number {shown(value)}, which is over 64 bits; nothing was sent")
+            raise InvalidArgument(f"metadata holds the number {shown(value)}, which is over 64 bits; {NOTHING_SENT}")
     elif isinstance(value, float):
         if not math.isfinite(value):
-            raise InvalidArgument(f"metadata holds {value}, which JSON does not know; nothing was sent")
+            raise InvalidArgument(f"metadata holds {value}, which JSON does not know; {NOTHING_SENT}")
     elif value is not None:
         advice = ": give str() of it" if isinstance(value, UUID) else ""
-        raise InvalidArgument(f"metadata holds {shown(value)}, which is not a JSON value{advice}; nothing was sent")
+        raise InvalidArgument(f"metadata holds {shown(value)}, which is not a JSON value{advice}; {NOTHING_SENT}")

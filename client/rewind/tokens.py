@@ -12,6 +12,7 @@ because the partitions that it leaves out would be read again from the start. A 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from rewind.advice import Advice, advised
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import PARTITIONS_MAX, shown
 from rewind_cluster.wire import UINT_MAX
@@ -66,10 +67,9 @@ def read_checkpoint(checkpoint: str, origin: Origin, partitions: Collection[int]
     """Return a checkpoint's positions, or raise `InvalidArgument` unless it lists exactly these partitions."""
     positions = _read("checkpoint", checkpoint, origin)
     if positions.keys() != set(partitions):
-        raise InvalidArgument(
-            f"checkpoint {shown(checkpoint)} does not have a position for each partition of the context; give one "
-            "that subscribe or read_all returned"
-        )
+        problem = f"checkpoint {shown(checkpoint)} does not have a position for each partition of the context;"
+        sources = "subscribe or read_all returned", "`rewind tail` printed", "/v1/subscribe or /v1/read-all returned"
+        raise advised(InvalidArgument(problem), Advice(*(f"give one that {each}" for each in sources)))
     return positions
 
 

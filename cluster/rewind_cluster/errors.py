@@ -11,6 +11,8 @@
 Our own bugs are `assert`s, never one of these.
 """
 
+NO_SUCH_NODE = "there is no node"  # Never reword it: this refusal has no code of its own, so clients go by its text.
+
 
 class ClusterError(Exception):
     """Base of all errors of this package."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Generic, TypeVar
 
+from rewind.advice import problem_in
 from rewind.aio.store import AsyncStore
 from rewind.app.codec import Codec, Metadata
 from rewind.app.command_ids import CommandId
@@ -183,8 +184,7 @@ async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -
             if command_id
             else "the command has no id, so a repetition may write its events twice: give commands an `id`"
         )
-        what, found, _ = str(error).partition("it may have been written: ")
-        error.args = (what + found + advice if found else f"{what}; {advice}",)
+        error.args = (f"{problem_in(error) or f'{error};'} {advice}",)
         raise
 
 

@@ -13,6 +13,7 @@ from os import getpid, urandom
 from socket import gethostname
 
 from rewind import arguments
+from rewind.advice import NOTHING_SENT, Advice, advised
 from rewind.calls.old_tokens import OldTokens
 from rewind.core.appends.append import Append, Given, Part, first_few
 from rewind.core.base import request_types
@@ -177,7 +178,8 @@ class Calls:
         checked = {} if marks is None else arguments.check_marks(marks)
         size += sum(len(name.encode()) + MARK_BYTES for name in checked)
         if not parts and not checked:
-            raise InvalidArgument("append_many without a stream; give (stream, events, expected) once at least")
+            text = "append_many without a stream; give (stream, events, expected) once at least"
+            raise advised(InvalidArgument(""), Advice(text, http="give appends, marks or both"))
         partition = self._common_partition([*(stream for stream, _, _ in parts), *checked])
         if size > APPEND_BYTES_MAX:
             raise TooLarge(f"{size} bytes are over the limit of {APPEND_BYTES_MAX}; nothing was sent")
@@ -197,7 +199,8 @@ class Calls:
             raise InvalidArgument(f"condition {shown(condition)} is not a Condition; nothing was sent")
         streams = [stream for stream, _, _ in append.parts]
         if append.idempotent or not streams:
-            raise InvalidArgument("a condition needs events, and excludes idempotent=True; nothing was sent")
+            advice = Advice(f"idempotent=True; {NOTHING_SENT}", http=f'"idempotent": true; {NOTHING_SENT}')
+            raise advised(InvalidArgument("a condition needs events, and excludes"), advice)
         prefix, is_partitioned = arguments.check_prefix(condition.prefix), self._single_partition is None
         if obstacle := prefix_obstacle(prefix, streams, is_partitioned=is_partitioned):
             raise (CrossPartition if is_partitioned else InvalidArgument)(f"{obstacle}; nothing was sent")
@@ -313,14 +316,14 @@ class Calls:
             partitions, ordered = (self.partition_of(event_filter.prefix),), ordered and isinstance(after, datetime)
         arguments.check_flag("skip_expired", skip_expired)
         if arguments.check_flag("reverse", reverse) and len(partitions) > 1 and not ordered:
-            raise InvalidArgument(
-                "reverse: this context has no one order to reverse; give ordered=True, or use an ordered context"
-            )
+            advice = Advice("ordered=True, or use an ordered context", http="ordered=true, or use an ordered context")
+            raise advised(InvalidArgument("reverse: this context has no one order to reverse; give"), advice)
         is_fresh = arguments.check_fresh(consistency)
         if until is not None or (ordered and self._needs_cut(after, may_ask_leaders=is_fresh)):
             if not is_fresh:
                 what = "ordered=True" if until is None else "until"
-                raise InvalidArgument(f'{what} needs the leaders of all partitions; leave it or consistency="any" out')
+                text = "{} needs the leaders of all partitions; leave it or consistency={} out".format
+                raise advised(InvalidArgument(""), Advice(text(what, '"any"'), http=text(what.lower(), "any")))
             return self._ordered_read(after, limit, event_filter, reverse, at_least, timeout, until, skip_expired)
         seek = self._seek(after)
         positions = self._positions(None if seek else after)
@@ -406,7 +409,8 @@ class Calls:
         arguments.check_flag("skip_expired", skip_expired)
         seek = self._seek(after)
         if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCK_SKEW_MAX:
-            raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
+            advice = Advice("give NOW", cli="give now", http="give after=now")
+            raise advised(InvalidArgument(f"after {after} is in the future; check its time zone, or"), advice)
         positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
         if arguments.check_flag("ordered", ordered) and self._needs_cut(after):
             return OrderedStartPosition(
@@ -533,10 +537,11 @@ class Calls:
             return dict.fromkeys(self.partitions, 0)
         if type(after) is int:
             if self._single_partition is None:
-                raise InvalidArgument(
+                problem = (
                     f"after {shown(after)} is not a checkpoint, and only an ordered context has one number for a "
-                    "position; give a checkpoint's text, a time, or None for the start"
+                    "position; give a checkpoint's text, a time, or"
                 )
+                raise advised(InvalidArgument(problem), Advice("None for the start", cli="start", http="start"))
             if not 0 <= after <= arguments.VERSION_MAX:
                 raise InvalidArgument(f"after {shown(after)} is not a position: give 0 or more")
             return {self._single_partition: after}

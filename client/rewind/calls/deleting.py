@@ -13,6 +13,7 @@ from os import urandom
 from msgspec.structs import replace
 
 from rewind import arguments
+from rewind.advice import Advice, advised
 from rewind.calls.calls import Calls
 from rewind.calls.group_admin import list_groups
 from rewind.calls.steps import Steps
@@ -67,7 +68,8 @@ def erase_request(versions: object) -> DeletionRequest:
         given = arguments.bounded("versions", versions)
         if all(type(version) is int for version in given):
             return DeletionRequest(Tombstone.ERASED, versions=sorted(set(given)))
-    raise InvalidArgument(f"versions {shown(versions)} is not a list of versions: give numbers, or rewind.ALL")
+    advice = Advice("give numbers, or rewind.ALL", http='give numbers, or "all"')
+    raise advised(InvalidArgument(f"versions {shown(versions)} is not a list of versions:"), advice)
 
 
 class StreamDeletion:

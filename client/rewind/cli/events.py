@@ -8,6 +8,7 @@ from uuid import UUID
 
 import click
 
+from rewind.advice import Advice, advised
 from rewind.arguments import Consistency
 from rewind.blocking.readers import ContextReader
 from rewind.blocking.store import Store
@@ -332,7 +333,7 @@ def _hint_at_resuming(source: Subscription | ContextReader) -> Iterator[None]:
         yield
     except EventsDeleted as error:
         click.echo(f"rewind: to resume from here: --after {error.checkpoint}, or --skip-expired", err=True)
-        raise EventsDeleted(str(error).replace("this error's checkpoint", "that checkpoint")) from None
+        raise advised(error, Advice("continue after that checkpoint, or give --skip-expired")) from None
     except KeyboardInterrupt:
         with suppress(RewindError):  # A read that was interrupted amid its work has no checkpoint.
             click.echo(f"rewind: to resume from here: --after {source.checkpoint}", err=True)

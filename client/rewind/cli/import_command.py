@@ -15,13 +15,14 @@ from typing import Any
 
 import click
 
+from rewind.advice import RUN_AGAIN, message_for, problem_in
 from rewind.blocking.store import INTERRUPT_PATIENCE_S
 from rewind.cli.importer import Counts, Importer
 from rewind.cli.moving.plan import PRESETS, Plan
 from rewind.cli.moving.sources.formats import is_table
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.progress import showing_progress
-from rewind.errors import InvalidArgument, RewindError
+from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.formats.input_files import READ_BYTES
 from rewind.formats.json_objects import BadLineError
 
@@ -112,7 +113,9 @@ def _exit_code(counts: Counts, error: RewindError | None, *, interrupted: bool) 
         )
         return EXIT_INTERRUPTED
     if error is not None:
-        raise IncompleteError(f"{error}; {counts.events} events before it are acknowledged, nothing after it was sent")
+        is_resumable = isinstance(error, OutcomeUnknown) and problem_in(error)
+        cause = f"{problem_in(error)} {RUN_AGAIN}" if is_resumable else message_for("cli", error)
+        raise IncompleteError(f"{cause}; {counts.events} events before it are acknowledged, nothing after it was sent")
     if counts.conflicts:
         raise IncompleteError(
             f"{len(counts.conflicts)} of {counts.streams} streams hold other events and were left alone from there on; "

@@ -14,6 +14,7 @@ from rewind.cli.options import Options, missing_ok_option, pass_options, print_j
 from rewind.cli.output import escape_text, result_console, text_table
 from rewind.errors import InvalidArgument, RewindError
 from rewind_cluster import feature_levels
+from rewind_cluster.errors import NO_SUCH_NODE
 from rewind_cluster.util.formatting import format_bytes, listed
 
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
@@ -113,7 +114,7 @@ def _without_unknown(options: Options, names: list[str]) -> list[str]:
             try:
                 operator.operate(Operation("node remove", {"node": name}), dry_run=True)
             except InvalidArgument as error:  # Any other refusal comes again for the real request.
-                if str(error).startswith(f"there is no node {name!r}"):
+                if str(error).startswith(f"{NO_SUCH_NODE} {name!r}"):
                     click.echo(escape_text(f"There is no node {name}, so it is not removed."), err=True)
                     continue
             known.append(name)

@@ -7,7 +7,6 @@ Results go to stdout, everything else to stderr. Exit codes: 0; 1 with one line 
 import errno
 import gc
 import os
-import re
 import sys
 from collections.abc import Sequence
 from importlib.metadata import version as installed_version
@@ -16,6 +15,7 @@ from io import TextIOWrapper
 import click
 from click.exceptions import NoArgsIsHelpError
 
+from rewind.advice import message_for
 from rewind.cli.access import token, unsecure, user
 from rewind.cli.backup import backup
 from rewind.cli.bench import bench
@@ -34,7 +34,7 @@ from rewind.cli.sql.command import sql
 from rewind.cli.status import status
 from rewind.cli.terminal import escaped_output
 from rewind.credentials import VARIABLE
-from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
+from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target
 from rewind_cluster.names import shown
 from rewind_cluster.util.terminal import escape_error
@@ -43,27 +43,6 @@ DISTRIBUTION = "rewind-eventstore"
 SERVERS_DEFAULT = "127.0.0.1:7070"
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130  # 128 + SIGINT, the shells' convention
-# The client's errors give advice in terms of Python. These are the same terms on the command line.
-TERMS = {
-    "continue after this error's checkpoint, or give skip_expired=True": "run the command again",
-    "skip_expired=True": "--skip-expired",
-    "give after=None": "leave --after out",
-    "read the stream with after=None": "see what is left with `rewind read`",
-    "force the deletion": "give --force",
-    "call again": "run the command again",
-    "give NOW": "give now",
-    "None for the start": "start",
-    "None for all": "leave it out for all",
-    "ANY, NO_STREAM or": "any, none or",
-    "a datetime": "a time like 2025-03-01T12:00 (UTC)",
-    "subscribe or read_all returned": "`rewind tail` printed",
-    "timedelta of up to 1000 years, or None": "duration of up to 1000 years",
-    "1 or more, or None": "1 or more",
-}
-REPEAT_APPEND = "read the stream first; a repetition takes effect once only if both have the same --id and --expected N"
-# A name in quotes is matched too, so that nothing within it is replaced.
-_PYTHON_TERM = re.compile("|".join((r"(?<!\w)'[^']*'", *map(re.escape, TERMS))))
-_APPEND_ADVICE = re.compile(r"(?<=it may have been written: )(?:append|read) .*(?:once|twice|are set)")
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Events": (append, read, tail, streams, marks, sql, import_events, export),
@@ -190,8 +169,7 @@ def _is_broken_pipe(error: Exception) -> bool:
 def _describe_error(error: RewindError | OSError) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else f"cannot write: {error.strerror}"
-    text = _PYTHON_TERM.sub(lambda found: TERMS.get(found[0], found[0]), str(error))
-    return _APPEND_ADVICE.sub(REPEAT_APPEND if isinstance(error, OutcomeUnknown) else "run the command again", text)
+    return message_for("cli", error)
 
 
 def _takes_stream(click_context: click.Context | None) -> bool:

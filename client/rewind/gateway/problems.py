@@ -1,7 +1,6 @@
 """Problem documents (RFC 9457): the form of every error that the gateway answers with."""
 
 import logging
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -10,6 +9,7 @@ from typing import Any
 import msgspec
 
 from rewind import errors
+from rewind.advice import message_for
 from rewind.gateway.event_json import mark_json, on_one_line
 from rewind_cluster.util.terminal import escape_error
 
@@ -39,24 +39,6 @@ OUTCOME_UNKNOWN = (
     "any gateway: with expected, a mark, idempotent or a condition that its own events match, it takes effect once"
 )
 INTERNAL = "the gateway failed, and its log says why; the request may have taken effect"
-# The client's errors give advice in terms of Python. These are the same terms in a request.
-TERMS = {
-    "after=None": "after=start",
-    "idempotent=True": '"idempotent": true',
-    "force the deletion": 'send "force": true',
-    "=True": "=true",
-    'consistency="any"': "consistency=any",
-    "give NOW": "give after=now",
-    "None for the start": "start",
-    "None for all": "leave it out for all",
-    "give ANY, NO_STREAM or a number from 1 on": "give the stream's version, or 0 for a new stream",
-    "subscribe or read_all returned": "/v1/subscribe or /v1/read-all returned",
-    "rewind.ALL": '"all"',
-    "a datetime": "a time like 2025-03-01T12:00:00Z",
-    "append_many without a stream; give (stream, events, expected) once at least": "give appends, marks or both",
-}
-# A name in quotes is matched too, so that nothing within it is replaced.
-_TERM = re.compile("|".join((r"(?<!\w)'[^']*'", *map(re.escape, TERMS))))
 
 logger = logging.getLogger("rewind.gateway")
 
@@ -105,5 +87,4 @@ def problem_of(error: Exception) -> ProblemError:
     attributes = {name: value for name, value in vars(error).items() if value is not None and name[0] != "_"}
     if isinstance(error, errors.StaleMark):
         attributes |= {"value": mark_json(error.value), "actual": mark_json(error.actual)}
-    detail = _TERM.sub(lambda found: TERMS.get(found[0], found[0]), str(error))
-    return ProblemError(status, type(error).__name__, detail, attributes)
+    return ProblemError(status, type(error).__name__, message_for("http", error), attributes)

@@ -21,6 +21,7 @@ from rewind_cluster.errors import InvalidArgumentError
 KEY_BYTES = 32
 KEY = re.compile(r"[0-9a-f]{64}\Z")
 LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # Matches a secret in hexadecimal or in base64.
+INCOMPLETE = "it is not a complete cluster key: copy the cluster's key file again"
 SECRETS_MAX = 2  # A cluster key file has the secret in use and, during a rotation, the next or previous one.
 FILE_BYTES_MAX = 64 * 1024  # Twice the size of a client's file with a hundred long addresses.
 OWNER_ONLY = 0o600
@@ -88,11 +89,11 @@ def without_secrets(text: str) -> str:
     return LIKE_A_SECRET.sub("…", text)
 
 
-def cluster_keys_in(table: dict[str, Any]) -> tuple[ClusterKey, ...]:
+def cluster_keys_in(table: dict[str, Any], refusal: str = INCOMPLETE) -> tuple[ClusterKey, ...]:
     """Return the keys of a cluster's file, or raise `InvalidArgumentError`."""
     secrets = table.get("secrets")
     if not isinstance(secrets, list) or not 1 <= len(secrets) <= SECRETS_MAX or not all(map(is_key, secrets)):
-        raise InvalidArgumentError("it is not a complete cluster key: copy the cluster's key file again")
+        raise InvalidArgumentError(refusal)
     return tuple(map(ClusterKey.of, secrets))
 
 

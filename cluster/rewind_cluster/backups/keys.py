@@ -37,7 +37,7 @@ class BackupKey:
 def read_backup_keys(path: Path) -> tuple[BackupKey, ...]:
     """Return the keys in a file, or raise `InvalidArgumentError`. New chains use the first."""
     try:
-        return tuple(BackupKey.of(key.secret) for key in cluster_keys_in(read_secret_file(path)))
+        keys = cluster_keys_in(read_secret_file(path), "it is not a complete key: copy the key file again")
+        return tuple(BackupKey.of(key.secret) for key in keys)
     except InvalidArgumentError as error:
-        reason = str(error).replace("cluster key", "key").replace("the cluster's key file", "the key file")
-        raise InvalidArgumentError(f"the backup key {without_secrets(str(path))}: {reason}") from None
+        raise InvalidArgumentError(f"the backup key {without_secrets(str(path))}: {error}") from None

@@ -32,7 +32,7 @@ from rewind_cluster.control_records import (
     StateChange,
     holds_level,
 )
-from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.errors import NO_SUCH_NODE, InvalidArgumentError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_majority
@@ -303,7 +303,7 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
                 f"{name} has been removed for ever; only if you want it back, start it with an empty data directory"
             )
         raise InvalidArgumentError(
-            f"there is no node {name!r}; there are {listed([each.name for each in nodes.values()])}"
+            f"{NO_SUCH_NODE} {name!r}; there are {listed([each.name for each in nodes.values()])}"
         )
     # A node that lost its disk may still be listed, so prefer connected ones.
     named.sort(key=lambda node: not layout.is_connected(node.id))

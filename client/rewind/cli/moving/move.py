@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from rewind.advice import NOTHING_SENT
 from rewind.aio.store import AsyncStore
 from rewind.cli.importer import GIVE_UP_S, Importer
 from rewind.cli.moving.passes import Passes
@@ -197,7 +198,7 @@ class Move:
                         yield event
                 except RewindError as error:
                     # The library's own checks say that nothing was sent, but earlier rows have been.
-                    problem = str(error).removesuffix("; nothing was sent")
+                    problem = str(error).removesuffix(f"; {NOTHING_SENT}")
                     raise BadLineError(f"{locate(row, self._rows)}: {problem}") from None
                 if not self._rows % ROWS_PER_TURN:
                     await asyncio.sleep(0)

@@ -22,6 +22,7 @@ import click
 import duckdb
 import msgspec
 
+from rewind.advice import message_for
 from rewind.arguments import check_until
 from rewind.arrow import SCHEMA, EventTable
 from rewind.blocking.store import Store
@@ -95,8 +96,7 @@ def _advising(directory: Path) -> Iterator[None]:
             advice = f"{directory} still holds the exported events: if their context was deleted, delete the directory"
         else:
             advice = f"until an export succeeds, {directory} may still hold events that were deleted or erased"
-        error.args = (f"{error}; {advice}",)
-        raise
+        raise RewindError(f"{message_for('cli', error)}; {advice}") from error
 
 
 def _check_path(directory: Path) -> None:

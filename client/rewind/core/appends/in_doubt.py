@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple
 
+from rewind.advice import RUN_AGAIN, Advice, advised
 from rewind.core.appends.append import Append, Key
 from rewind.core.base.requests import Call
 from rewind.errors import OutcomeUnknown
@@ -29,6 +30,7 @@ REMEMBER_US = 60_000_000  # as long as the same event objects are deduplicated, 
 WRITTEN_MAX = 16_384  # as many as a store can have in flight
 NO_VERSION = VERSION_MAX  # no stream has it
 PART_BYTES = 64  # approximate size of one part of a probe
+REPEAT_APPEND = "read the stream first; a repetition takes effect once only if both have the same --id and --expected N"
 ONCE_WHILE_KEPT = "while its events are kept, it takes effect once"
 
 
@@ -43,10 +45,9 @@ def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> 
 
 def with_advice(append: Append, text: str, *, is_probed: bool) -> OutcomeUnknown:
     """Return an error that says `text` and how to retry the append, with the parts and marks that a retry may use."""
-    text = f"{text}; it may have been written: {_retry_advice(append, is_probed=is_probed)}"
-    if append.deletion or append.condition:
-        return OutcomeUnknown(text)
-    return OutcomeUnknown(text, append.parts, append.marks)
+    retried = () if append.deletion or append.condition else (append.parts, append.marks)
+    advice = Advice(_retry_advice(append, is_probed=is_probed), cli=RUN_AGAIN if append.deletion else REPEAT_APPEND)
+    return advised(OutcomeUnknown(f"{text}; it may have been written:", *retried), advice)
 
 
 def _retry_advice(append: Append, *, is_probed: bool) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
+from rewind.advice import Advice, advised
 from rewind.core.appends.append import Append
 from rewind.errors import (
     AccessDenied,
@@ -98,11 +99,14 @@ def final_refusal(append: Append, answer: list[Any]) -> RewindError:
 
 def retry_unverifiable(stream: str, expected: int, first_version: int) -> EventsDeleted:
     """Return the error of an append that may be a retry, but whose stored events are no longer there to compare."""
-    return EventsDeleted(
+    problem = (
         f"append to stream {stream!r} expected version {expected}, and events after that were deleted or erased: "
-        "nothing was written now, but an earlier attempt may have been; read the stream with after=None",
-        first_version,
+        "nothing was written now, but an earlier attempt may have been;"
     )
+    advice = Advice(
+        "read the stream with after=None", "see what is left with `rewind read`", "read the stream with after=start"
+    )
+    return advised(EventsDeleted(problem, first_version), advice)
 
 
 def read_failed(append: Append, error: RewindError) -> RewindError:

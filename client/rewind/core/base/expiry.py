@@ -7,8 +7,15 @@ the last expired event. Nodes send the watermark along with events, and leave it
 import logging
 from collections.abc import Mapping
 
+from rewind.advice import RUN_AGAIN, Advice, advised, problem_in
 from rewind.errors import EventsDeleted, RewindError
 from rewind.tokens import Origin, make_token, parse_token
+
+CONTINUE = Advice(
+    "continue after this error's checkpoint, or give skip_expired=True",
+    cli=RUN_AGAIN,
+    http="continue after this error's checkpoint, or give skip_expired=true",
+)
 
 logger = logging.getLogger("rewind.client")
 
@@ -29,8 +36,7 @@ def check_overtaken(
     if skip_expired:
         logger.warning("%s; skipping them", text)
         return
-    advice = "continue after this error's checkpoint, or give skip_expired=True"
-    raise EventsDeleted(f"{text}: {advice}", checkpoint=make_token(origin, {**positions, **passed}))
+    raise advised(EventsDeleted(f"{text}:", checkpoint=make_token(origin, {**positions, **passed})), CONTINUE)
 
 
 def stream_forgotten(stream: str, after: int, version: int, first_version: int) -> EventsDeleted:
@@ -52,4 +58,4 @@ def with_consumer_checkpoint(error: RewindError, checkpoint: str) -> RewindError
     origin, consumed = parse_token("checkpoint", checkpoint)
     _, low_watermarks = parse_token("checkpoint", error.checkpoint)
     positions = {number: max(position, low_watermarks.get(number, 0)) for number, position in consumed.items()}
-    return EventsDeleted(str(error), error.first_version, make_token(origin, positions))
+    return advised(EventsDeleted(str(problem_in(error)), error.first_version, make_token(origin, positions)), CONTINUE)

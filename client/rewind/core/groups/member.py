@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from rewind.advice import Advice, advised
 from rewind.core.base.requests import FINAL_ERRORS, Request
 from rewind.core.base.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.base.rows import Filter
@@ -171,12 +172,11 @@ class LocalMember:
 
     def end_overtaken(self, partition: int) -> None:
         """End with an error, because events of a partition expired before the group had settled them."""
-        self.end(
-            EventsDeleted(
-                f"{self._description}: events of partition {partition} expired before they were processed: move the "
-                f"group on with `rewind group reset {self.group} --to start` in its context, or give skip_expired=True"
-            )
+        problem = (
+            f"{self._description}: events of partition {partition} expired before they were processed: move the "
+            f"group on with `rewind group reset {self.group} --to start` in its context, or give"
         )
+        self.end(advised(EventsDeleted(problem), Advice("skip_expired=True", "--skip-expired", "skip_expired=true")))
 
     def _begin(self, request: Request, accept: Callable[[Request], None], now_us: int) -> None:
         self._pending[request] = accept

@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from operator import itemgetter
 
+from rewind.advice import Advice, advised
 from rewind.core.base.expiry import check_overtaken, stream_forgotten
 from rewind.core.base.request_types import (
     ContextRange,
@@ -180,11 +181,13 @@ class StreamRead:
             upcoming = self._last_version + (-1 if self._reverse else 1)
             is_missing = upcoming < chunk.first_version or self._last_position <= chunk.expired
         if is_missing and not (self._reverse and self._reads_what_is_left):
-            raise EventsDeleted(
+            problem = (
                 f"reading stream {self._stream!r}: events were deleted or have expired, and the first one left is "
-                f"version {chunk.first_version}; give after=None to read what is left",
-                chunk.first_version,
+                f"version {chunk.first_version};"
             )
+            ways = "give after=None", "leave --after out", "give after=start"
+            advice = Advice(*(f"{way} to read what is left" for way in ways))
+            raise advised(EventsDeleted(problem, chunk.first_version), advice)
         return is_missing
 
     def _check_order(self, events: list[Event]) -> None:

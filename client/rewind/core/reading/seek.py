@@ -7,6 +7,7 @@ the start may have expired. A partition's *low watermark* is the position of its
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from rewind.advice import A_TIME, advised
 from rewind.core.base.request_types import ReadConsistency, get_position
 from rewind.core.base.requests import Request
 from rewind.errors import InvalidArgument
@@ -50,9 +51,8 @@ def seek_position(
 
     def start(newest: int, expired: int) -> SeekResult:
         if position - newest > POSITIONS_AHEAD_MAX:
-            raise InvalidArgument(
-                f"after {position} counts as a position, and the newest is {newest}; for a time, give a datetime"
-            )
+            problem = f"after {position} counts as a position, and the newest is {newest}; for a time, give"
+            raise advised(InvalidArgument(problem), A_TIME)
         return SeekResult(position, newest, expired)
 
     request = get_position(origin, partition, consistency, timeout_us)

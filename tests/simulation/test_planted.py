@@ -7,7 +7,7 @@ Here are only those that almost any seed shows, because each change of the produ
 import pytest
 from planted.catalogue import PLANTS
 from planted.hunt import COUNTED, hunt
-from planted.plant import Change, Plant, PlantError, planted
+from planted.plant import Change, Plant, PlantError, Returns, planted
 from planted.two_leaders import two_leaders_plan
 from simulator import short_runs
 from simulator.run import run
@@ -62,21 +62,9 @@ def test_a_planted_bug_of_leaders_is_found_where_there_are_two(name: str) -> Non
     assert {finding.kind for finding in findings} & COUNTED
 
 
-@pytest.mark.parametrize("name", PLANTS)
-def test_every_plant_fits_the_code_and_leaves_nothing_behind(name: str) -> None:
-    plant = PLANTS[name]
-    functions = [change.where.fget if isinstance(change.where, property) else change.where for change in plant.changes]
-    healthy = [function.__code__ for function in functions]
-
-    with planted(plant):
-        planted_code = [function.__code__ for function in functions]
-
-    assert all(code != before for code, before in zip(planted_code, healthy, strict=True))
-    assert [function.__code__ for function in functions] == healthy
-
-
 def sound(number: int) -> str:
-    if number > 1:
+    if number > 1:  # Patches ignore comments,
+        # also on lines of their own.
         return "many"
     if number > 0:
         return "one"
@@ -102,6 +90,12 @@ def test_a_patch_takes_out_puts_in_and_keeps_lines() -> None:
     with planted(patched(patch)):
         assert [sound(number) for number in (2, 1, 0, -1)] == ["several", "one", "nothing", "none"]
     assert [sound(number) for number in (2, 1, 0, -1)] == ["many", "one", "none", "none"]
+
+
+def test_a_function_can_be_replaced_without_quoting_it() -> None:
+    with planted(Plant("", "", "", 0, (), (Returns(sound, "some"),))):
+        assert sound(0) == sound(2) == "some"
+    assert sound(0) == "none"
 
 
 def test_a_plant_whose_lines_are_gone_is_refused() -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 import click
 from planted.catalogue import PLANTS
 from planted.hunt import Catch, hunt, hunt_on
+from planted.plant import PlantError, planted
 
 SEEDS_MAX = 300
 
@@ -30,7 +31,7 @@ SEEDS_MAX = 300
 @click.option("--seed", type=int, metavar="N", help="Try this seed only.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), help="Results, a line for each bug.")
 @click.option("--markdown", is_flag=True, help="Print the table as Markdown.")
-@click.option("--list", "listing", is_flag=True, help="List the bugs, and run nothing.")
+@click.option("--list", "listing", is_flag=True, help="Only list the bugs, and check that they fit the code.")
 def main(
     names: tuple[str, ...],
     jobs: int,
@@ -46,6 +47,7 @@ def main(
         if name not in PLANTS:
             raise click.UsageError(f"there is no {name!r}; --list shows all bugs")
     chosen = names or tuple(PLANTS)
+    _check_fit(chosen)
     if listing:
         for name in chosen:
             plant = PLANTS[name]
@@ -63,6 +65,19 @@ def main(
     missed = [catch.plant for catch in catches if not catch.good]
     click.echo(f"{len(catches) - len(missed)} of {len(catches)} planted bugs were found", err=markdown)
     sys.exit(1 if missed else 0)
+
+
+def _check_fit(names: Sequence[str]) -> None:
+    """Name all bugs whose patches no longer apply, before any is hunted."""
+    misfits = []
+    for name in names:
+        try:
+            with planted(PLANTS[name]):
+                pass
+        except PlantError as error:
+            misfits.append(f"{name}: {error}")
+    if misfits:
+        raise click.ClickException("\n".join(misfits))
 
 
 def _hunt(name: str, *, seeds_max: int, lowest: int, seed: int | None) -> Catch:

@@ -1,7 +1,7 @@
 """Bugs of tracking marks and of deleted contexts."""
 
 from planted.places import ALL
-from planted.plant import Change, Plant
+from planted.plant import Change, Plant, Returns
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_node.partition.appends.append_validation import AppendValidator
 from rewind_node.partition.appends.appender import Appender
@@ -62,13 +62,7 @@ PLANTS = (
                 +     context = replace(context, number=batch.context)
                 """,
             ),
-            Change(
-                Appender._is_deleted,
-                """
-                + return False
-                  return self._map.is_deleted(context) or (
-                """,
-            ),
+            Returns(Appender._is_deleted, False),
         ),
         elastic=True,
     ),

@@ -172,7 +172,7 @@ PLANTS = (
         """
         + if request.after is not None and request.until is None:
         +     self._target = 1
-          self._ticket = 0  # It identifies the current round of reading the clocks.
+          self._ticket = 0
         """,
     ),
     _plant(

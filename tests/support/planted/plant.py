@@ -1,12 +1,13 @@
 """Planting a bug: the code of a function is swapped at run time.
 
-A plant is a patch of a function's source. The lines to replace must occur exactly once, so rewriting the function fails
-loudly until its plants are updated. The function object stays the same, so modules that imported it by name get the bug
-too.
+Prefer `Returns`, which needs only the function's name. A `Change` patches its source, so the lines to replace must
+occur exactly once, whatever their comments say. The function object stays the same, so modules that imported it by
+name get the bug too.
 """
 
 import ast
 import inspect
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +18,7 @@ from typing import Any
 
 MARKS = {"-": (True, False), "+": (False, True), " ": (True, True)}  # whether a line stands there before, and after
 BETWEEN_HUNKS = "..."
+COMMENT = re.compile(r"(^[-+]? *|  )#.*")
 
 
 class PlantError(Exception):
@@ -36,6 +38,14 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
+class Returns:
+    """A function or property getter that does nothing but return a literal."""
+
+    where: Callable[..., Any] | property
+    value: object = None
+
+
+@dataclass(frozen=True, slots=True)
 class Plant:
     """One bug. `promise`: which promise of docs/develop/guarantees.md it breaks; 0 for cluster stability.
 
@@ -49,7 +59,7 @@ class Plant:
     why: str
     promise: int
     profiles: tuple[str, ...]
-    changes: tuple[Change, ...]
+    changes: tuple[Change | Returns, ...]
     in_groups: bool = False
     of_identity: bool = False
     elastic: bool = False
@@ -61,7 +71,7 @@ def planted(plant: Plant) -> Iterator[None]:
     with ExitStack() as stack:
         for change in plant.changes:
             function = _function(change.where)
-            stack.enter_context(_swapped(function, _variant(function, change.patch)))
+            stack.enter_context(_swapped(function, _variant(function, change)))
         yield
 
 
@@ -82,16 +92,18 @@ def _swapped(function: FunctionType, code: CodeType) -> Iterator[None]:
         function.__code__ = healthy
 
 
-def _variant(function: FunctionType, patch: str) -> CodeType:
-    """Return a function's code as it is after a patch of its source."""
+def _variant(function: FunctionType, change: Change | Returns) -> CodeType:
+    """Return a function's code as it is after a change."""
     source, first_line = inspect.getsourcelines(function)
-    lines = textwrap.dedent("".join(source)).splitlines()
-    for hunk in _hunks(patch):
+    lines = _without_comments(textwrap.dedent("".join(source)))
+    for hunk in _hunks(change.patch) if isinstance(change, Change) else ():
         _apply(lines, hunk, function.__qualname__)
     tree = ast.parse("\n".join(lines))
     (definition,) = tree.body
     assert isinstance(definition, ast.FunctionDef)
     definition.decorator_list = []
+    if isinstance(change, Returns):
+        definition.body = ast.parse(f"return {change.value!r}").body
     ast.increment_lineno(tree, first_line - 1)
     made: dict[str, FunctionType] = {}
     module = vars(sys.modules[function.__module__])
@@ -102,10 +114,15 @@ def _variant(function: FunctionType, patch: str) -> CodeType:
     return code
 
 
+def _without_comments(source: str) -> list[str]:
+    """Return the lines that have code."""
+    return [code for line in source.splitlines() if (code := COMMENT.sub("", line))]
+
+
 def _hunks(patch: str) -> Iterator[list[str]]:
     """Yield the hunks of a patch, each as its lines."""
     hunk: list[str] = []
-    for line in [*textwrap.dedent(patch).strip("\n").splitlines(), BETWEEN_HUNKS]:
+    for line in [*_without_comments(textwrap.dedent(patch)), BETWEEN_HUNKS]:
         if line != BETWEEN_HUNKS:
             hunk.append(line)
         elif hunk:

@@ -1,12 +1,8 @@
-"""The codec on generated classes: it accepts exactly the objects that come back with their values and classes.
-
-`CODEC_SEEDS=3000` tries more of them.
-"""
+"""The codec on generated classes: it accepts exactly the objects that come back with their values and classes."""
 
 import dataclasses
 import math
 import operator
-import os
 from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -18,11 +14,12 @@ from uuid import UUID
 
 import msgspec
 import pydantic
+from long_runs import scaled
 
 from rewind import Event, InvalidArgument
 from rewind.app import Codec
 
-SEEDS = int(os.environ.get("CODEC_SEEDS", "60"))
+SEEDS = scaled(60)
 Side = Enum("Side", {"LEFT": "left", "RIGHT": "right"})
 Hand = Enum("Hand", {"LEFT": "left", "RIGHT": "right"})
 MOMENT = datetime(2027, 3, 1, 9, tzinfo=UTC)

@@ -1,10 +1,6 @@
-"""The native readers of the log and the native decoders give what their references do, also for corrupt input.
-
-`READER_SEEDS` sets the number of random logs.
-"""
+"""The native readers of the log and the native decoders give what their references do, also for corrupt input."""
 
 import gc
-import os
 import random
 from contextlib import suppress
 from dataclasses import replace
@@ -16,6 +12,7 @@ import msgpack
 import pytest
 from fuzzing.alterations import PARSER_SEEDS, altered_entry
 from fuzzing.stored_logs import STREAMS, StoredLog
+from long_runs import scaled
 from xxhash import xxh3_128_digest
 
 from rewind.core.base import rows
@@ -34,7 +31,7 @@ from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.storage import layout
 from rewind_node.storage.errors import NotCachedError
 
-SEEDS = range(int(os.environ.get("READER_SEEDS", "4")))
+SEEDS = range(scaled(4))
 MUCH = 1 << 40
 UNLIMITED = Limits(MUCH, MUCH, MUCH)
 ALL = Selection()

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from fuzzing.strategies import LONG, LONG_FACTOR
+from long_runs import IS_LONG, scaled
 
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.dump import dump
@@ -18,7 +18,7 @@ from rewind_node.storage.lmdb_pages import holds_all_pages
 from rewind_node.storage.lmdb_reader import LmdbReader
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-CUTS = 40 * (LONG_FACTOR if LONG else 1)
+CUTS = scaled(40)
 READ_EACH = """
 import os, shutil, sys
 from pathlib import Path
@@ -66,7 +66,7 @@ def filled(path: Path) -> int:
 
 def test_a_data_file_truncated_anywhere_is_refused_or_complete(tmp_path: Path) -> None:
     size = filled(tmp_path)
-    draw = random.Random(None if LONG else 1)
+    draw = random.Random(None if IS_LONG else 1)
     edges = [
         1,
         PAGE_BYTES,

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import structlog
-from fuzzing.strategies import LONG
+from long_runs import scaled
 from node_cores.cluster import Cluster, Host, TestClient, events_named
 from raw_protocol.appends import AppendPart, AppendRequest, answers_by_number
 
@@ -162,7 +162,7 @@ class FuzzRun:
             self.cluster.turns(1)
 
 
-@pytest.mark.parametrize("seed", range(1500 if LONG else 4))
+@pytest.mark.parametrize("seed", range(scaled(4)))
 def test_replayed_messages_do_no_harm(seed: int) -> None:
     story = FuzzRun(seed)
 

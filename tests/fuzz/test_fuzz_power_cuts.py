@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fuzzing.strategies import LONG, LONG_FACTOR
+from long_runs import scaled
 
 from rewind_cluster.fast import NATIVE, PAIRS
 from rewind_node.storage.journal import SECTOR_BYTES, TAGS, Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.offline_reader import open_offline
 
-SEEDS = range(8 * (LONG_FACTOR if LONG else 1))
+SEEDS = range(scaled(8))
 COMMITS = 100
 JOURNAL_BYTES = 6 << 10  # fills after a few commits, so that this case is frequent
 MAP_BYTES = 1 << 17

@@ -1,4 +1,4 @@
-"""Two gateways behind nginx are killed in turn, and so is a leader. `GATEWAY_KILLS` sets the number of kills."""
+"""Two gateways behind nginx are killed in turn, and so is a leader."""
 
 import http.client
 import json
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 from gateways.running import JSON, Caller, new
+from long_runs import scaled
 from real_nodes.cluster import RealCluster, eventually
 
 import rewind
@@ -22,7 +23,7 @@ from rewind_node.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 
-KILLS = int(os.environ.get("GATEWAY_KILLS", "4"))
+KILLS = scaled(4)
 PAUSE_S = 0.01  # The writers leave most of the machine to the processes that start.
 # Like many installations, this nginx repeats a POST at the other gateway when the first one fails.
 NGINX = """

@@ -1,6 +1,5 @@
-"""The memory of a gateway whose consumer groups meet large appends. `POLL_GROUPS` sets the number of groups."""
+"""The memory of a gateway whose consumer groups meet large appends."""
 
-import os
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +15,7 @@ from rewind import NewEvent
 from rewind.gateway.limits import MB
 from rewind.gateway.polls import membership
 
-GROUPS = int(os.environ.get("POLL_GROUPS", "8"))
+GROUPS = 8
 WAITING = 512
 LIMIT_MB = 64
 VERSIONS = 7

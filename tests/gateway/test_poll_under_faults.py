@@ -1,11 +1,10 @@
 """Workers that stall, die, answer late and answer twice, while gateways and nodes are killed.
 
 Each request goes to either of two gateways, as through a balancer without stickiness. A seed decides the fate of each
-delivery and the order of the kills; the threads' timing is the machine's. `POLL_SEEDS` sets the number of runs.
+delivery and the order of the kills; the threads' timing is the machine's.
 """
 
 import http.client
-import os
 import threading
 import time
 from collections import Counter, defaultdict
@@ -17,6 +16,7 @@ from random import Random
 
 import pytest
 from gateways.running import Caller
+from long_runs import scaled
 from planted.plant import Change, Plant, planted
 from real_nodes.cluster import RealCluster, eventually
 
@@ -25,7 +25,7 @@ from rewind import NewEvent
 from rewind.gateway.polls.leases import Leases, _Lease
 from rewind_node.local.demo import free_port_base
 
-SEEDS = int(os.environ.get("POLL_SEEDS", "1"))
+SEEDS = scaled(1)
 STREAMS = [f"order-{number}" for number in range(12)]
 WORKERS = 6
 LEASE_S = 1  # It is over before another gateway can take a partition, so no fault excuses overlapping handlers.

@@ -1,6 +1,5 @@
 """The HTTP of `rewind group push`: against scripted answers, a seeded misbehaving service, Node and uvicorn."""
 
-import os
 import socket
 import struct
 import subprocess
@@ -16,12 +15,13 @@ import pytest
 import trustme
 import uvicorn
 from gateways.pushed_services import Service, append_numbers, parked, pushing, wait_until_settled
+from long_runs import scaled
 from starlette.requests import Request
 from starlette.responses import Response
 
 from rewind.gateway.service import Answer, Failure, ServiceConnection, parse_service
 
-SEEDS = int(os.environ.get("PUSH_SEEDS", "1"))
+SEEDS = scaled(1)
 INTERIM = (b"HTTP/1.1 100 X\r\n\r\n", b"HTTP/1.1 102 X\r\n\r\n", b"HTTP/1.1 103 X\r\nLink: </a>\r\n\r\n")
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 LARGE = b"1" * 8_000_000  # more than the buffers of a connection hold

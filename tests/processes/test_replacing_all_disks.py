@@ -1,10 +1,6 @@
-"""A script that trusts one health signal replaces every disk of a cluster under load, and nothing is lost.
-
-`REPLACE_ROUNDS` sets how often all three disks are replaced: once by default, ten times in `tox -e replace-disks`.
-"""
+"""A script that trusts one health signal replaces every disk of a cluster under load, and nothing is lost."""
 
 import asyncio
-import os
 import shutil
 import subprocess
 import sys
@@ -16,6 +12,7 @@ from urllib.error import HTTPError
 
 import click
 import pytest
+from long_runs import scaled
 from real_nodes.append_load import append_load
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.recorded import Record
@@ -24,7 +21,7 @@ from rewind_node.local.local_cluster import LocalNode, fetch
 
 pytestmark = pytest.mark.processes
 
-ROUNDS = int(os.environ.get("REPLACE_ROUNDS", "1"))
+ROUNDS = scaled(1)
 APPENDS_BEFORE = 100
 
 

@@ -1,18 +1,15 @@
-"""Crashes and concurrent runs: a reported recovery point stays restorable until a later one is.
+"""Crashes and concurrent runs: a reported recovery point stays restorable until a later one is."""
 
-`BACKUP_SEEDS` sets the number of random histories.
-"""
-
-import os
 from itertools import count
 
 import pytest
+from long_runs import scaled
 
 from rewind.backup.history import RolledBackError
 from rewind_cluster.backups.errors import BackupError
 from rewind_cluster.backups.keys import BackupKey
 
-SEEDS = int(os.environ.get("BACKUP_SEEDS", "10"))
+SEEDS = scaled(10)
 STEPS = 4000
 YEAR_US = 365 * 86_400 * 1_000_000
 KEYS = [BackupKey.of("ab" * 32), BackupKey.of("cd" * 32)]

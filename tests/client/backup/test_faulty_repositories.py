@@ -5,16 +5,14 @@ It loses, empties, resizes, hides and refuses files, fills up, keeps old version
 1. A recovery point can be restored when it is reported.
 2. An intact chain can be listed, verified and restored, whatever else is in the repository.
 3. After a successful purge, no stored byte is of an erased event. Another cluster's folder is never changed.
-
-`BACKUP_SEEDS` sets the number of histories.
 """
 
-import os
 from collections import Counter
 from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
+from long_runs import scaled
 from planted.plant import Change, Plant, planted
 from simulator.disasters.memory_repository import MemoryRepository
 
@@ -39,7 +37,7 @@ from rewind_node.storage.store import Store
 
 pytestmark = pytest.mark.slow
 
-SEEDS = int(os.environ.get("BACKUP_SEEDS", "10"))
+SEEDS = scaled(10)
 ACTIONS = 40
 ACTION_US = 1_000_000
 FOREIGN = "f" * 32

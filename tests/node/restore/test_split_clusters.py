@@ -1,9 +1,9 @@
 """Simulated clusters that are restored with `--split`: applications see what they saw before."""
 
-import os
 from collections import Counter
 
 import pytest
+from long_runs import scaled
 from node_storage.corruption import flip
 from planted.plant import Change, Plant, planted
 from planted.split_sites import DEFAULT, EXPIRING, ORDERED, Site, short_intervals
@@ -31,7 +31,7 @@ from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.prepared import Recovery
 from rewind_node.storage.store import Store
 
-SEEDS = int(os.environ.get("SPLIT_SEEDS", "2"))
+SEEDS = scaled(2)
 
 
 @pytest.fixture(autouse=True)

@@ -12,12 +12,13 @@ from random import Random
 
 import pytest
 from chaos import disks
+from long_runs import scaled
 from node_storage import defragmenting_writer as writer
 
 from rewind_node.storage.data_directory import SHARD, DataDirectory
 from rewind_node.storage.lmdb_reader import LOCK_FILE
 
-KILLS = int(os.environ.get("DEFRAG_KILLS", "3"))
+KILLS = scaled(3)
 KILLS_PER_STORE = 5  # A store that kept growing would soon be killed before each switch.
 OPEN = """
 import pathlib, sys

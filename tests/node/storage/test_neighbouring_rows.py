@@ -1,10 +1,10 @@
 """Maintenance of one partition beside a corrupt key of another, on real files: the other keeps all its rows."""
 
-import os
 import struct
 from random import Random
 
 import pytest
+from long_runs import scaled
 
 from rewind_node.storage import layout
 from rewind_node.storage.lmdb_engine import LmdbEngine
@@ -12,7 +12,7 @@ from rewind_node.storage.log_pieces import KEY
 from rewind_node.storage.store import PositionRow, ReplicaState, Store
 
 PARTITIONS = (1, 2, 3)
-ROUNDS = int(os.environ.get("NEIGHBOUR_ROUNDS", "40"))
+ROUNDS = scaled(40)
 PIECE_HEAD = struct.pack("<HH", 1, KEY.size)  # LMDB's flags and key length of a row whose value has its own page
 OPERATIONS = {
     "compact": lambda store, partition, entries: store.rewrite_entries(partition, entries),

@@ -1,15 +1,12 @@
-"""Every read by query equals the filtered log, whatever has happened to the log and to its index.
+"""Every read by query equals the filtered log, whatever has happened to the log and to its index."""
 
-`QUERY_SEEDS` sets the number of random histories.
-"""
-
-import os
 from collections import defaultdict
 from random import Random
 
 import msgpack
 import pytest
 from histories.deletion_model import View, visible
+from long_runs import scaled
 
 from rewind.core.base.rows import Filter, accept_rows
 from rewind_cluster.columns import Events, pack_events
@@ -32,7 +29,7 @@ from rewind_node.storage import layout
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 
-SEEDS = range(int(os.environ.get("QUERY_SEEDS", "3")))
+SEEDS = range(scaled(3))
 STREAMS = [letter + digit for letter in "ab" for digit in "123456"]
 TAGS = {"a": 30, "a:1": 10, "a:11": 3, "A": 3, "é": 2, "T": 1, "x" * 255: 1}  # The numbers are weights.
 TYPES = {"T": 20, "Ü": 4, "a": 1}

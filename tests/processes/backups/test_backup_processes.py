@@ -1,7 +1,4 @@
-"""`rewind backup run` with real nodes: killed runs, runs at once, `--every`, permissions, and a rollback.
-
-`BACKUP_KILLS` sets how many runs are killed: six by default, a hundred in `tox -e backup-kills`.
-"""
+"""`rewind backup run` with real nodes: killed runs, runs at once, `--every`, permissions, and a rollback."""
 
 import json
 import os
@@ -16,6 +13,7 @@ from contextlib import contextmanager
 from datetime import datetime
 
 import pytest
+from long_runs import scaled
 from real_nodes.cluster import WAIT_MAX_S, eventually
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 
@@ -30,7 +28,7 @@ from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
-KILLS = int(os.environ.get("BACKUP_KILLS", "6"))
+KILLS = scaled(6)
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """Real clusters, backed up under load and faults, and restored: applications see the same as before."""
 
 import json
-import os
 import random
 import shutil
 import signal
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from long_runs import scaled
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 from real_nodes.program import flags_of
@@ -35,7 +35,7 @@ from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
-KILLS = int(os.environ.get("RESTORE_KILLS", "8"))
+KILLS = scaled(8)
 S3_URL = f"s3://{BUCKET}/restore"
 
 

@@ -1,7 +1,6 @@
 """`rewind.app` with real processes: rival caches, killed workers, failovers, a restore and a split."""
 
 import multiprocessing
-import os
 import random
 import subprocess
 import time
@@ -27,6 +26,7 @@ from app_examples.domain import (
     stored,
     until,
 )
+from long_runs import scaled
 from real_nodes.keyed_cluster import command
 
 import rewind
@@ -36,7 +36,7 @@ from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
-SEEDS = int(os.environ.get("APP_SEEDS", "1"))
+SEEDS = scaled(1)
 SPAWN = multiprocessing.get_context("spawn")
 EXPIRY_LAG_S = 5  # Expired events may affect a state for this long.
 

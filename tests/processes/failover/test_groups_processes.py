@@ -1,11 +1,7 @@
-"""Consumer groups of real processes on a real cluster: members and nodes are killed, and every event is handled.
-
-`SOAK_KILLS` says how many leaders are killed under load, and twice as many members: `tox -e soak` has twenty.
-"""
+"""Consumer groups of real processes on a real cluster: members and nodes are killed, and every event is handled."""
 
 import asyncio
 import inspect
-import os
 import subprocess
 import sys
 import time
@@ -16,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from long_runs import scaled
 from real_nodes import group_worker
 from real_nodes.cluster import RealCluster, eventually
 from real_nodes.group_worker import POISON
@@ -28,7 +25,7 @@ pytestmark = pytest.mark.processes
 
 WORKER = group_worker.__file__
 STREAMS = 40
-TURNS = 2 * int(os.environ.get("SOAK_KILLS", "2"))
+TURNS = 2 * scaled(2)
 TURN_S = 4.0
 IDLE_TURNS_MAX = 5  # of a partition: a lease, a new coordinator's grace period, and more kills meanwhile
 RATE = 200  # events a second: the nodes and the workers share the machine

@@ -11,13 +11,14 @@ from random import Random
 import pytest
 from app_examples.domain import WAIT_S
 from app_examples.stock import ORDERS, STOCK, Ordered, Withdrawn, plant_missing_receipt, run_reactor
+from long_runs import scaled
 
 import rewind
 from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
-SEEDS = int(os.environ.get("APP_SEEDS", "1"))
+SEEDS = scaled(1)
 SPAWN = multiprocessing.get_context("spawn")
 ITEMS = ["pen", "ink", "nib"]
 

@@ -1,15 +1,15 @@
 """Subscribers while one leader after the other is killed under load: no event is missed, duplicated or reordered.
 
-`SOAK_KILLS` sets the number of kills. `tox -e soak` has twenty, and also requires all to catch up within a second.
+A long run also requires all to catch up within a second.
 """
 
 import asyncio
-import os
 import threading
 import time
 
 import click
 import pytest
+from long_runs import IS_LONG, scaled
 from real_nodes.cluster import RealCluster
 from real_nodes.watching import TYPES, AsyncWatcher, Load, Watcher, WatchSpec, check, watching
 
@@ -17,9 +17,8 @@ import rewind
 
 pytestmark = pytest.mark.processes
 
-SOAKING = "SOAK_KILLS" in os.environ
-KILLS = int(os.environ.get("SOAK_KILLS", "2"))
-AT_HEAD_S = 1.0 if SOAKING else 15.0  # short runs share their machine with other tests
+KILLS = scaled(2)
+AT_HEAD_S = 1.0 if IS_LONG else 15.0  # short runs share their machine with other tests
 RATE = 150  # events a second in each context: the nodes and all clients share the machine
 BETWEEN_S = 1.0
 WATCHERS: list[tuple[type[Watcher], WatchSpec]] = [
@@ -71,7 +70,7 @@ async def test_subscribers_of_every_kind_get_everything_once_and_in_order_while_
     for watcher in watchers:
         load = loads[watcher.wish.context]
         waits = [round(watcher.longest_wait_s(load.times, since), 3) for since in (0.0, killed)]
-        if SOAKING:
+        if IS_LONG:
             with capsys.disabled():
                 click.echo(
                     f"{watcher.wish}: {watcher.count} events; the longest wait {waits[0]} s, at last {waits[1]} s"

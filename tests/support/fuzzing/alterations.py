@@ -1,14 +1,14 @@
-"""Seeded alterations of bytes and entries, for the native parsers. `PARSER_SEEDS` sets the number of seeds."""
+"""Seeded alterations of bytes and entries, for the native parsers."""
 
-import os
 from random import Random
 from zlib import crc32
 
+from long_runs import scaled
 from xxhash import xxh3_128_digest
 
 from rewind_cluster.entry import HEADER_BYTES, SPLIT_FORMAT
 
-PARSER_SEEDS = range(int(os.environ.get("PARSER_SEEDS", "1")))
+PARSER_SEEDS = range(scaled(1))
 # The first bytes of msgpack values, most of which announce a length.
 MARKERS = bytes.fromhex("00 01 7f 80 90 91 94 98 9f a0 bf c0 c4 c5 c6 cc cd ce cf d0 d9 da dc dd de ff")
 TRAILER_END_BYTES = 24

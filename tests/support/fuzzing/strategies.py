@@ -1,12 +1,11 @@
 """Hypothesis settings and strategies that all fuzz tests share.
 
-By default each test tries a few examples, the same on every run. `HYPOTHESIS_PROFILE=long` tries many more, at random,
+By default each test tries a few examples, the same on every run. `tox -e long` tries many more, at random,
 and prints each failure with the blob that reproduces it.
 
 Create a strategy once, not inside a composite, because validating a new one takes longer than drawing from it.
 """
 
-import os
 import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import cache, partial
@@ -16,6 +15,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgpack
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
+from long_runs import IS_LONG, scaled
 from msgspec.structs import astuple, fields
 
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, WaitingReport
@@ -32,8 +32,6 @@ from rewind_cluster.protocol.peer_messages import (
 from rewind_cluster.protocol.ranges import CutRow
 from rewind_cluster.raft.messages import ReplicaId
 
-LONG = os.environ.get("HYPOTHESIS_PROFILE") == "long"
-LONG_FACTOR = 100
 UINT_MAX = (1 << 64) - 1
 NESTING = 1000  # deeper than Python recurses, and as deep as msgpack reads
 FRAME_OVERHEAD_BYTES = 1 << 20
@@ -46,10 +44,10 @@ TEXTS = st.one_of(st.text(max_size=12), st.sampled_from(["", "\0", "a" * 255, "a
 
 
 def search(examples: int) -> settings:
-    """Return the settings of a fuzz test that tries `examples` examples, or a hundred times more in a long run."""
+    """Return the settings of a fuzz test that tries `examples` examples, or more in a long run."""
     return settings(
-        max_examples=examples * (LONG_FACTOR if LONG else 1),
-        derandomize=not LONG,
+        max_examples=scaled(examples),
+        derandomize=not IS_LONG,
         deadline=None,
         print_blob=True,
         suppress_health_check=list(HealthCheck),

@@ -1,0 +1,11 @@
+"""One factor for all tests that repeat something: seeds, examples, kills and rounds. `tox -e long` raises it."""
+
+import os
+
+FACTOR = int(os.environ.get("TEST_FACTOR", "1"))
+IS_LONG = FACTOR > 1
+
+
+def scaled(count: int) -> int:
+    """Return how often to repeat what an ordinary run repeats `count` times."""
+    return count * FACTOR

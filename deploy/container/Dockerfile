@@ -17,12 +17,13 @@ FROM python AS build
 RUN apt-get update -q \
     && apt-get install -q -y --no-install-recommends gcc libc6-dev libpython3-dev python3-pip
 WORKDIR /source
-COPY .gitignore LICENSE README.md pyproject.toml ./
+COPY .gitignore LICENSE README.md constraints.txt pyproject.toml ./
 COPY cluster cluster
 COPY client client
 COPY node node
 RUN python3 -m venv --without-pip /opt/rewind \
-    && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node,backup,gateway]"
+    && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir \
+        --constraint constraints.txt ".[node,backup,gateway]"
 # zstandard has a second copy of its library, of 12 MB, which only PyPy loads.
 RUN rm -f /opt/rewind/lib/python3*/site-packages/zstandard/_cffi.*.so
 

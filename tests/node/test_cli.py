@@ -3,6 +3,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
+from importlib.metadata import version
 from pathlib import Path
 from types import ModuleType
 
@@ -126,7 +127,7 @@ def test_without_a_command_the_help_is_shown(capsys: pytest.CaptureFixture[str])
 def test_the_version_is_the_distribution_s(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.execute(["--version"]) == 0
 
-    assert capsys.readouterr().out == f"rewind-node, version 0.6.0 ({fast.IN_USE})\n"
+    assert capsys.readouterr().out == f"rewind-node, version {version('rewind-eventstore')} ({fast.IN_USE})\n"
 
 
 def test_dump_prints_the_lines_it_is_given(

@@ -6,6 +6,7 @@ The table has the shape of Message DB's, with ten rows in each stream. Each impo
 """
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -13,16 +14,18 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import click
 import psutil
-from own_cluster import running
+from own_cluster import MEGABYTE, running
 from programs import exit_on_error
-from sql import PARTITIONS, Usage, finish, run
 from stores.postgresql_servers import PostgresqlServers
 
+from rewind.bench.fleet import BenchError
 from rewind_node.local.local_cluster import LocalCluster
 
+PARTITIONS = 16
 TABLE = """
 create schema message_store;
 create table message_store.messages as select n + 1 as global_position, 'account-' || n % {streams} as stream_name,
@@ -36,6 +39,30 @@ select json_build_object('stream', stream_name, 'type', type, 'data', data, 'id'
     'metadata', metadata)
 from message_store.messages order by global_position
 """
+
+
+class Usage(NamedTuple):
+    """A command's output, and the resources that it has used."""
+
+    output: bytes
+    cpu_s: float
+    megabytes: float
+
+
+def run(cluster: LocalCluster, *words: str) -> Usage:
+    """Run the `rewind` command."""
+    command = [sys.executable, "-P", "-m", "rewind", "--servers", cluster.servers, "--json", *words]
+    with psutil.Popen(command, stdout=subprocess.PIPE) as process:
+        return finish(process, words[0])
+
+
+def finish(process: psutil.Popen, name: str) -> Usage:
+    """Wait for a subcommand of `rewind` to succeed."""
+    output = process.stdout.read()
+    _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        raise BenchError(f"rewind {name} has failed; see above")
+    return Usage(output, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / MEGABYTE)
 
 
 async def fill(url: str, rows: int, lines: Path) -> None:

@@ -1,7 +1,5 @@
 """The test cases of the library `eventsourcing` on three nodes, and one of its projections while a leader dies."""
 
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -58,16 +56,3 @@ def test_with_keys_an_application_needs_its_file_and_permissions_in_its_own_cont
         with pytest.raises(ProgrammingError, match=r"--administer eventsourcing\.Application"):
             save(str(shop))
         assert [save(f"'{owner}'"), save(shop.read_text())] == [1, 2]
-
-
-def test_the_comparison_with_the_librarys_modules_writes_rates_and_their_ratios(tmp_path: Path) -> None:
-    program = Path(__file__).parents[3] / "deploy" / "benchmarks" / "persistence_modules.py"
-    output = tmp_path / "results.md"
-
-    subprocess.run(
-        [sys.executable, program, "--rounds=1", "--seconds=0.01", "--no-postgresql", "--output", output], check=True
-    )
-
-    rows = "".join(line for line in output.read_text().splitlines() if "one event, 16 threads" in line)
-    ours, theirs, ratio = (float(each.replace(",", "")) for each in rows.split("**")[1::2])
-    assert ratio == pytest.approx(ours / theirs, rel=0.05, abs=0.01)

@@ -1,1 +1,0 @@
-"""Client programs that a benchmark runs in processes of their own."""

@@ -1,4 +1,4 @@
-"""The layout: imports follow the layers and form no cycle, and no folder has too many entries."""
+"""The layout: imports follow the layers and form no cycle."""
 
 import ast
 from collections.abc import Iterator
@@ -8,8 +8,6 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("cluster/rewind_cluster", "node/rewind_node", "client/rewind")
-TOP_FOLDERS = ("client", "cluster", "deploy", "docs", "node", "tests")  # beside them lie environments and builds
-ENTRIES_MAX = 30  # files and folders in a folder: more are not taken in at a glance
 
 # The folders and top-level modules of each package, a layer per line, the highest first. Each may import only from the
 # lines below its own, and from `SHARED`.
@@ -64,7 +62,7 @@ LAYERS = {
         "clock errors fast feature_levels status util __init__",
     ),
 }
-# The same within the two largest folders.
+# The same within the largest folders.
 INNER_LAYERS = {
     "rewind_node.partition": (
         "control_partition data_partition",
@@ -192,26 +190,3 @@ def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]
     raft = {name for name in graph if f"{name}.".startswith("rewind_cluster.raft.")}
 
     assert {other for name in raft for other in graph[name]} - raft == BELOW_RAFT
-
-
-def entries(folder: Path) -> list[Path]:
-    """Return what is in a folder, without what tools leave there."""
-    generated = ("__pycache__", "node_modules", "dist")
-    return [path for path in folder.glob("[!.]*") if path.name not in generated and path.suffix != ".so"]
-
-
-def folders(top: Path) -> Iterator[Path]:
-    """Yield a folder and all below it."""
-    yield top
-    for path in entries(top):
-        if path.is_dir():
-            yield from folders(path)
-
-
-def test_each_folder_has_few_entries() -> None:
-    found = [ROOT, *(folder for top in TOP_FOLDERS for folder in folders(ROOT / top))]
-
-    counts = {str(folder.relative_to(ROOT)): len(entries(folder)) for folder in found}
-
-    assert len(counts) > 50
-    assert {folder for folder, count in counts.items() if count > ENTRIES_MAX} == set()

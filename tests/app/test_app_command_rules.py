@@ -12,7 +12,9 @@ from app_examples.domain import CODEC, WAIT_S, Added, add, append, commands_on, 
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, InvalidArgument, Match, NewEvent, Unavailable, WrongExpectedVersion
-from rewind.app import AsyncCommands, Commands, Timer, Timers, cache, deadline, folding
+from rewind.app import AsyncCommands, Commands, Timer, Timers
+from rewind.app.base import deadline
+from rewind.app.commands import cache, folding
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
 TIMER = Timer("t", AT)

@@ -18,9 +18,10 @@ from freezegun import freeze_time
 
 import rewind
 from rewind import DeadlineExceeded, Event, EventsDeleted, InvalidArgument, Unavailable
-from rewind.app import AsyncProjection, Memory, Projection, ProjectionFailed, runner, sqlite
-from rewind.app.checkpoints import base, time_limits
-from rewind.app.checkpoints.batches import batch_ends
+from rewind.app import AsyncProjection, Memory, Projection, ProjectionFailed, sqlite
+from rewind.app.projections import runner
+from rewind.app.projections.checkpoints import base, time_limits
+from rewind.app.projections.checkpoints.batches import batch_ends
 
 KEYS = """
 CREATE TABLE IF NOT EXISTS known (n PRIMARY KEY);

@@ -31,7 +31,8 @@ from app_examples.domain import (
 
 import rewind
 from rewind import InvalidArgument, Match
-from rewind.app import AsyncProjection, Codec, Commands, Memory, Projection, Timer, Timers, Tombstone, databases, sqlite
+from rewind.app import AsyncProjection, Codec, Commands, Memory, Projection, Timer, Timers, Tombstone, sqlite
+from rewind.app.projections import databases
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 # The main thread ends first, and leaves the work to another one.

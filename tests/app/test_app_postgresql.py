@@ -13,7 +13,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import rewind
-from rewind.app import AsyncProjection, Projection, ProjectionFailed, runner
+from rewind.app import AsyncProjection, Projection, ProjectionFailed
+from rewind.app.projections import runner
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,9 @@ import pytest
 
 import rewind
 from rewind import Match
-from rewind.app import AsyncCommands, Codec, Commands, query_commands, tagging
+from rewind.app import AsyncCommands, Codec, Commands
+from rewind.app.codec import tagging
+from rewind.app.commands import query_commands
 
 
 @dataclass

@@ -24,8 +24,10 @@ from app_examples.domain import (
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer, reactor_worker, stream_commands
-from rewind.app.runtimes import resolve
+from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer
+from rewind.app.base.runtimes import resolve
+from rewind.app.commands import stream_commands
+from rewind.app.reactors import reactor_worker
 from rewind_node.core import retention
 
 TIMER = Timer("t", datetime(2999, 1, 1, tzinfo=UTC))

@@ -85,7 +85,7 @@ def test_an_invalid_name_in_a_foreign_list_holds_no_timer_back(store, make):
 
 @pytest.mark.slow
 def test_fire_due_refuses_only_timers_that_follow_the_clock(put, make, monkeypatch):
-    monkeypatch.setattr("rewind.app.timer_worker.RUNAWAY_ROUNDS", 4)
+    monkeypatch.setattr("rewind.app.timers.timer_worker.RUNAWAY_ROUNDS", 4)
     step = timedelta(milliseconds=1)
     timers = make(
         quick=lambda _, timer: [Timer("quick", timer.at + step)] if timer.at < AT + 8 * step else [],

@@ -12,8 +12,9 @@ from freezegun import freeze_time
 
 import rewind
 from rewind import InvalidArgument, NewEvent
-from rewind.app import AsyncCommands, AsyncTimers, PendingTimer, Timer, Timers, timer_worker
-from rewind.app.databases import SqliteFile
+from rewind.app import AsyncCommands, AsyncTimers, PendingTimer, Timer, Timers
+from rewind.app.projections.databases import SqliteFile
+from rewind.app.timers import timer_worker
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)

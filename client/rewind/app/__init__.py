@@ -4,16 +4,27 @@
 read model in a database. `Timers` executes commands at a later time, and `Reactor` in response to events.
 """
 
-from rewind.app.checkpoints.django_orm import django_atomic
+import sys
+
+from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Codec, Erased, Tombstone, UndecodableEvent
 from rewind.app.commands import AsyncCommands, Commands
-from rewind.app.databases import Memory, sqlite
-from rewind.app.folding import Outcome
+from rewind.app.commands.folding import Outcome
 from rewind.app.projections import AsyncProjection, Projection
+from rewind.app.projections.checkpoints.django_orm import django_atomic
+from rewind.app.projections.databases import Memory, sqlite
+from rewind.app.projections.runner import ProjectionFailed
 from rewind.app.reactors import AsyncReactor, Reactor
-from rewind.app.runner import ProjectionFailed
-from rewind.app.timer_events import Timer
 from rewind.app.timers import AsyncTimers, PendingTimer, Timers
+
+# Programs and pickles of 0.4.0 and 0.5.0 may name the modules that defined the public names then.
+for _moved in (
+    "base.timer_events",
+    "commands.folding",
+    *(f"projections.{each}" for each in ("checkpoints", "checkpoints.django_orm", "databases", "runner")),
+):
+    _name = _moved.partition(".")[2]
+    sys.modules[f"{__name__}.{_name}"] = globals()[_name] = sys.modules[f"{__name__}.{_moved}"]
 
 __all__ = [
     "AsyncCommands",

@@ -6,7 +6,8 @@ from datetime import datetime
 from functools import cache
 
 import rewind
-from rewind.app import Codec, Commands, Erased, Projection, Timers, sqlite, stream_commands
+from rewind.app import Codec, Commands, Erased, Projection, Timers, sqlite
+from rewind.app.commands import stream_commands
 
 WAIT_S = 90
 LOG = "CREATE TABLE IF NOT EXISTS log (stream, version, value)"  # It has no key, so that a repetition shows.

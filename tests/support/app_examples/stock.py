@@ -6,7 +6,8 @@ from functools import partial
 
 import rewind
 from app_examples.domain import WAIT_S
-from rewind.app import AsyncCommands, AsyncReactor, Codec, Commands, Reactor, stream_commands
+from rewind.app import AsyncCommands, AsyncReactor, Codec, Commands, Reactor
+from rewind.app.commands import stream_commands
 
 ACK_INTERVAL_S = 2  # the longest, so that a kill loses many acknowledgements
 

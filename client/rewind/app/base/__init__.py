@@ -1,0 +1,1 @@
+"""What all parts of `rewind.app` share: runtimes, deadlines, background work, timer events and the logger."""

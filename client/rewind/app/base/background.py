@@ -1,0 +1,118 @@
+"""Starting and stopping a worker, in the caller or in the background. Projections, timers and reactors share this."""
+
+import asyncio
+import threading
+from typing import Protocol, Self
+
+from rewind.app.base.logs import describe, log
+from rewind.app.base.runtimes import run_blocking, run_in_own_thread
+from rewind.errors import InvalidArgument, RewindError
+
+
+class Worker(Protocol):
+    """The loop of a projection, of timers or of a reactor."""
+
+    name: str
+    error: Exception | None
+    is_stopping: bool
+
+    async def check(self) -> None:
+        """Raise what would end `run` at once."""
+
+    async def run(self) -> None:
+        """Work until `is_stopping`, or raise a permanent error."""
+
+
+class _Stoppable:
+    def __init__(self, runner: Worker) -> None:
+        self._runner = runner
+        self._is_running = False
+        self._ended_by: Exception | None = None
+
+    @property
+    def error(self) -> Exception | None:
+        """The error that keeps it from advancing in this process, or has ended it."""
+        return self._runner.error
+
+    def stop(self) -> None:
+        """Make it end after the current batch. This is safe in any thread, and in a signal handler."""
+        self._runner.is_stopping = True
+
+    def _start(self) -> None:
+        if self._is_running:
+            raise InvalidArgument(f"{self._runner.name!r} is already running: use either `with` or `run`, once")
+        if self._runner.is_stopping:  # The flag stays, because a signal may come just before `run`.
+            log.warning("%r does not start, because `stop` was called before: start it again", self._runner.name)
+        self._is_running, self._ended_by, self._runner.error = True, None, None
+
+    def _finish(self) -> None:
+        self._is_running = self._runner.is_stopping = False
+
+    async def _run(self) -> None:
+        self._start()
+        try:
+            await self._runner.run()
+        finally:
+            self._finish()
+
+    async def _run_in_background(self) -> None:
+        try:
+            await self._runner.run()
+        except Exception as error:  # noqa: BLE001 - raised at the end of the `with` block
+            self._ended_by = error
+        except BaseException as error:  # Nobody would notice a `SystemExit` in a thread, or a cancelled task.
+            self._ended_by = RewindError(f"{self._runner.name!r} was ended by {type(error).__name__}")
+            self._ended_by.__cause__ = error
+            self._runner.error = self._ended_by
+            if not self._runner.is_stopping:
+                log.error("%s", describe(self._ended_by))
+            if isinstance(self, InTask):
+                raise
+
+
+class InThread(_Stoppable):
+    """Runs in a thread for the time of a `with` block."""
+
+    def run(self) -> None:
+        """Run in this thread until `stop`, or raise a permanent error."""
+        run_blocking(self._run())
+
+    def __enter__(self) -> Self:
+        run_blocking(self._runner.check())
+        self._start()
+        name = f"rewind {self._runner.name}"
+        self._thread = threading.Thread(
+            target=run_in_own_thread, args=[self._run_in_background()], name=name, daemon=True
+        )
+        self._thread.start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.stop()
+        self._thread.join()
+        self._finish()
+        if self._ended_by and kind is None:
+            raise self._ended_by
+
+
+class InTask(_Stoppable):
+    """Runs in a task for the time of an `async with` block."""
+
+    async def run(self) -> None:
+        """Run in this task until `stop`, or raise a permanent error."""
+        await self._run()
+
+    async def __aenter__(self) -> Self:
+        await self._runner.check()
+        self._start()
+        self._task = asyncio.create_task(self._run_in_background(), name=f"rewind {self._runner.name}")
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.stop()
+        try:
+            await self._task
+        finally:
+            self._finish()
+        if self._ended_by and kind is None:
+            raise self._ended_by

@@ -1,0 +1,101 @@
+"""Timers as they are decided and stored. A `$timers` event lists all pending timers of its stream; the last counts."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import msgspec
+
+from rewind.app.base.logs import log
+from rewind.errors import InvalidArgument, TooLarge
+from rewind.events import Event
+from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import EPOCH
+
+# Each change writes all timers of the stream again, so their number and their names are limited.
+TIMERS_MAX = 64
+NAME_LENGTH_MAX = 255
+
+_decode = msgspec.json.Decoder(dict[str, datetime]).decode
+
+
+@dataclass(frozen=True)
+class Timer:
+    """Among a decision's events, it sets or replaces the stream's timer `name`. `at` needs a time zone."""
+
+    name: str
+    at: datetime
+
+    def __post_init__(self) -> None:
+        _check_name(self.name)
+        check_datetime(f"the time of timer {self.name!r}", self.at)
+
+    @staticmethod
+    def cancel(name: str) -> "Timer":
+        """Return what cancels the timer `name` in a decision. It has no effect if the timer is not set."""
+        return _Cancel(name, EPOCH)
+
+    @staticmethod
+    def keep() -> "Timer":
+        """Return what writes the pending timers again, so that a truncation before the decision keeps them."""
+        return _Keep("*", EPOCH)
+
+
+class _Cancel(Timer):
+    def __repr__(self) -> str:
+        return f"Timer.cancel({self.name!r})"
+
+
+class Fired(_Cancel):
+    """The removal of a timer that fires. It begins a decision, whose events then get that timer's metadata."""
+
+
+class _Keep(Timer):
+    def __repr__(self) -> str:
+        return "Timer.keep()"
+
+
+def _check_name(name: object) -> None:
+    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= NAME_LENGTH_MAX:
+        raise InvalidArgument(f"timer name {shown(name)} is not a text of 1 to {NAME_LENGTH_MAX} printable characters")
+
+
+def check_datetime(what: str, time: object) -> datetime:
+    """Return a time in UTC."""
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise InvalidArgument(f"{what} is not a datetime with a time zone, such as datetime.now(UTC)")
+    try:
+        return time.astimezone(UTC)
+    except OverflowError:
+        raise InvalidArgument(f"{what} is outside the years 1 to 9999 in UTC") from None
+
+
+def timers_to_write(pending: Mapping[str, datetime], decision: Sequence[object]) -> dict[str, datetime] | None:
+    """Return the content of a decision's `$timers` event, or None if it needs none."""
+    timers, changes = dict(pending), [each for each in decision if isinstance(each, Timer)]
+    for change in changes:
+        if isinstance(change, _Cancel):
+            timers.pop(change.name, None)
+        elif not isinstance(change, _Keep):
+            timers[change.name] = change.at.astimezone(UTC)
+    if len(timers) > TIMERS_MAX:
+        raise TooLarge(f"a stream has at most {TIMERS_MAX} timers: set only the next ones; nothing was written")
+    only_cancels = all(isinstance(change, _Cancel) for change in changes)
+    return None if timers == pending and (only_cancels or not timers) else timers
+
+
+def encode_timers(timers: Mapping[str, datetime]) -> bytes:
+    """Return the data of a `$timers` event."""
+    # Tools that freeze the time return subclasses of `datetime`, which msgspec passes to the hook.
+    return msgspec.json.encode(timers, enc_hook=datetime.isoformat)
+
+
+def timers_in(event: Event) -> dict[str, datetime]:
+    """Return the timers of a `$timers` event. A malformed one has none, so that it cannot stop all other timers."""
+    if event.erased:
+        return {}
+    try:
+        return {name: check_datetime(name, at) for name, at in _decode(event.data).items()}
+    except (msgspec.DecodeError, ValueError, InvalidArgument):
+        log.warning("event %d of stream %r is no valid list of timers, so it sets none", event.version, event.stream)
+        return {}

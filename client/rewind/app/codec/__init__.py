@@ -1,0 +1,234 @@
+"""The codec: objects to events and back. Its errors never quote an event's data, because logs cannot be erased."""
+
+import re
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import product
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
+from uuid import UUID
+
+import msgspec
+
+from rewind.app.codec.comparison import lost_field
+from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
+from rewind.app.codec.fields import field_names, union_members
+from rewind.app.codec.serialization import serialize
+from rewind.app.codec.tagging import Tagger
+from rewind.arguments import check_flag, check_type
+from rewind.errors import InvalidArgument, RewindError
+from rewind.events import TIMERS_TYPE, Event, NewEvent, is_imported_tombstone
+from rewind.queries import Match
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+E = TypeVar("E")
+Metadata = Mapping[str, Any] | None
+
+
+class UndecodableEvent(RewindError):  # noqa: N818 - public names have no "Error" suffix
+    """The event at `version` of `stream` has a `type` that the codec does not know, or data that does not fit."""
+
+    def __init__(self, stream: str, version: int, event_type: str, reason: str) -> None:
+        super().__init__(stream, version, event_type, reason)
+        self.stream = stream
+        self.version = version
+        self.type = event_type
+
+    def __str__(self) -> str:
+        event = f"event {self.version}" if self.version else "a new event"
+        stream = f" of stream {self.stream!r}" if self.stream else ""
+        return f"{event}{stream}, of type {self.type!r}, {self.args[3]}"
+
+
+class _UnreadableEvent(UndecodableEvent, InvalidArgument):
+    """A new event that could not be read back. Nothing was written."""
+
+
+@dataclass(frozen=True)
+class Erased:
+    """An event whose content was erased. `type` is its stored name.
+
+    `current_type` is the name of the class that it would be read as, or `type` if that is unknown. Match on that,
+    because it also holds for the events with an older stored name.
+    """
+
+    type: str
+    current_type: str = field(default="", repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "current_type", self.current_type or self.type)
+
+
+@dataclass(frozen=True)
+class Tombstone:
+    """The record of a deletion. `type` is `$erased`, `$deleted` or `$truncated`."""
+
+    type: str
+    _versions: Container[int] = field(default=(), repr=False, compare=False)
+
+    def covers(self, version: int) -> bool:
+        """Return whether it has erased or deleted this version of its stream."""
+        return version in self._versions
+
+
+class Codec(Generic[E]):
+    """Stores the dataclasses, msgspec structs and pydantic models of a union as JSON.
+
+    `names`: the stored name of a class, if it is not the class's own. `old`: how to read a name that is no longer
+    written: as a class, with a function of the parsed JSON, or not at all (None). `tags`: fields and their labels. Such
+    a field gives its event the tag `label:value`, one for each item of a collection, and none for None.
+    `omit_unset`: do not store those fields of a pydantic model that were never set, so that they are unset when read.
+
+    Raises `InvalidArgument` for a class that cannot be stored, a name that is used twice, and an unknown field.
+    """
+
+    types: tuple[str, ...]
+    """All stored names, the old ones included."""
+    accepts_erased: bool
+    """Whether `Erased` is in the union."""
+
+    def __init__(
+        self,
+        union: "TypeForm[E]",
+        *,
+        names: Mapping[type, str] | None = None,
+        old: Mapping[str, Callable[[Any], E] | type | None] | None = None,
+        tags: Mapping[str, str] | None = None,
+        omit_unset: bool = False,
+    ) -> None:
+        classes, names, old, tags = union_members(union), names or {}, old or {}, tags or {}
+        self._fields = {cls: _field_names(cls) for cls in classes if cls not in (Erased, Tombstone)}
+        self._names: dict[type, str] = {cls: names.get(cls, cls.__name__) for cls in self._fields}
+        self.accepts_erased = Erased in classes
+        self.types = tuple(map(check_type, (*self._names.values(), *old)))
+        for name in self.types:
+            if self.types.count(name) > 1 or name.startswith("$"):
+                raise InvalidArgument(f"the stored name {name!r} is used twice or begins with $: change it in `names`")
+        for cls in (*names, *(how for how in old.values() if isinstance(how, type))):
+            self._name_of(cls)
+        if unknown := set(tags).difference(*self._fields.values()):
+            raise InvalidArgument(f"`tags` names fields that no class of the union has: {sorted(unknown)}")
+        self._tagger = Tagger(
+            {self._names[cls]: {name: tags[name] for name in own if name in tags} for cls, own in self._fields.items()}
+        )
+        self._omit_unset = check_flag("omit_unset", omit_unset)
+        self._skipped = {TIMERS_TYPE, *(name for name, how in old.items() if how is None)}
+        self._old = {name: how for name, how in old.items() if how is not None}
+        self._readers = {name: cls for cls, name in self._names.items()} | self._old
+        self._decoders = {
+            name: ClassDecoder(how) if isinstance(how, type) else FunctionDecoder(how)
+            for name, how in self._readers.items()
+        }
+
+    def encode(self, value: E, *, id: UUID | None = None, metadata: Metadata = None) -> NewEvent:
+        """Return the event for an object.
+
+        Raises `InvalidArgument` for a foreign class, and unless the event is read back with its values and classes.
+        """
+        return self._encode(value, id, metadata)[0]
+
+    def _encode(
+        self, value: E, event_id: UUID | None, metadata: Metadata, stream: str = "", version: int = 0
+    ) -> tuple[NewEvent, E]:
+        """Return the event for an object, and the copy that a reader gets. `stream` and `version` are for errors."""
+        name = self._name_of(type(value))
+        try:
+            data = serialize(value, omit_unset=self._omit_unset)
+        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
+            raise InvalidArgument(f"a field of {type(value).__name__} cannot be stored as JSON") from error
+        try:
+            copy, problem = self._decoders[name].decode(data), None
+        except Exception as error:  # noqa: BLE001 - validators may raise anything
+            copy, problem = None, self._summary(error)
+        if problem is not None or type(copy) is not type(value):
+            advice = "give each field a value of its declared type" + self._omit_unset * ", and set discriminators"
+            raise _UnreadableEvent(
+                stream, version, name, f"cannot be read back ({problem or 'another class'}): {advice}"
+            )
+        if lost := lost_field(value, copy):
+            raise InvalidArgument(
+                f"field {lost} of {type(value).__name__} would be read back with another value or class: JSON keeps no "
+                "infinity, NaN, secret, subclass of the declared class, or field with an alias for one direction only, "
+                "and the classes of a union need a field that tells them apart. If it is of a subclass, convert it to "
+                "the declared class"
+            )
+        return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value)), copy
+
+    def decode(self, event: Event) -> E | Erased | Tombstone | None:
+        """Return the object in an event, or None for a skipped type and for `$timers`. Raises `UndecodableEvent`."""
+        name = event.type
+        if (decoder := self._decoders.get(name)) is None:
+            if name in self._skipped:
+                return None
+            if event.is_tombstone:
+                return _tombstone(event)
+            reason = "is unknown: add its class to the codec, or list the type in `old`"
+        elif not event.data and event.erased:
+            classes = self._results_of(self._readers[name])
+            return Erased(name, classes[0].__name__ if len(classes) == 1 else name)
+        else:
+            try:
+                value: E = decoder.decode(event.data)
+            except Exception as error:  # noqa: BLE001 - validators and the functions in `old` may raise anything
+                reason = f"does not fit its class ({self._summary(error)}): a changed class needs a new stored name"
+            else:
+                if type(value) in self._names:
+                    return value
+                reason = f"was converted to {type(value).__name__}, which is not in the codec's union"
+        # Raised outside the `except` block, so that the error has no context that quotes the data.
+        raise UndecodableEvent(event.stream, event.version, name, reason)
+
+    def _check_queried(self, query: Sequence[Match]) -> None:
+        """Refuse the types of a query that would miss events, because nodes know only the stored names.
+
+        Its tags only draw warnings, because other writers may set them.
+        """
+        types = {name for match in query for name in match.types}
+        if unknown := {name for name in types.difference(self.types) if not name.startswith("$")}:
+            raise InvalidArgument(f"the query has types that are no stored names of the codec: {sorted(unknown)}")
+        for match, (name, how) in product(query, self._old.items()):
+            is_read = any((not each.types or name in each.types) and {*each.tags} <= {*match.tags} for each in query)
+            if not is_read and (current := {self._names[cls] for cls in self._results_of(how)} & {*match.types}):
+                raise InvalidArgument(
+                    f"the query names {min(current)!r} but not {name!r}, which `old` may turn into it: add that type, "
+                    "or annotate the return type of its function if that is another class"
+                )
+        self._tagger.check_query(query)
+
+    def _results_of(self, how: Callable[..., object]) -> list[type]:
+        """Return the classes that an entry of `old` may produce."""
+        try:
+            classes = [how] if isinstance(how, type) else union_members(get_type_hints(how)["return"])
+        except (KeyError, NameError, TypeError):
+            return list(self._names)
+        return classes if all(cls in self._names for cls in classes) else list(self._names)
+
+    def _name_of(self, cls: type) -> str:
+        if cls not in self._names:
+            raise InvalidArgument(f"{cls!r} is not one of the event classes in the codec's union")
+        return self._names[cls]
+
+    def _summary(self, error: Exception) -> str:
+        """Return an error's class, and those declared fields that a message of msgspec or pydantic names."""
+        named = set(re.findall(r"(?:`\$\.|field `|\n)(\w+)", str(error)))
+        found = {name for names in self._fields.values() for name in names if name in named}
+        return ", field ".join([type(error).__name__, *sorted(found)])
+
+
+def _field_names(cls: object) -> list[str]:
+    if (names := field_names(cls)) is not None:
+        return names
+    raise InvalidArgument(f"{cls!r} is no dataclass, msgspec struct or pydantic model: give a union of those, A | B")
+
+
+def _tombstone(event: Event) -> Tombstone:
+    if event.type == "$truncated" and is_imported_tombstone(event):
+        return Tombstone(event.type)  # The events that it deleted were not copied, and others have their versions.
+    try:
+        data = msgspec.json.decode(event.data)
+        if (versions := data.get("versions", "all")) != "all":
+            return Tombstone(event.type, frozenset(versions))
+        return Tombstone(event.type, range(1, data.get("before", event.version)))
+    except (msgspec.DecodeError, ValueError, TypeError, AttributeError):  # Anybody can append an event of this type.
+        return Tombstone(event.type)

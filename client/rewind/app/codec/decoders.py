@@ -1,0 +1,171 @@
+"""Decoders, which warn if an object differs from its stored data, or depends on when it is read.
+
+Validators, `__post_init__` and default factories run on every stored event, because they also parse and convert. Most
+classes have no such code, and are decoded unchecked. The others are checked until they have drawn their one warning.
+"""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+from weakref import WeakSet
+
+import msgspec
+
+from rewind.app.base.logs import log
+from rewind.app.codec.comparison import Comparison
+from rewind.app.codec.fields import Field, is_model, stored_fields
+from rewind.app.codec.serialization import quiet_serializer
+from rewind.app.codec.user_code import inspect_class, reads_clock
+from rewind.errors import InvalidArgument
+
+CONVERSIONS_CHECKED = 16  # A function in `old` is run twice for this many events, to see whether its result varies.
+YEARS_AHEAD = 28  # Weekdays and leap years repeat after this many years.
+WEEKS_RECENT = 5  # A limit that refuses dates of this age moves with the clock. A fixed one is rarely so recent.
+DATES_MAX = 16  # A class is tried ahead of time once for each number of dates in an event, up to this number.
+
+_VARIES = "depends on when the event is read: give it a constant default, or derive it from the stored values in `old`"
+_DIFFERS = (
+    "is read with another value in its field {} than is stored, because validators and __post_init__ also run on old "
+    "events: compute and check values in the command, or convert old events with a function in `old`"
+)
+_EXPIRES = (
+    "has a validator that compares a time with the clock, so its events become unreadable when that time has passed: "
+    "check the time in the command instead"
+)
+_DATE = re.compile(rb'(?<=")(?:19|2\d)\d\d-(?:0[1-9]|1[0-2])-[0-3]\d(?=["T ])')
+_parse = msgspec.json.Decoder(float_hook=Decimal).decode
+_warned: WeakSet[type] = WeakSet()
+
+
+class ClassDecoder:
+    """Reads a class from JSON with `decode`. It is inspected at the first event, when all its names can be resolved."""
+
+    def __init__(self, cls: Any) -> None:
+        self.decode: Callable[[bytes], Any] = self._decode_first
+        self._cls = cls
+        try:
+            self._decode = cls.model_validate_json if is_model(cls) else msgspec.json.Decoder(cls).decode
+        except (TypeError, NameError) as error:
+            raise InvalidArgument(f"{cls.__name__} cannot be read from JSON: {error}") from None
+        self._serialize = quiet_serializer(cls)
+        self._added = b"}"  # the JSON of the fields that were added at the class's end, once they have been checked
+        self._reads_clock = False
+        self._date_counts: set[int] = set()
+        self._constant: set[tuple[type, str]] = set()  # the fields whose defaults were found not to vary
+
+    def _decode_first(self, data: bytes) -> Any:
+        code = inspect_class(self._cls)
+        if code.needs_future:
+            _warn(self._cls, _EXPIRES)
+        self._reads_clock = any(map(reads_clock, code.validators))
+        self.decode = self._decode_checked if code.may_change_values else self._decode
+        return self.decode(data)
+
+    def _decode_checked(self, data: bytes) -> Any:
+        value = self._decode(data)
+        try:
+            again = self._serialize(value)
+            if self._reads_clock and self._expires(data):
+                _warn(self._cls, _EXPIRES)
+            elif again in (data, data[:-1] + self._added):
+                return value
+            elif problem := self._problem(value, data, again):
+                _warn(self._cls, problem)
+            elif again.startswith(data[:-1] + b","):
+                self._added = again[len(data) - 1 :]
+        except Exception:  # noqa: BLE001 - An event that was read is never refused, whatever its serializers raise.
+            return value
+        if self._cls in _warned:
+            self.decode = self._decode
+        return value
+
+    def _problem(self, value: Any, data: bytes, again: bytes) -> str | None:
+        comparison, stored = Comparison(), _parse(data)
+        for name in comparison.changed_fields(value, stored):
+            if not self._is_restored(value, name, stored, again):
+                return _DIFFERS.format(name)
+        if varying := self._varying_field(value, data, comparison.absent):
+            return f"has no stored value for its field {varying}, which then {_VARIES}"
+        return None
+
+    def _is_restored(self, value: Any, name: str, stored: Any, again: bytes) -> bool:
+        """Return whether a field's serializer undoes its validator. One that encrypts may give other text each time."""
+        key = next((field.key for field in stored_fields(self._cls) or () if field.name == name), name)
+        new, newer = (_part(_parse(each), key) for each in (again, self._serialize(value)))
+        return new != newer or _is_within(_part(stored, key), new)
+
+    def _varying_field(self, value: Any, data: bytes, absent: list[tuple[Any, Field]]) -> str | None:
+        """Return a field that varies because of those that the data lacks. Each of them is examined once."""
+        new = [(record, field) for record, field in absent if (type(record), field.name) not in self._constant]
+        if not new:
+            return None
+        self._constant.update((type(record), field.name) for record, field in new)
+        for record, field in new:  # A second read would not show that `date.today` varies.
+            if reads_clock(field.factory) and field.name not in getattr(record, "model_fields_set", ()):
+                return field.name
+        return next(iter(Comparison().changed_fields(value, self._decode(data))), None)
+
+    def _expires(self, data: bytes) -> bool:
+        """Return whether data will be refused later. Moving its dates back is like moving the clock forward."""
+        dates = _DATE.findall(data)
+        if not dates or min(len(dates), DATES_MAX) in self._date_counts:
+            return False
+        self._date_counts.add(min(len(dates), DATES_MAX))
+        if self._accepts(data, lambda day: day.replace(year=day.year - YEARS_AHEAD)):
+            return False
+        if self._accepts(data, lambda day: day.replace(year=day.year + YEARS_AHEAD)):
+            return True
+        # Of two limits, the clock may set only the upper one, as in "since 2020, and not in the future".
+        weeks = (date.fromisoformat(max(dates).decode()) - datetime.now(UTC).date()).days // 7 + WEEKS_RECENT
+        recent = datetime.now(UTC).date() - timedelta(weeks=WEEKS_RECENT)
+        return not self._accepts(data, lambda day: day - timedelta(weeks=weeks) if day > recent else day)
+
+    def _accepts(self, data: bytes, move: Callable[[date], date]) -> bool:
+        moved = _DATE.sub(lambda found: move(date.fromisoformat(found[0].decode())).isoformat().encode(), data)
+        try:
+            self._decode(moved)
+        except Exception:  # noqa: BLE001 - validators may raise anything
+            return False
+        return True
+
+
+class FunctionDecoder:
+    """Reads JSON with a function of `old`."""
+
+    def __init__(self, function: Callable[[Any], object]) -> None:
+        if not callable(function):
+            raise InvalidArgument(f"{function!r} in `old` is not a class, a function or None")
+        self._function = function
+        self._checks_left = CONVERSIONS_CHECKED
+
+    def decode(self, data: bytes) -> Any:
+        """Return the function's result."""
+        value = self._function(msgspec.json.decode(data))
+        if self._checks_left > 0:
+            self._checks_left -= 1
+            with suppress(Exception):
+                if varying := Comparison().changed_fields(value, self._function(msgspec.json.decode(data))):
+                    _warn(type(value), f"is made by a function in `old`, and its field {varying[0]} {_VARIES}")
+        return value
+
+
+def _warn(cls: type, problem: str) -> None:
+    if cls not in _warned:
+        _warned.add(cls)
+        log.warning("event class %s %s", cls.__name__, problem)
+
+
+def _part(parsed: Any, key: str) -> Any:
+    return parsed.get(key, parsed) if isinstance(parsed, dict) else parsed
+
+
+def _is_within(part: Any, whole: Any) -> bool:
+    """Return whether two JSON values are equal, apart from keys that only the second has."""
+    if isinstance(part, dict) and isinstance(whole, dict):
+        return all(key in whole and _is_within(value, whole[key]) for key, value in part.items())
+    if isinstance(part, list) and isinstance(whole, list):
+        return len(part) == len(whole) and all(map(_is_within, part, whole))
+    return bool(part == whole)

@@ -1,0 +1,192 @@
+"""`Commands` and `AsyncCommands`: signatures and reference. `stream_commands` and `query_commands` have the logic."""
+
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Generic, TypeVar
+
+from rewind.advice import problem_in
+from rewind.aio.store import AsyncStore
+from rewind.app.base.runtimes import Asyncio, Blocking, run_blocking
+from rewind.app.base.timer_events import Timer
+from rewind.app.codec import Codec, Metadata
+from rewind.app.commands.command_ids import CommandId
+from rewind.app.commands.folding import Outcome
+from rewind.app.commands.model import Model
+from rewind.app.commands.query_commands import QueryCommand
+from rewind.app.commands.stream_commands import TIMEOUT_S, Decide, Executor, Expected, on_state
+from rewind.blocking.store import Store
+from rewind.errors import OutcomeUnknown
+from rewind.queries import Query
+
+S = TypeVar("S")
+E = TypeVar("E")
+T = TypeVar("T")
+
+CACHE_BYTES = 32 << 20  # about 25,000 small states
+PROPAGATED = ("correlation_id",)  # Other keys may hold personal data, whose copies would outlive an erasure.
+
+
+class Commands(Generic[S, E]):
+    """Executes the commands of one kind of stream. Make one for each store, and share it between threads.
+
+    `initial()` returns the state of an empty stream, and `evolve(state, event)` the state after an event. `partial`:
+    accept a stream whose beginning is deleted. `cache_bytes`: the memory for states of recently used streams.
+    `propagate`: the keys of metadata that the events of timers and reactors inherit from their causes.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        codec: Codec[E],
+        initial: Callable[[], S],
+        evolve: Callable[[S, E], S],
+        *,
+        partial: bool = False,
+        cache_bytes: int = CACHE_BYTES,
+        propagate: Iterable[str] = PROPAGATED,
+    ) -> None:
+        self._executor = Executor(Blocking(store), Model(codec, initial, evolve, partial, propagate), cache_bytes)
+
+    def load(self, stream: str, *, timeout: float = TIMEOUT_S) -> Outcome[S, E]:
+        """Return a stream's current state, as an outcome without events."""
+        return run_blocking(self._executor.load(stream, timeout))
+
+    def execute(
+        self,
+        stream: str,
+        decide: Callable[[S], Sequence[E | Timer]],
+        *,
+        expected: int = Expected.UNCHECKED,
+        id: CommandId = None,
+        metadata: Metadata = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Outcome[S, E]:
+        """Append the events and timers that `decide(state)` returns. It refuses by raising, and may run repeatedly.
+
+        `expected`: the version that the caller has seen, as in a form or an ETag; leave it out to accept any.
+        `id`: a repetition with it returns the first outcome, in any process, while one of its events keeps its ID.
+        `metadata`: that of each event. `timeout`: the seconds for the whole call, in which conflicts are retried.
+
+        Raises `WrongExpectedVersion` if more than timers has changed since `expected`, `Unavailable` at the deadline,
+        `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read` and `append`. After `OutcomeUnknown`,
+        repeat the call with the same `id`. Without one, a repetition may write the events twice.
+        """
+        command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
+        return run_blocking(_with_advice(command, id))[0]
+
+    def execute_many(
+        self,
+        streams: Sequence[str],
+        decide: Callable[[list[S]], Sequence[Sequence[E | Timer]]],
+        *,
+        id: CommandId = None,
+        metadata: Metadata = None,
+        timeout: float = TIMEOUT_S,
+    ) -> list[Outcome[S, E]]:
+        """Do what `execute` does for several streams of one partition, atomically, and return an outcome for each.
+
+        `decide(states)` returns a list for each stream. Raises `InvalidArgument` unless all streams get events or none
+        does, `DuplicateEventId` if only some of them hold `id`, and `CrossPartition`.
+        """
+        return run_blocking(
+            _with_advice(self._executor.execute(streams, _on_states(decide), id, metadata, timeout), id)
+        )
+
+    def execute_query(
+        self,
+        query: Query,
+        stream: str,
+        decide: Callable[[S], Sequence[E]],
+        *,
+        prefix: str = "",
+        id: CommandId = None,
+        metadata: Metadata = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Outcome[S, E]:
+        """Decide on the state of the events that match `query`, and append to `stream` unless another one has come.
+
+        `prefix` is that of a `Condition`, and the scope of `id`. The query sees only the remaining events, with their
+        stored types and tags. Raises `InvalidArgument` if it names a class's type but not its old names, or if the
+        decision has a timer. The rest is as in `execute`.
+        """
+        command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
+        return run_blocking(_with_advice(command.run(decide), id))
+
+
+class AsyncCommands(Generic[S, E]):
+    """`Commands` for asyncio. `decide` and `evolve` stay plain functions."""
+
+    def __init__(
+        self,
+        store: AsyncStore,
+        codec: Codec[E],
+        initial: Callable[[], S],
+        evolve: Callable[[S, E], S],
+        *,
+        partial: bool = False,
+        cache_bytes: int = CACHE_BYTES,
+        propagate: Iterable[str] = PROPAGATED,
+    ) -> None:
+        self._executor = Executor(Asyncio(store), Model(codec, initial, evolve, partial, propagate), cache_bytes)
+
+    async def load(self, stream: str, *, timeout: float = TIMEOUT_S) -> Outcome[S, E]:
+        """Return a stream's current state, as an outcome without events."""
+        return await self._executor.load(stream, timeout)
+
+    async def execute(
+        self,
+        stream: str,
+        decide: Callable[[S], Sequence[E | Timer]],
+        *,
+        expected: int = Expected.UNCHECKED,
+        id: CommandId = None,
+        metadata: Metadata = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Outcome[S, E]:
+        """See `Commands.execute`. A cancelled call may still take effect."""
+        command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
+        return (await _with_advice(command, id))[0]
+
+    async def execute_many(
+        self,
+        streams: Sequence[str],
+        decide: Callable[[list[S]], Sequence[Sequence[E | Timer]]],
+        *,
+        id: CommandId = None,
+        metadata: Metadata = None,
+        timeout: float = TIMEOUT_S,
+    ) -> list[Outcome[S, E]]:
+        """See `Commands.execute_many`."""
+        return await _with_advice(self._executor.execute(streams, _on_states(decide), id, metadata, timeout), id)
+
+    async def execute_query(
+        self,
+        query: Query,
+        stream: str,
+        decide: Callable[[S], Sequence[E]],
+        *,
+        prefix: str = "",
+        id: CommandId = None,
+        metadata: Metadata = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Outcome[S, E]:
+        """See `Commands.execute_query`."""
+        command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
+        return await _with_advice(command.run(decide), id)
+
+
+async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -> T:
+    """Run a command. An append's advice after an unknown outcome is about event objects, which this caller lacks."""
+    try:
+        return await command
+    except OutcomeUnknown as error:
+        advice = (
+            "repeat the command with the same id, from any process; while its events are kept, it takes effect once"
+            if command_id
+            else "the command has no id, so a repetition may write its events twice: give commands an `id`"
+        )
+        error.args = (f"{problem_in(error) or f'{error};'} {advice}",)
+        raise
+
+
+def _on_states(decide: Callable[[list[S]], object]) -> Decide[S]:
+    return lambda entries: decide([entry.state() for entry in entries])

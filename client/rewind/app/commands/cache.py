@@ -1,0 +1,180 @@
+"""The cache of folded streams, and the locks that keep the commands of one process from conflicting.
+
+An entry is only a guess, until an accepted append or a read confirms it.
+"""
+
+import copy
+import math
+import pickle
+import threading
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Generic, TypeVar
+
+from rewind.app.base.runtimes import Runtime, now_s
+from rewind.errors import InvalidArgument
+from rewind_cluster.names import shown
+
+S = TypeVar("S")
+
+# A stream that has expired uses its versions again, so `expected` proves an entry right only for a short time.
+TRUSTED_S = 1.0
+# Expiry changes no version. So a stream's beginning is checked this often, like all copies that the library keeps.
+LEASE_S = 5.0
+IDLE_S = 300.0  # An entry that was not used for this long is dropped, because its events may have been erased.
+ENTRY_BYTES = 1000  # the memory of an entry without its state
+ITEM_BYTES = 250  # the memory of one command ID or timer, or of a timer's metadata
+
+
+class Frozen(Generic[S]):
+    """A state that hands out copies, so that no caller can change it. If it cannot be pickled, `size` is infinite."""
+
+    def __init__(self, state: S) -> None:
+        self._pickled: bytes | None = None
+        try:
+            self._pickled = pickle.dumps(state, pickle.HIGHEST_PROTOCOL)
+        except Exception:  # noqa: BLE001 - a class's own hooks may raise anything
+            self._state = state
+        self.size = len(self._pickled) if self._pickled else math.inf
+
+    def copy(self) -> S:
+        """Return a copy, or the state itself if it cannot be copied at all."""
+        if self._pickled:
+            state: S = pickle.loads(self._pickled)  # noqa: S301 - these bytes have never left the process
+            return state
+        with suppress(TypeError, RecursionError):
+            return copy.deepcopy(self._state)
+        return self._state
+
+
+@dataclass(slots=True)
+class Folded(Generic[S]):
+    """A stream up to `version`. Its command IDs and timers are known even if an error has left it without a state."""
+
+    result: Frozen[S] | Exception | None = None
+    version: int = 0
+    first_version: int = 0
+    position: int = 0  # that of the last event; unlike a version, it is never used again
+    token: str | None = None  # that of the last read
+    commands: dict[bytes, range] = field(default_factory=dict)  # the versions that each command ID's key has written
+    timers: dict[str, datetime] = field(default_factory=dict)
+    timer_metadata: dict[str, dict[str, Any]] = field(default_factory=dict)  # for the events of each timer, if any
+    same_state: range = range(0)  # the latest versions between which there are only `$timers` events
+    last_tombstone: int = 0  # a position
+    known_tombstone: int = 0  # the position of the last one that was seen before the first event was read
+    has_gap: bool = False  # whether it needs `partial`, which was not given
+    is_complete: bool = True  # False if a deadline has interrupted the fold
+    earlier: "Folded[S] | None" = None  # the interrupted fold of a repeated command's first outcome
+    trusted_until_s: float = -math.inf  # Until then, an append needs no read first.
+    leased_until_s: float = -math.inf  # Until then, its first event is taken to exist.
+    is_contended: bool = False  # whether the last read found another writer's events
+
+    def state(self) -> S:
+        """Return a private copy of the state, or raise the error that prevented it."""
+        assert self.result is not None
+        if isinstance(self.result, Exception):
+            raise self.result
+        return self.result.copy()
+
+    def set_timers(self, version: int, timers: dict[str, datetime], metadata: dict[str, Any]) -> None:
+        """Add a `$timers` event. Only the timers that it sets get its metadata."""
+        self.timer_metadata = {
+            name: own
+            for name, at in timers.items()
+            if (own := self.timer_metadata.get(name) if self.timers.get(name) == at else metadata)
+        }
+        self.timers = timers
+        self.same_state = range(self.same_state.start if self.same_state.stop == version else version - 1, version + 1)
+
+    def is_unchanged_since(self, version: int) -> bool:
+        """Return whether the stream has this version, or has got only `$timers` events since."""
+        return version == self.version or (version in self.same_state and self.version in self.same_state)
+
+    @property
+    def size(self) -> float:
+        """Its estimated memory in bytes; infinite if it must not be used again."""
+        if not isinstance(self.result, Frozen):
+            return math.inf
+        items = len(self.commands) + len(self.timers) + len(self.timer_metadata)
+        return ENTRY_BYTES + self.result.size + ITEM_BYTES * items + (self.earlier.size if self.earlier else 0)
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether to try an append without reading first."""
+        return not self.is_contended and now_s() < min(self.trusted_until_s, self.leased_until_s)
+
+
+@dataclass(slots=True)
+class _StreamLock:
+    lock: Any
+    users: int = 0
+
+
+class Cache(Generic[S]):
+    """Entries of at most `capacity` bytes in total. The least recently used one is dropped first."""
+
+    def __init__(self, runtime: Runtime, capacity: int) -> None:
+        if type(capacity) is not int or capacity < 0:
+            raise InvalidArgument(f"cache_bytes {shown(capacity)} is not a number of bytes: give 0 or more")
+        self._runtime = runtime
+        self.capacity = capacity
+        self._size = 0.0
+        self._entries: OrderedDict[str, tuple[Folded[S], float]] = OrderedDict()  # each with its size
+        self._locks: dict[str, _StreamLock] = {}
+        self._mutex = threading.Lock()
+
+    @asynccontextmanager
+    async def borrow(self, streams: Sequence[str], wait_s: Callable[[], float]) -> AsyncIterator[dict[str, Folded[S]]]:
+        """Lock the streams, and take their entries out. What the dictionary holds at the end is put back.
+
+        `wait_s()` returns how long to wait for a lock before it is asked again, or raises to give up.
+        """
+        locks = self._use_locks(sorted(streams))  # One order for all callers prevents deadlocks.
+        held = []
+        entries: dict[str, Folded[S]] = {}
+        try:
+            for lock in locks:
+                while not await self._runtime.acquire(lock, wait_s()):
+                    pass
+                held.append(lock)
+            with self._mutex:
+                entries = {stream: self._pop(stream) for stream in streams if stream in self._entries}
+            yield entries
+        finally:
+            self._put(entries)
+            for lock in held:
+                lock.release()
+            self._drop_locks(streams)
+
+    def _use_locks(self, streams: Sequence[str]) -> list[Any]:
+        with self._mutex:
+            for stream in streams:
+                self._locks.setdefault(stream, _StreamLock(self._runtime.new_lock())).users += 1
+            return [self._locks[stream].lock for stream in streams]
+
+    def _drop_locks(self, streams: Sequence[str]) -> None:
+        with self._mutex:
+            for stream in streams:
+                self._locks[stream].users -= 1
+                if not self._locks[stream].users:
+                    del self._locks[stream]
+
+    def _pop(self, stream: str) -> Folded[S]:
+        entry, size = self._entries.pop(stream)
+        self._size -= size
+        return entry
+
+    def _put(self, entries: dict[str, Folded[S]]) -> None:
+        with self._mutex:
+            for stream, entry in entries.items():
+                if (size := entry.size) <= self.capacity:
+                    self._entries[stream] = entry, size
+                    self._size += size
+            while self._entries:
+                stream, (oldest, _) = next(iter(self._entries.items()))
+                if self._size <= self.capacity and now_s() < oldest.leased_until_s - LEASE_S + IDLE_S:
+                    break
+                self._pop(stream)

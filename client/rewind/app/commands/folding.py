@@ -1,0 +1,210 @@
+"""Folding: reading a stream's events into a state, from the beginning or on top of a cache entry."""
+
+import math
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from rewind.app.base.deadline import Deadline
+from rewind.app.base.runtimes import Runtime, now_s
+from rewind.app.base.timer_events import timers_in
+from rewind.app.commands.cache import LEASE_S, TRUSTED_S, Folded, Frozen
+from rewind.app.commands.command_ids import key_in, versions_of_command
+from rewind.app.commands.model import Model
+from rewind.engine.clock import now_ns
+from rewind.errors import EventsDeleted
+from rewind.events import TIMERS_TYPE, TOMBSTONE_TYPES, Event, marks_imported_gap
+from rewind.tokens import make_token, parse_token
+
+S = TypeVar("S")
+E = TypeVar("E")
+
+SHORT_STREAM_EVENTS = 64  # Folding this many again costs less than a request that checks the stream's beginning.
+# A fold looks at its deadline this often. It then reads again, because a reader keeps the timeout that it began with.
+SLICE_NS = 400_000_000
+_OWN_TYPES = TOMBSTONE_TYPES | {TIMERS_TYPE}
+
+
+@dataclass(frozen=True)
+class Outcome(Generic[S, E]):
+    """A command's `events`, the `state` and the stream's `version` after them, and a `token` for reading them.
+
+    `first_version` is that of the first event written, which may be `$timers`. It is None if nothing was written.
+    """
+
+    events: tuple[E, ...]
+    state: S
+    version: int
+    token: str | None
+    first_version: int | None = None
+
+
+class _Fold(Generic[S, E]):
+    """Reads of a stream into an entry. If the entry has events, each read must begin with its last one."""
+
+    def __init__(self, model: Model[S, E], entry: Folded[S]) -> None:
+        self._model = model
+        self._step = model.step
+        self._entry = entry
+        self.state = entry.state() if entry.version else model.initial()
+        self.error: Exception | None = None
+        self.continues_entry = self.is_paused = False
+        self._may_pause = False
+        self._pause_ns = 0
+
+    def begin_read(self, *, may_pause: bool) -> None:
+        """Prepare for the events of the next read."""
+        self.continues_entry, self.is_paused = not self._entry.version, False
+        self._may_pause, self._pause_ns = may_pause, 0
+
+    def take(self, event: Event) -> bool:
+        """Add an event, and return whether to stop."""
+        entry = self._entry
+        if not self.continues_entry:  # If the stream has expired and begun again, this version is another event.
+            self.continues_entry = event.position == entry.position
+            return not self.continues_entry
+        if not entry.version:
+            self._take_first(event)
+        entry.version, entry.position = event.version, event.position
+        if key := key_in(event):
+            entry.commands[key] = versions_of_command(event)
+        if event.type in _OWN_TYPES:
+            self._take_own(event)
+        elif self.error is None:
+            try:
+                self.state = self._step(self.state, event)
+            except Exception as error:  # noqa: BLE001 - raised when the state is needed
+                self.error = error
+        if self._may_pause and now_ns() >= self._pause_ns:
+            self.is_paused = bool(self._pause_ns)  # The slice begins at the first event, however late that has come.
+            self._pause_ns = now_ns() + SLICE_NS
+        return self.is_paused
+
+    def _take_first(self, event: Event) -> None:
+        self._entry.first_version = event.version
+        if event.version > 1:
+            self._note_gap(event.stream, f"its events before version {event.version}")
+
+    def _take_own(self, event: Event) -> None:
+        """Add an event that never reaches `evolve`."""
+        if event.type == TIMERS_TYPE:
+            self._entry.set_timers(event.version, timers_in(event), self._model.propagated(event.metadata))
+            return
+        self._entry.last_tombstone = event.position
+        if marks_imported_gap(event):
+            self._note_gap(event.stream, "its first events before it was imported")
+
+    def _note_gap(self, stream: str, what: str) -> None:
+        if not self._model.partial:
+            text = f"stream {stream!r} has lost {what}: give partial=True if the rest is enough"
+            self.error, self._entry.has_gap = EventsDeleted(text, self._entry.first_version), True
+
+
+class Loader(Generic[S, E]):
+    """Reads streams for one command.
+
+    The deadline interrupts a fold whose entry takes at most `room` bytes, because a retry can continue that one.
+    """
+
+    def __init__(self, runtime: Runtime, model: Model[S, E], deadline: Deadline, room: float) -> None:
+        self._runtime = runtime
+        self._model = model
+        self._deadline = deadline
+        self._room = room
+
+    async def load(self, stream: str, cached: Folded[S] | None, before: int | None = None) -> Folded[S]:
+        """Return a stream as it is now, or an incomplete entry. `cached` is changed, and must not be used again."""
+        entry = cached or Folded()
+        if cached and not await self._can_continue(stream, cached):
+            entry = _emptied(cached)
+        has_restarted = False
+        while not await self._fold(stream, entry, before):
+            if has_restarted:  # Each stream with a tombstone is folded twice. Only further deletions count as a delay.
+                self._deadline.left_s()
+            entry, has_restarted = _emptied(entry), True
+        return entry
+
+    def check_complete(self, stream: str, entry: Folded[S]) -> None:
+        """Raise `Unavailable` if the deadline has interrupted an entry's fold."""
+        if not entry.is_complete:
+            text = f"stream {stream!r} takes longer to fold, which a retry continues after version {entry.version}"
+            raise self._deadline.error(text)
+
+    async def _fold(self, stream: str, entry: Folded[S], before: int | None) -> bool:
+        """Add the events after an entry to it. Return False if it is outdated."""
+        began_s, known, fold = now_s(), entry.version, _Fold(self._model, entry)
+        may_pause = self._room > 0
+        if not known:
+            entry.leased_until_s = began_s + LEASE_S
+        while True:
+            fold.begin_read(may_pause=may_pause)
+            after = entry.version - 1 if entry.version else None
+            timeout_s = self._deadline.read_s(may_overrun=not may_pause)
+            reader = self._runtime.store.read(stream, after=after, before=before, timeout=timeout_s)
+            try:
+                await self._runtime.consume(reader, fold.take)
+            except EventsDeleted:
+                return False
+            if not fold.is_paused:
+                break
+            if self._deadline.has_passed:
+                entry.result = fold.error or Frozen(fold.state)
+                if entry.size <= self._room:
+                    entry.is_complete, entry.trusted_until_s = False, -math.inf
+                    return True
+                may_pause = False
+        # A tombstone that was not known before the first read may cover events that are already folded.
+        if not fold.continues_entry or entry.last_tombstone > entry.known_tombstone:
+            return False
+        if not known or entry.version != known:
+            entry.result = fold.error or Frozen(fold.state)
+        entry.token, entry.trusted_until_s = reader.token, began_s + TRUSTED_S
+        entry.is_complete, entry.is_contended = True, 0 < known < entry.version
+        return True
+
+    async def _can_continue(self, stream: str, entry: Folded[S]) -> bool:
+        """Return whether it is enough to read the events after an entry. This renews its lease if necessary."""
+        if math.isinf(entry.size):
+            return False
+        if (began_s := now_s()) < entry.leased_until_s:
+            return True
+        if entry.version - entry.first_version < SHORT_STREAM_EVENTS and entry.is_complete and not entry.earlier:
+            return False
+        first, _ = await self._read_few(stream, limit=1)
+        entry.leased_until_s = began_s + LEASE_S
+        return [event.version for event in first] == [entry.first_version]
+
+    async def first_outcome(self, stream: str, key: bytes, entry: Folded[S]) -> Outcome[S, E] | None:
+        """Return the outcome of a command in a confirmed entry, or None if its ID has just been deleted."""
+        versions, then = entry.commands[key], entry
+        if entry.version >= versions.stop and not entry.has_gap:
+            earlier, entry.earlier = entry.earlier, None
+            if not earlier or earlier.version >= versions.stop:
+                earlier = _emptied(entry)
+            loader = Loader(self._runtime, self._model, self._deadline, self._room - entry.size)
+            then = await loader.load(stream, earlier, versions.stop)
+            entry.earlier = None if then.is_complete else then
+            self.check_complete(stream, then)
+        state = then.state()
+        last, token = await self._read_few(stream, before=versions.stop, reverse=True, limit=len(versions))
+        own = [event for event in reversed(last) if event.version in versions]
+        return stored_outcome(self._model, own, state, versions, token) if key in map(key_in, own) else None
+
+    async def _read_few(self, stream: str, **selection: Any) -> tuple[list[Event], str]:
+        events: list[Event] = []
+        timeout_s = self._deadline.read_s(may_overrun=False)
+        reader = self._runtime.store.read(stream, after=None, timeout=timeout_s, **selection)
+        await self._runtime.consume(reader, events.append)
+        return events, reader.token
+
+
+def _emptied(entry: Folded[S]) -> Folded[S]:
+    """Return an entry without events, whose fold need not start over at the tombstones that this one has seen."""
+    return Folded(known_tombstone=max(entry.known_tombstone, entry.last_tombstone))
+
+
+def stored_outcome(model: Model[S, E], events: list[Event], state: S, versions: range, token: str) -> Outcome[S, E]:
+    """Return the outcome that a command had, from its stored events. `token` is any token of their context."""
+    values = tuple(value for value in map(model.value_of, events) if value is not None)
+    origin, _ = parse_token("token", token)
+    last = events[-1]
+    return Outcome(values, state, last.version, make_token(origin, {last.partition: last.position}), versions.start)

@@ -1,0 +1,111 @@
+"""The model of one kind of stream: an application's codec and functions, with the checks of what they do."""
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from types import NoneType, UnionType
+from typing import Any, Generic, TypeVar, Union, cast, get_args, get_origin
+
+from rewind.app.base.logs import log
+from rewind.app.codec import Codec, Erased, Metadata, Tombstone
+from rewind.arguments import bounded
+from rewind.errors import EventsDeleted, InvalidArgument
+from rewind.events import Event, NewEvent
+
+S = TypeVar("S")
+E = TypeVar("E")
+
+_NO_CONTENT = frozenset({Erased, Tombstone, NoneType})
+
+
+class Model(Generic[S, E]):
+    """How an application's events become its state. The arguments are those of `Commands`."""
+
+    def __init__(
+        self,
+        codec: Codec[E],
+        initial: Callable[[], S],
+        evolve: Callable[[S, E], S],
+        partial: bool,
+        propagate: Iterable[str],
+    ) -> None:
+        if not isinstance(codec, Codec):
+            raise InvalidArgument("codec is not a Codec: give Codec(A | B)")
+        if not all(map(callable, (initial, evolve))):
+            raise InvalidArgument("initial and evolve must be functions; for an initial state of 0, give `lambda: 0`")
+        if any(map(inspect.iscoroutinefunction, (initial, evolve))):
+            raise InvalidArgument("initial and evolve must be plain functions, also with asyncio: remove `async`")
+        self._propagate = _check_keys(propagate)
+        self.codec = codec
+        self.initial = initial
+        self.partial = partial
+        self._evolve = evolve
+        self._has_checked_none = False
+
+    def value_of(self, event: Event) -> E | None:
+        """Return what `evolve` gets for an event, or None if it is not called."""
+        value: Any = self.codec.decode(event)
+        if type(value) is Erased and not self.codec.accepts_erased:
+            raise EventsDeleted(
+                f"event {event.version} of stream {event.stream!r} is erased: add Erased to the codec's union"
+            )
+        return None if type(value) is Tombstone else value
+
+    def evolve(self, state: S, value: E) -> S:
+        """Return the state after an event's object."""
+        if (result := self._evolve(state, value)) is None:
+            self._check_none(value)
+        return result
+
+    def step(self, state: S, event: Event) -> S:
+        """Return the state after a stored event."""
+        value: Any = self.codec.decode(event)
+        if type(value) in _NO_CONTENT and self.value_of(event) is None:
+            return state
+        try:
+            result = self._evolve(state, value)  # `evolve` would cost a call for each event of a long stream.
+        except Exception as error:
+            error.add_note(f"evolve failed at event {event.version} of stream {event.stream!r}")
+            raise
+        if result is None:
+            self._check_none(value)
+        return result
+
+    def read_back(self, stream: str, version: int, event: NewEvent) -> E:
+        """Return what a reader will get for a new event, so that an unreadable one is never written."""
+        return cast("E", self.codec.decode(Event(stream, version, event.type, event.data, 0, 0, 0, b"", None)))
+
+    def propagated(self, metadata: Metadata) -> dict[str, Any]:
+        """Return the part of a cause's metadata that its effects inherit."""
+        if metadata is not None and not isinstance(metadata, Mapping):
+            raise InvalidArgument(f"metadata must be a mapping, not {type(metadata).__name__}; nothing was written")
+        return {key: metadata[key] for key in self._propagate if key in metadata} if metadata else {}
+
+    def _check_none(self, value: object) -> None:
+        if self._has_checked_none:
+            return
+        self._has_checked_none = True
+        if self.initial() is not None and not _is_annotated_optional(self._evolve):
+            log.warning(
+                "%s returned None for %s: return the state in every branch, also after changing it in place. If None "
+                "is a state, annotate the result, as in `-> Order | None`",
+                getattr(self._evolve, "__qualname__", "evolve"),
+                type(value).__name__,
+            )
+
+
+def _check_keys(propagate: object) -> tuple[str, ...]:
+    if isinstance(propagate, Iterable) and not isinstance(propagate, str):
+        keys = bounded("propagate", propagate)
+        if all(isinstance(key, str) for key in keys):
+            return keys
+    raise InvalidArgument('propagate must list keys of metadata, such as ["correlation_id", "tenant"]')
+
+
+def _is_annotated_optional(evolve: Callable[..., object]) -> bool:
+    """Return whether a function's annotated result includes None. One that cannot be evaluated may do so."""
+    try:
+        result = inspect.signature(evolve, eval_str=True).return_annotation
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        return True
+    result = getattr(result, "__value__", result)  # of a `type` statement
+    return get_origin(result) in (Union, UnionType) and NoneType in get_args(result)

@@ -1,0 +1,166 @@
+"""Commands on queries: fold the matching events, decide, and append on condition that no other has come.
+
+They are never cached, because an erasure changes a query's result without failing its condition. A command with an ID
+tags its events, and adds that tag to its query.
+
+The events that a command has decided on may be deleted before its append. So its condition also matches tombstones.
+They have no tags, so those of other streams fail it too, and the append is then repeated with a later condition.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Generic, TypeVar
+
+from rewind.app.base.deadline import Deadline
+from rewind.app.base.runtimes import resolve
+from rewind.app.base.timer_events import Timer
+from rewind.app.codec import Metadata
+from rewind.app.commands.cache import Frozen
+from rewind.app.commands.command_ids import CommandId, event_ids, key_in, key_of, versions_of_command
+from rewind.app.commands.folding import Outcome, stored_outcome
+from rewind.app.commands.stream_commands import Executor, check_list
+from rewind.arguments import check_prefix, check_stream
+from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, TooLarge
+from rewind.events import TOMBSTONE_TYPES, Event, NewEvent
+from rewind.queries import Condition, Match, Query, matches_of, query_rows
+
+S = TypeVar("S")
+E = TypeVar("E")
+
+STREAMS_MAX = 10_000  # Of a longer history's streams only this many are remembered, and any tombstone counts.
+_TOMBSTONES = Match(types=sorted(TOMBSTONE_TYPES))
+
+
+class QueryCommand(Generic[S, E]):
+    """One call of `execute_query`."""
+
+    def __init__(
+        self,
+        executor: Executor[S, E],
+        query: Query,
+        stream: str,
+        prefix: str,
+        command_id: CommandId,
+        metadata: Metadata,
+        timeout_s: float,
+    ) -> None:
+        self._runtime = executor.runtime
+        self._model = executor.model
+        self._deadline = Deadline(timeout_s)
+        self._stream = check_stream(stream)
+        self._prefix = check_prefix(prefix)
+        self._metadata = metadata
+        self._query = matches_of(query)
+        query_rows(self._query)  # An empty query must be refused before the command's tag is added to it.
+        self._model.codec._check_queried(self._query)  # noqa: SLF001
+        self._command_id = command_id
+        self._own_tags = (f"$command:{key.hex()}",) if (key := key_of(command_id)) else ()
+        self._streams: set[str] = set()  # those of the events that the current attempt has read
+
+    async def run(self, decide: Callable[[S], object]) -> Outcome[S, E]:
+        """Execute the command, and start over after each conflict."""
+        while not (outcome := await self._attempt(decide)):
+            await self._runtime.sleep(self._deadline.backoff_s())
+        return outcome
+
+    async def _attempt(self, decide: Callable[[S], object]) -> Outcome[S, E] | None:
+        state = self._model.initial()
+        own: list[Event] = []
+        self._streams.clear()
+
+        def take(event: Event) -> bool:
+            nonlocal state
+            if (key := key_in(event)) and key == self._key(event.stream):
+                own.append(event)
+            elif not self._own_tags or self._matches(event):
+                state = self._model.step(state, event)
+                if len(self._streams) < STREAMS_MAX:
+                    self._streams.add(event.stream)
+            return bool(own) or self._deadline.has_passed
+
+        query = (*self._query, Match(tags=self._own_tags)) if self._own_tags else self._query
+        reader = self._runtime.store.read_all(query=query, prefix=self._prefix, timeout=self._deadline.request_s())
+        await self._runtime.consume(reader, take)
+        self._deadline.left_s()  # The state may lack events. Even with all of them, no further request could be made.
+        if own:
+            return await self._first_outcome(own[0], state)
+        if decision := check_list("the decision", decide(Frozen(state).copy())):
+            return await self._append(decision, state, reader.condition)
+        version = await resolve(self._runtime.store.version(self._stream, timeout=self._deadline.request_s()))
+        return Outcome((), state, version, reader.checkpoint)
+
+    def _key(self, stream: str) -> bytes | None:
+        return key_of(self._command_id, "query", stream)
+
+    def _matches(self, event: Event | NewEvent) -> bool:
+        tags = set(event.tags)
+        return any((not match.types or event.type in match.types) and tags >= set(match.tags) for match in self._query)
+
+    async def _first_outcome(self, found: Event, state: S) -> Outcome[S, E] | None:
+        """Read the command's events from their stream, because those that are erased have lost its tag."""
+        versions, timeout_s = versions_of_command(found), self._deadline.request_s()
+        reader = self._runtime.store.read(
+            found.stream, after=None, before=versions.stop, reverse=True, limit=len(versions), timeout=timeout_s
+        )
+        events: list[Event] = []
+        await self._runtime.consume(reader, events.append)
+        if found not in events:  # It has just been deleted.
+            return None
+        events.reverse()
+        for event in filter(self._matches, events[events.index(found) :]):
+            state = self._model.step(state, event)
+        return stored_outcome(self._model, events, state, versions, reader.token)
+
+    async def _append(self, decision: Sequence[E], state: S, condition: Condition) -> Outcome[S, E] | None:
+        model, stream, events, values = self._model, self._stream, [], []
+        for value, event_id in zip(decision, event_ids(self._key(stream), len(decision)), strict=True):
+            if isinstance(value, Timer):
+                raise InvalidArgument("a timer needs its stream's version: set it in `execute`, not in `execute_query`")
+            event, copy = model.codec._encode(value, event_id, self._metadata, stream)  # noqa: SLF001
+            events.append(replace(event, tags=event.tags + self._own_tags))
+            values.append(copy)
+            if self._matches(event):
+                state = model.evolve(state, model.read_back(stream, 0, event))
+        guard: Condition | None = _with_tombstones(condition) if self._streams else condition
+        while guard:
+            timeout_s = self._deadline.request_s()
+            try:
+                result = await resolve(self._runtime.store.append(stream, events, condition=guard, timeout=timeout_s))
+            except ConditionFailed:
+                guard = await self._advance(guard) if self._streams else None
+            except EventsDeleted:
+                guard = None
+            else:
+                return Outcome(tuple(values), state, result.version, result.token, result.version - len(events) + 1)
+        return None
+
+    async def _advance(self, condition: Condition) -> Condition | None:
+        """Return a failed condition as of now, or None if an event since then may change the decision."""
+        is_outdated = False
+
+        def take(event: Event) -> bool:
+            nonlocal is_outdated
+            was_read = event.stream in self._streams or len(self._streams) == STREAMS_MAX
+            is_own = not set(event.tags).isdisjoint(self._own_tags)
+            is_outdated = (event.is_tombstone and was_read) or is_own or self._matches(event)
+            return is_outdated
+
+        timeout_s = self._deadline.request_s()
+        try:
+            reader = self._runtime.store.read_all(
+                after=condition.after, query=condition.query, prefix=self._prefix, timeout=timeout_s
+            )
+            await self._runtime.consume(reader, take)
+        except EventsDeleted:
+            return None
+        return None if is_outdated else reader.condition
+
+
+def _with_tombstones(condition: Condition) -> Condition:
+    """Return a condition that tombstones fail too. If its query has no room for them, any event fails it."""
+    query = (*condition.query, _TOMBSTONES)
+    try:
+        query_rows(query)
+    except TooLarge:
+        query = (Match(),)
+    return Condition(query, condition.after, condition.prefix)

@@ -1,0 +1,319 @@
+"""Commands on streams: fold, decide, append with the expected versions, and start over after a conflict.
+
+Every answer is linearizable. Events are confirmed by their append. A refusal, a no-op or a repetition appends nothing,
+so it is returned only once a read has confirmed the entries that it came from.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from enum import IntEnum
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from rewind.app.base.deadline import Deadline
+from rewind.app.base.runtimes import Runtime, now_s, resolve
+from rewind.app.base.timer_events import Fired, Timer, encode_timers, timers_to_write
+from rewind.app.codec import Metadata
+from rewind.app.commands.cache import TRUSTED_S, Cache, Folded, Frozen
+from rewind.app.commands.command_ids import CommandId, event_ids, key_of
+from rewind.app.commands.folding import Loader, Outcome
+from rewind.app.commands.model import Model
+from rewind.arguments import VERSION_MAX, bounded, check_stream
+from rewind.errors import DuplicateEventId, EventsDeleted, InvalidArgument, WrongExpectedVersion
+from rewind.events import ANY, TIMERS_TYPE, AppendResult, NewEvent
+from rewind_cluster.names import shown
+
+S = TypeVar("S")
+E = TypeVar("E")
+Decide = Callable[[list[Folded[S]]], object]  # It returns a list of events and timers for each entry.
+
+TIMEOUT_S = 10.0
+LOAD_WAIT_S = 0.5  # An append that takes this long is stuck, so `load` no longer waits for its cache entry.
+
+
+class Expected(IntEnum):
+    """The default of `expected`. It is told from `ANY` by its type, because a form can send that number."""
+
+    UNCHECKED = ANY
+
+
+def _check_form_version(expected: object) -> int:
+    if expected is Expected.UNCHECKED:
+        return ANY
+    if type(expected) is not int or not 0 <= expected <= VERSION_MAX:
+        raise InvalidArgument(
+            f"expected {shown(expected)} is not a version that a caller can have seen: give a number from 1 on, "
+            "or NO_STREAM (0) for a new stream, or leave it out to accept any version"
+        )
+    return expected
+
+
+def check_list(name: str, items: object) -> Sequence[Any]:
+    """Return the items of what should be a list."""
+    if type(items) is list:
+        return items
+    # A pydantic model is iterable, and one without fields would count as an empty list.
+    if isinstance(items, str) or not isinstance(items, Iterable) or hasattr(items, "model_dump"):
+        raise InvalidArgument(f"{name} must be a list, not {type(items).__name__}; nothing was written")
+    return bounded(name, items)
+
+
+def on_state(decide: Callable[[S], object]) -> Decide[S]:
+    """Return the decision of a command on one stream, in the form that `Executor` takes."""
+    return lambda entries: [decide(entries[0].state())]
+
+
+class _BusyError(Exception):
+    """Ends the wait of a `load` for another command's cache entry."""
+
+
+class Executor(Generic[S, E]):
+    """The shared state of one `Commands` object's commands. `appending` has the streams that wait for an append."""
+
+    def __init__(self, runtime: Runtime, model: Model[S, E], cache_bytes: int) -> None:
+        self.runtime = runtime
+        self.model = model
+        self.appending: set[str] = set()
+        self._cache: Cache[S] = Cache(runtime, cache_bytes)
+
+    async def load(self, stream: str, timeout_s: float) -> Outcome[S, E]:
+        """Return a stream's state. If a command keeps the cache entry for long, fold the stream without it."""
+        stream, began_s = check_stream(stream), now_s()
+        loader = Loader(self.runtime, self.model, Deadline(timeout_s), room=0)
+
+        def wait_s() -> float:
+            waited_s = now_s() - began_s
+            if waited_s >= timeout_s / 2 or (waited_s >= LOAD_WAIT_S and stream in self.appending):
+                raise _BusyError
+            return min(LOAD_WAIT_S, timeout_s / 2 - waited_s)
+
+        with suppress(_BusyError):
+            async with self._cache.borrow([stream], wait_s) as entries:
+                entries[stream] = await loader.load(stream, entries.pop(stream, None))
+                return _unchanged(entries[stream])
+        return _unchanged(await loader.load(stream, None))
+
+    async def execute(
+        self,
+        streams: Sequence[str],
+        decide: Decide[S],
+        command_id: CommandId,
+        metadata: Metadata,
+        timeout_s: float,
+        *,
+        expected: int = Expected.UNCHECKED,
+    ) -> list[Outcome[S, E]]:
+        """Execute a command, and return an outcome for each stream."""
+        streams = [check_stream(stream) for stream in check_list("streams", streams)]
+        keys = {stream: key_of(command_id, stream) for stream in streams}
+        if not streams or len(keys) < len(streams):
+            raise InvalidArgument("streams must name at least one stream, and none twice")
+        return await self._run(_Request(keys, metadata, _check_form_version(expected)), decide, timeout_s)
+
+    async def execute_reaction(self, stream: str, decide: Decide[S], key: bytes | None, metadata: Metadata) -> None:
+        """Execute a command unless the stream has its key, and store that even if the decision changes nothing."""
+        await self._run(_Request({stream: key}, metadata, is_reaction=True), decide, TIMEOUT_S)
+
+    async def _run(self, request: "_Request", decide: Decide[S], timeout_s: float) -> list[Outcome[S, E]]:
+        deadline, streams = Deadline(timeout_s), list(request.keys)
+
+        def wait_s() -> float:
+            if deadline.has_passed:
+                doing = "waits for the cluster to accept its append" if self.appending & {*streams} else "is busy"
+                raise deadline.error(f"an earlier call of this process on {' or '.join(map(repr, streams))} {doing}")
+            return deadline.left_s()
+
+        async with self._cache.borrow(streams, wait_s) as entries:
+            return await _Command(self, request, entries, deadline, self._cache.capacity).run(decide)
+
+
+def _unchanged(entry: Folded[S]) -> Outcome[S, Any]:
+    return Outcome((), entry.state(), entry.version, entry.token)
+
+
+class _Request(NamedTuple):
+    """The arguments of a command. `keys` has its streams in order, each with the key of the command's ID."""
+
+    keys: dict[str, bytes | None]
+    metadata: Metadata
+    expected: int = ANY
+    is_reaction: bool = False
+
+
+class _Draft(NamedTuple):
+    """A decision for one stream: the events to append, their objects, the state after them, and any new timers."""
+
+    events: list[NewEvent]
+    values: tuple[Any, ...]
+    state: Any
+    timers: dict[str, datetime] | None
+    timer_metadata: dict[str, Any]
+
+
+class _Command(Generic[S, E]):
+    """One command, which has the locks of its streams."""
+
+    def __init__(
+        self, executor: Executor[S, E], request: _Request, entries: dict[str, Folded[S]], deadline: Deadline, room: int
+    ) -> None:
+        self._runtime = executor.runtime
+        self._model = executor.model
+        self._appending = executor.appending
+        self._loader = Loader(executor.runtime, executor.model, deadline, room)
+        self._request = request
+        self._keys = request.keys
+        self._entries = entries
+        self._deadline = deadline
+        self._is_confirmed = False  # whether all entries were true at one instant since the command began
+
+    async def run(self, decide: Decide[S]) -> list[Outcome[S, E]]:
+        entries, expected = self._entries, self._request.expected
+        # An expected version is compared only with a confirmed entry, because the cache may be behind the caller.
+        usable = entries if expected == ANY else {}
+        if unread := [stream for stream in self._keys if stream not in usable or not usable[stream].is_trusted]:
+            await self._read(unread)
+        while True:
+            if any(key in entries[stream].commands for stream, key in self._keys.items()):
+                outcomes = await self._repeat()
+            else:
+                if expected != ANY:
+                    self._check_expected(expected)
+                outcomes = await self._attempt(decide)
+            if outcomes is not None:
+                return outcomes
+
+    def _check_expected(self, expected: int) -> None:
+        [(stream, entry)] = self._entries.items()
+        if not entry.is_unchanged_since(expected):
+            raise WrongExpectedVersion(stream, expected, entry.version)
+
+    async def _read(self, streams: Iterable[str]) -> None:
+        for stream in streams:
+            self._deadline.left_s()
+            # The entry is removed first, so that a read which fails halfway leaves none.
+            self._entries[stream] = await self._loader.load(stream, self._entries.pop(stream, None))
+            self._loader.check_complete(stream, self._entries[stream])
+            self._is_confirmed = len(self._keys) == 1  # Several streams are not read at one instant.
+
+    async def _confirm(self) -> bool:
+        """Return whether the entries are confirmed. If they are not, they have been updated."""
+        if self._is_confirmed:
+            return True
+        before = self._extents()
+        await self._read(self._keys)
+        return before == self._extents()
+
+    def _extents(self) -> dict[str, tuple[int, int]]:
+        return {stream: (entry.first_version, entry.position) for stream, entry in self._entries.items()}
+
+    async def _repeat(self) -> list[Outcome[S, E]] | None:
+        """Return the outcomes of the first execution, or None to start over."""
+        if not await self._confirm():
+            return None
+        if self._request.is_reaction:  # Nobody needs its outcome, which may take a fold.
+            return []
+        entries = self._entries
+        written = [(stream, key) for stream, key in self._keys.items() if key and key in entries[stream].commands]
+        if len(written) < len(self._keys):
+            stream, key = written[0]
+            versions = entries[stream].commands[key]
+            event_id = event_ids(key, len(versions))[0]
+            assert event_id is not None
+            raise DuplicateEventId(stream, event_id, versions.start, "from a command with this id on other streams")
+        found = [await self._loader.first_outcome(stream, key, entries[stream]) for stream, key in written]
+        outcomes = [outcome for outcome in found if outcome]
+        if len(outcomes) == len(written):
+            return outcomes
+        self._entries.clear()
+        await self._read(self._keys)
+        return None
+
+    async def _attempt(self, decide: Decide[S]) -> list[Outcome[S, E]] | None:
+        """Decide once, and return the outcomes, or None to start over."""
+        try:
+            drafts = self._drafts(decide([self._entries[stream] for stream in self._keys]))
+        except Exception:
+            if await self._confirm():
+                raise
+            return None
+        if drafts:
+            return await self._append(drafts)
+        if not await self._confirm():
+            return None
+        return [_unchanged(self._entries[stream]) for stream in self._keys]
+
+    def _drafts(self, decided: object) -> dict[str, _Draft]:
+        """Return a draft for each stream, or none for a no-op."""
+        decisions = [check_list("a stream's decision", each) for each in check_list("the decision", decided)]
+        if len(decisions) not in (0, len(self._keys)):
+            raise InvalidArgument(f"decide returned {len(decisions)} lists for {len(self._keys)} streams")
+        drafts = {
+            stream: draft
+            for stream, decision in zip(self._keys, decisions, strict=False)
+            if (draft := self._draft(stream, decision))
+        }
+        if 0 < len(drafts) < len(self._keys):
+            raise InvalidArgument("give events to all streams or to none: an append checks only those that it writes")
+        return drafts
+
+    def _draft(self, stream: str, decision: Sequence[Any]) -> _Draft | None:
+        entry, model, request = self._entries[stream], self._model, self._request
+        decided = [each for each in decision if not isinstance(each, Timer)]
+        timers = timers_to_write(entry.timers, decision) if len(decided) < len(decision) else None
+        if not decided and timers is None:
+            if not request.is_reaction:
+                return None
+            timers = entry.timers  # a receipt: without its ID, a redelivery would decide again, on a later state
+        is_fired = decision and type(decision[0]) is Fired
+        metadata = entry.timer_metadata.get(decision[0].name) if is_fired else request.metadata
+        ids = iter(event_ids(self._keys[stream], len(decided) + (timers is not None)))
+        events: list[NewEvent] = []
+        timer_metadata = {} if timers is None else model.propagated(metadata)
+        if timers is not None:  # It comes first, so that the outcome's version is that of the application's last event.
+            events.append(NewEvent(TIMERS_TYPE, encode_timers(timers), next(ids), timer_metadata or None))
+        state, values = entry.state(), []
+        for value in decided:
+            version = entry.version + len(events) + 1
+            event, copy = model.codec._encode(value, next(ids), metadata, stream, version)  # noqa: SLF001 - of this package
+            events.append(event)
+            values.append(copy)
+            # It is decoded again, because the state may keep parts of its copy, and change them at the next event.
+            state = model.evolve(state, model.read_back(stream, version, event))
+        return _Draft(events, tuple(values), state, timers, timer_metadata)
+
+    async def _append(self, drafts: dict[str, _Draft]) -> list[Outcome[S, E]] | None:
+        parts = [(stream, draft.events, self._entries[stream].version) for stream, draft in drafts.items()]
+        for entry in self._entries.values():
+            entry.trusted_until_s = -math.inf  # It stays so if the outcome is unknown.
+        began_s, timeout_s = now_s(), self._deadline.request_s()
+        try:
+            results = await self._send(parts, timeout_s)
+        except (WrongExpectedVersion, EventsDeleted):  # The latter is a conflict with an event that is deleted by now.
+            await self._runtime.sleep(self._deadline.backoff_s())
+            await self._read(self._keys)
+            return None
+        return [self._accept(*each, result, began_s) for each, result in zip(drafts.items(), results, strict=True)]
+
+    async def _send(self, parts: list[tuple[str, list[NewEvent], int]], timeout_s: float) -> list[AppendResult]:
+        self._appending.update(self._keys)
+        try:
+            if len(parts) == 1:  # `append` has a native fast path.
+                return [await resolve(self._runtime.store.append(*parts[0], timeout=timeout_s))]
+            return await resolve(self._runtime.store.append_many(parts, timeout=timeout_s))
+        finally:
+            self._appending.difference_update(self._keys)
+
+    def _accept(self, stream: str, draft: _Draft, result: AppendResult, began_s: float) -> Outcome[S, E]:
+        entry = self._entries.pop(stream)  # An interrupt must not leave half of the change in the cache.
+        versions = range(entry.version + 1, result.version + 1)
+        entry.result = Frozen(draft.state)
+        if draft.timers is not None:
+            entry.set_timers(versions.start, draft.timers, draft.timer_metadata)
+        entry.first_version = entry.first_version or versions.start
+        entry.version, entry.position = result.version, result.position
+        entry.trusted_until_s = began_s + TRUSTED_S
+        if key := self._keys[stream]:
+            entry.commands[key] = versions
+        self._entries[stream] = entry
+        return Outcome(draft.values, draft.state, result.version, result.token, versions.start)

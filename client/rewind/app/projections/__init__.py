@@ -1,0 +1,125 @@
+"""`Projection` and `AsyncProjection`: signatures and reference. `rewind.app.projections.projection_worker` has the logic."""
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import timedelta
+from typing import Generic, TypeVar
+
+from rewind.aio.store import AsyncStore
+from rewind.app.base.background import InTask, InThread
+from rewind.app.base.runtimes import Asyncio, Blocking, run_blocking
+from rewind.app.codec import Codec, Erased, Tombstone
+from rewind.app.projections.projection_worker import ProjectionWorker
+from rewind.arguments import check_flag, check_prefix, check_types
+from rewind.blocking.store import Store
+from rewind.errors import InvalidArgument
+from rewind.events import TOMBSTONE_TYPES, Event
+
+T = TypeVar("T")
+E = TypeVar("E")
+
+BATCH_EVENTS = 500  # enough to make a commit's cost small, and few enough to hold its locks briefly
+
+
+class Projection(InThread, Generic[T, E]):
+    """Keeps a read model. Each event takes effect once, however many processes run it. `with` runs it in a thread.
+
+    `name`: that of its checkpoint. `begin()` returns a transaction as a context manager. `apply(tx, value, event)`
+    changes the read model, and must not commit. `prefix` and `ordered` are those of `subscribe`. `batch`: the most
+    events in a transaction, which it exceeds only to keep an append to several streams whole. `skip_unknown`: leave out
+    the types that the codec lacks, instead of failing at them. `skip_expired`: if retention has overtaken it, warn and
+    go on, instead of ending with `EventsDeleted`.
+
+    A failed event is never skipped. That and errors of the database are logged, kept in `error`, and retried.
+    """
+
+    _runner: ProjectionWorker
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        codec: Codec[E],
+        begin: Callable[[], AbstractContextManager[T]],
+        apply: Callable[[T, E | Erased | Tombstone, Event], object],
+        *,
+        prefix: str = "",
+        ordered: bool = False,
+        batch: int = BATCH_EVENTS,
+        skip_unknown: bool = False,
+        skip_expired: bool = False,
+    ) -> None:
+        selection = _selection(codec, prefix, ordered, skip_unknown)
+        super().__init__(ProjectionWorker(Blocking(store), name, codec, begin, apply, batch, selection, skip_expired))
+
+    def catch_up(self) -> None:
+        """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
+        run_blocking(self._runner.catch_up())
+
+    def wait_for(self, token: str | None, *, timeout: float = 10.0) -> None:
+        """Wait until the read model includes the write or read with this token, whichever process runs it.
+
+        Raises `DeadlineExceeded`, with `error` as its cause, or the permanent error that has ended the projection.
+        """
+        run_blocking(self._runner.wait_for(token, timeout))
+
+    def lag(self, *, timeout: float = 10.0) -> timedelta:
+        """Return the age of the oldest event that the read model lacks, or zero, whichever process runs it.
+
+        It writes nothing, and measures with the cluster's clock. Raises `DeadlineExceeded` or `Unavailable` if the
+        cluster or the database does not answer, and `EventsDeleted` if the next events have expired.
+        """
+        return run_blocking(self._runner.lag(timeout))
+
+    def rebuild(self, clear: Callable[[T], object] | None = None) -> None:
+        """Call `clear(tx)` and reset the checkpoint, atomically. Runners start over within about a second.
+
+        A `Memory` needs no `clear`, because it gets a new model.
+        """
+        run_blocking(self._runner.rebuild(clear))
+
+
+class AsyncProjection(InTask, Generic[T, E]):
+    """`Projection` for asyncio. `begin`, `apply` and `clear` may be asynchronous. `async with` runs it in a task."""
+
+    _runner: ProjectionWorker
+
+    def __init__(
+        self,
+        store: AsyncStore,
+        name: str,
+        codec: Codec[E],
+        begin: Callable[[], AbstractAsyncContextManager[T]] | Callable[[], AbstractContextManager[T]],
+        apply: Callable[[T, E | Erased | Tombstone, Event], object],
+        *,
+        prefix: str = "",
+        ordered: bool = False,
+        batch: int = BATCH_EVENTS,
+        skip_unknown: bool = False,
+        skip_expired: bool = False,
+    ) -> None:
+        selection = _selection(codec, prefix, ordered, skip_unknown)
+        super().__init__(ProjectionWorker(Asyncio(store), name, codec, begin, apply, batch, selection, skip_expired))
+
+    async def catch_up(self) -> None:
+        """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
+        await self._runner.catch_up()
+
+    async def wait_for(self, token: str | None, *, timeout: float = 10.0) -> None:
+        """See `Projection.wait_for`."""
+        await self._runner.wait_for(token, timeout)
+
+    async def lag(self, *, timeout: float = 10.0) -> timedelta:
+        """See `Projection.lag`."""
+        return await self._runner.lag(timeout)
+
+    async def rebuild(self, clear: Callable[[T], object] | None = None) -> None:
+        """See `Projection.rebuild`."""
+        await self._runner.rebuild(clear)
+
+
+def _selection(codec: object, prefix: str, ordered: bool, skip_unknown: bool) -> dict[str, object]:
+    if not isinstance(codec, Codec):
+        raise InvalidArgument("codec is not a Codec: give Codec(A | B)")
+    types = sorted([*codec.types, *TOMBSTONE_TYPES]) if check_flag("skip_unknown", skip_unknown) else None
+    return {"prefix": check_prefix(prefix), "ordered": check_flag("ordered", ordered), "types": check_types(types)}

@@ -1,0 +1,192 @@
+"""Checkpoints of projections, which are locked and moved in the same transaction as their read models.
+
+The empty checkpoint is the start. No method waits longer for a lock than `LOCK_WAIT_S`: it raises `LockedError`, and
+the runner decides whether to try again. `rewind.app.projections.checkpoints.sql` has the checkpoints in databases.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
+from rewind.app.projections.databases import BUSY_PAUSE_S, Memory
+from rewind.errors import InvalidArgument
+
+Clear = Callable[[Any], object] | None
+
+LOCK_WAIT_S = 2.0  # the longest delay in noticing `stop` while another transaction holds the checkpoint
+
+
+class LockedError(Exception):
+    """Another transaction holds the checkpoint. `limit_s`: how long the application's connections wait for a lock."""
+
+    def __init__(self, limit_s: float | None = None) -> None:
+        super().__init__("another transaction holds the checkpoint's lock")
+        self.limit_s = limit_s
+
+
+class CheckpointLostError(InvalidArgument):
+    """The checkpoint of a running projection has vanished. The argument is the projection's name."""
+
+    def __str__(self) -> str:
+        return (
+            f"the checkpoint of projection {self.args[0]!r} was deleted, or the table rewind_checkpoints was dropped, "
+            "so events could take effect twice: restore it, or rebuild the projection"
+        )
+
+
+class CommitRefusedError(Exception):
+    """The handlers have returned, but the database has refused what they did, for example for a deferred constraint."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+
+@dataclass
+class Update:
+    """An open transaction. The value that `checkpoint` has at its end is stored."""
+
+    tx: Any
+    checkpoint: str
+    has_tombstone: bool = False
+
+
+class Checkpoint(ABC):
+    """The checkpoint of one projection. `selection` describes its filter, which all runners must share."""
+
+    can_roll_back = True
+
+    def __init__(self, runtime: Runtime, begin: Any, name: str, selection: str) -> None:
+        self.name = name
+        self._runtime = runtime
+        self._begin = begin
+        self._selection = selection
+
+    @property
+    @abstractmethod
+    def is_bound_to_thread(self) -> bool:
+        """Whether the caller's own thread must read it."""
+
+    @property
+    def needs_purge(self) -> bool:
+        """Whether `purge` has something to do."""
+        return False
+
+    @property
+    def connects_for_each_read(self) -> bool:
+        """Whether a series of reads should be `kept_open`, because it takes no connection from a pool."""
+        return False
+
+    def why_frozen(self) -> str:
+        """Return why the caller cannot see the checkpoint move, and the way out, or "" if it can."""
+        return ""
+
+    async def read_in_caller(self, timeout_s: float) -> str | None:
+        """Do what `read` does, and end in time if that is possible without another thread."""
+        return await self.read(min(timeout_s, LOCK_WAIT_S))
+
+    @abstractmethod
+    async def read(self, wait_s: float = LOCK_WAIT_S) -> str | None:
+        """Return the committed checkpoint, or None if there is none."""
+
+    @abstractmethod
+    def update(self) -> AbstractAsyncContextManager[Update]:
+        """Begin a transaction that has locked the checkpoint."""
+
+    @abstractmethod
+    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:
+        """Empty the read model and go back to the start, atomically."""
+
+    async def prepare(self, *, is_loss_safe: bool) -> None:  # noqa: B027 - optional
+        """Create what `update` needs. Unless `is_loss_safe`, warn if that may have existed before."""
+
+    async def check_handler(self, tx: Any) -> None:  # noqa: B027 - optional
+        """Raise the error of the handler that has just run, if the driver would report it later or never."""
+
+    async def purge(self) -> None:  # noqa: B027 - optional
+        """Remove old copies of the rows that were changed because of a tombstone."""
+
+    def kept_open(self) -> AbstractAsyncContextManager[object]:
+        """Return a context for a series of transactions."""
+        return nullcontext()
+
+    def _check_selection(self, stored: str) -> None:
+        if stored != self._selection:
+            raise InvalidArgument(
+                f"projection {self.name!r} was built with {stored}, and this one has {self._selection}: "
+                "give it a new name and new tables, or rebuild it"
+            )
+
+
+class MemoryCheckpoint(Checkpoint):
+    """A checkpoint in a `Memory`."""
+
+    can_roll_back = False
+
+    def __init__(self, runtime: Runtime, begin: Memory[Any], name: str, selection: str) -> None:
+        super().__init__(runtime, begin, name, selection)
+        self._content = begin._content  # noqa: SLF001 - hidden only from applications
+
+    @property
+    def is_bound_to_thread(self) -> bool:
+        """True, because a read never waits, and so needs no other thread."""
+        return True
+
+    def why_frozen(self) -> str:
+        """Return a reason if the caller's thread has locked the model. That does not keep another task from it."""
+        if isinstance(self._runtime, Asyncio) or not self._content.lock._is_owned():  # type: ignore[attr-defined]  # noqa: SLF001 - as `Condition` does
+            return ""
+        return "this thread has locked its Memory: call wait_for before `with memory()`"
+
+    async def read(self, wait_s: float = LOCK_WAIT_S) -> str:  # noqa: ARG002
+        """Return the checkpoint, without waiting for a batch that is being applied."""
+        if self._content.failure:
+            raise self._content.failure.with_traceback(None)
+        checkpoint, selection = self._content.rows.get(self.name, ("", self._selection))
+        self._check_selection(selection)
+        return checkpoint
+
+    @asynccontextmanager
+    async def update(self) -> AsyncIterator[Update]:
+        """Lock the model. An error in the block makes it unreadable."""
+        async with self._writing():
+            update = Update(self._content.model, await self.read())
+            try:
+                yield update
+            except BaseException as error:
+                interrupted = InvalidArgument(f"projection {self.name!r} was interrupted in a batch: rebuild it")
+                self._content.failure = error if isinstance(error, Exception) else interrupted
+                raise
+            self._content.rows[self.name] = update.checkpoint, self._selection
+
+    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:  # noqa: ARG002
+        """Replace the model with a new one, and send all its projections back to the start."""
+        content = self._content
+        async with self._writing():
+            if clear:
+                await resolve(clear(content.model))
+            content.model, content.rows, content.failure = content.factory(), {}, None
+
+    @asynccontextmanager
+    async def _writing(self) -> AsyncIterator[None]:
+        content, end_s = self._content, now_s() + LOCK_WAIT_S
+        wait_s = BUSY_PAUSE_S if isinstance(self._runtime, Asyncio) else LOCK_WAIT_S
+        while not content.lock.acquire(timeout=wait_s):
+            await self._pause_before(end_s)
+        try:
+            while content.has_writer:
+                await self._pause_before(end_s)
+            content.has_writer = True
+            try:
+                yield
+            finally:
+                content.has_writer = False
+        finally:
+            content.lock.release()
+
+    async def _pause_before(self, end_s: float) -> None:
+        if now_s() >= end_s:
+            raise LockedError
+        await self._runtime.sleep(BUSY_PAUSE_S)

@@ -1,0 +1,174 @@
+"""Read models in Django's ORM. Django is imported only when `django_atomic` is called."""
+
+import socket
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
+from importlib import import_module
+from typing import Any
+
+from rewind.app.base.runtimes import Asyncio, Runtime
+from rewind.app.projections.checkpoints.base import LOCK_WAIT_S
+from rewind.app.projections.checkpoints.drivers import in_pyformat
+from rewind.app.projections.checkpoints.sql import SqlCheckpoint
+from rewind.errors import DeadlineExceeded, InvalidArgument
+
+
+def django_atomic(using: str = "default") -> Callable[[], AbstractContextManager[Any]]:
+    """Return a `begin` for Django's database `using`, which is PostgreSQL or SQLite. It needs a blocking `Projection`.
+
+    The ORM's writes to that database share one `transaction.atomic` with the checkpoint. `tx` is Django's connection.
+    """
+    return DjangoDatabase(using)
+
+
+class DjangoDatabase:
+    """One of the `DATABASES` in Django's settings. Each thread has its own connection to it."""
+
+    def __init__(self, using: str) -> None:
+        try:
+            self._db = import_module("django.db")
+        except ImportError as error:
+            raise InvalidArgument("django_atomic needs Django: pip install django") from error
+        self._using = using
+        if using not in list(self._db.connections):
+            raise InvalidArgument(f"Django's DATABASES has no {using!r}: give one of {list(self._db.connections)}")
+        if (vendor := self.connection.vendor) not in ("postgresql", "sqlite"):
+            raise InvalidArgument(f"Django's database {using!r} is {vendor}: a projection needs PostgreSQL or SQLite")
+        if not self.connection.settings_dict["AUTOCOMMIT"]:
+            raise InvalidArgument(f"`atomic` commits nothing in Django's database {using!r}: turn its AUTOCOMMIT on")
+
+    @property
+    def connection(self) -> Any:
+        """The connection of this thread."""
+        return self._db.connections[self._using]
+
+    @contextmanager
+    def __call__(self) -> Iterator[Any]:
+        """Yield the connection in a transaction, or in a savepoint if the caller has a transaction."""
+        with self.connected() as connection, import_module("django.db.transaction").atomic(self._using):
+            yield connection
+
+    @contextmanager
+    def connected(self) -> Iterator[Any]:
+        """Yield the connection. Close it if it is new or broken, because Django does that only around requests."""
+        connection = self.connection
+        is_new = connection.connection is None
+        try:
+            connection.ensure_connection()
+            yield connection
+        finally:
+            is_idle = connection.connection is not None and not connection.in_atomic_block
+            if is_idle and (is_new or (connection.errors_occurred and not connection.is_usable())):
+                connection.close()
+
+
+class DjangoCheckpoint(SqlCheckpoint):
+    """A row in a `DjangoDatabase`."""
+
+    _begin: DjangoDatabase
+
+    def __init__(self, runtime: Runtime, begin: DjangoDatabase, name: str, selection: str) -> None:
+        if isinstance(runtime, Asyncio):
+            raise InvalidArgument("Django has no asynchronous transactions: use Projection, which runs in a thread")
+        super().__init__(runtime, begin, name, selection)
+
+    @property
+    def is_bound_to_thread(self) -> bool:
+        """Whether the caller has a transaction, whose changes no other thread would see, or a pooled connection."""
+        return self._begin.connection.in_atomic_block or self._holds_idle_pooled_connection
+
+    @property
+    def _holds_idle_pooled_connection(self) -> bool:
+        """Whether the caller has one outside a transaction. If all callers waited for a second, none would get it."""
+        connection = self._begin.connection
+        is_held = connection.connection is not None and connection.settings_dict["OPTIONS"].get("pool")
+        return bool(is_held and connection.autocommit and connection.connection.info.transaction_status.name == "IDLE")
+
+    @property
+    def connects_for_each_read(self) -> bool:
+        """Whether the database is a server without a pool."""
+        connection = self._begin.connection
+        return connection.vendor == "postgresql" and not connection.settings_dict["OPTIONS"].get("pool")
+
+    def why_frozen(self) -> str:
+        """Return a reason if the caller's transaction reads from one snapshot."""
+        connection = self._begin.connection
+        if not connection.in_atomic_block:
+            return ""
+        if connection.vendor == "postgresql":
+            with connection.cursor() as cursor:
+                cursor.execute("SHOW transaction_isolation")  # Django's settings lack the server's default.
+                if cursor.fetchone()[0] not in ("repeatable read", "serializable"):
+                    return ""
+        return (
+            "this transaction cannot see later commits: call wait_for in transaction.on_commit, or in a view with "
+            "transaction.non_atomic_requests; in a TestCase, call catch_up first"
+        )
+
+    async def read_in_caller(self, timeout_s: float) -> str | None:
+        """Read on the caller's connection. Outside a transaction, give that up if it does not answer in time."""
+        if not self._holds_idle_pooled_connection:
+            return await super().read_in_caller(timeout_s)
+        with _disconnecting_after(timeout_s, self._begin.connection):
+            return await super().read_in_caller(timeout_s / 2)  # A wait for a lock must not cost the connection.
+
+    @asynccontextmanager
+    async def kept_open(self) -> AsyncIterator[None]:
+        """Use one connection for a series of transactions."""
+        with self._begin.connected():
+            yield
+
+    async def check_handler(self, tx: Any) -> None:
+        """Raise if Django would roll the transaction back at its end, which it does without an error."""
+        if tx.needs_rollback:
+            raise InvalidArgument(
+                "Django has marked the transaction for a rollback, usually after an error that was caught: put the "
+                "statement that may fail into its own `with transaction.atomic():`"
+            )
+
+    @asynccontextmanager
+    async def _transaction(self, wait_s: float = LOCK_WAIT_S, *, is_read: bool = False) -> AsyncIterator[Any]:  # noqa: ARG002
+        with self._begin.connected() as connection:
+            if is_read and connection.vendor == "sqlite":
+                yield connection  # With the `transaction_mode` IMMEDIATE, a transaction would wait for the writer.
+            elif is_read and self._holds_idle_pooled_connection:
+                # If the connection breaks, `atomic` waits for another from the pool before it raises.
+                with connection.wrap_database_errors, connection.connection.transaction():
+                    yield connection
+            else:
+                with self._begin():
+                    yield connection
+
+    async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
+        with tx.cursor() as cursor:
+            cursor.execute(in_pyformat(statement), values if ":" in statement else None)
+            return list(cursor.fetchall()) if has_rows else []
+
+
+@contextmanager
+def _disconnecting_after(timeout_s: float, connection: Any) -> Iterator[None]:
+    """End a block that waits too long for PostgreSQL with `DeadlineExceeded`, by shutting its socket down."""
+    expired = threading.Event()
+
+    def expire() -> None:
+        expired.set()
+        with suppress(OSError):
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    # The driver may close its own descriptor, whose number could then belong to another connection.
+    with socket.socket(fileno=socket.dup(connection.connection.fileno())) as duplicate:
+        timer = threading.Timer(timeout_s, expire)
+        try:
+            timer.start()
+            yield
+        except Exception as error:
+            if expired.is_set():
+                raise DeadlineExceeded("the database has not answered in time") from error
+            raise
+        finally:
+            timer.cancel()
+            if timer.is_alive():
+                timer.join()
+            if expired.is_set():
+                connection.close()

@@ -1,0 +1,117 @@
+"""Database drivers: what differs between sqlite3, psycopg, SQLAlchemy and Django, none of which is imported for it."""
+
+import re
+import sqlite3
+from collections.abc import Mapping
+from importlib import import_module
+from typing import Any
+
+from rewind.app.base.runtimes import resolve
+from rewind.errors import RewindError
+
+_LOCK_TIMEOUT = "55P03"
+# A lost connection, a read-only server, a deadlock or serialization failure, a lack of resources, a shutdown, I/O.
+_OUTAGE_SQLSTATES = ("08", "25006", "25P03", "25P04", "40", "53", _LOCK_TIMEOUT, "57P", "58", "XX")
+_LOCK_CODES = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
+_OUTAGE_CODES = _LOCK_CODES | {
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_CORRUPT,
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_IOERR,
+    sqlite3.SQLITE_NOMEM,
+    sqlite3.SQLITE_PROTOCOL,
+    sqlite3.SQLITE_READONLY,
+}
+
+
+def is_from(package: str, value: object) -> bool:
+    """Return whether an object's class or one of its bases belongs to a package."""
+    return any(cls.__module__.partition(".")[0] == package for cls in type(value).__mro__)
+
+
+async def send(tx: Any, statement: str, values: Mapping[str, str]) -> Any:
+    """Execute a statement with parameters like `:name`, and return the driver's result."""
+    if is_from("sqlalchemy", tx):
+        statement = import_module("sqlalchemy").text(statement)
+    elif is_from("psycopg", tx):
+        statement = in_pyformat(statement)
+    return await resolve(tx.execute(statement, values))
+
+
+def in_pyformat(statement: str) -> str:
+    """Return a statement with parameters like `%(name)s`."""
+    return re.sub(r":(\w+)", r"%(\1)s", statement)
+
+
+def dialect_of(tx: Any) -> str:
+    """Return `sqlite`, `postgresql`, or another text for an unknown database."""
+    if is_from("sqlalchemy", tx):
+        return str(_bind_of(tx).dialect.name)
+    if is_from("psycopg", tx):
+        return "postgresql"
+    return "sqlite" if isinstance(tx, sqlite3.Connection) else getattr(tx, "vendor", "")
+
+
+def single_connection_pool(source: Any) -> object:
+    """Return the pool of a transaction, engine or `sessionmaker` of SQLAlchemy, if its users share a connection.
+
+    Such pools are made for SQLite in memory. Their connection may be usable only in the thread that has opened it.
+    """
+    if not is_from("sqlalchemy", source):
+        return None
+    sqlalchemy = import_module("sqlalchemy")
+    pool = getattr(getattr(_bind_of(source), "engine", None), "pool", None)
+    return pool if isinstance(pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool) else None
+
+
+def _bind_of(source: Any) -> Any:
+    if hasattr(source, "get_bind"):
+        return source.get_bind()
+    return source.kw.get("bind") if hasattr(source, "kw") else source
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error comes from the state of the database or the cluster, and not from what was asked."""
+    if isinstance(error, RewindError):
+        return error.retriable
+    if sqlstate := _sqlstate(error):
+        return sqlstate.startswith(_OUTAGE_SQLSTATES)
+    if code := _sqlite_code(error):
+        return code in _OUTAGE_CODES
+    cause = _unwrapped(error)
+    has_no_answer = is_from("psycopg", cause) and isinstance(cause, import_module("psycopg").OperationalError)
+    return has_no_answer or getattr(error, "connection_invalidated", False)
+
+
+def is_lock_timeout(error: BaseException) -> bool:
+    """Return whether a statement has given up waiting for a lock."""
+    return _sqlstate(error) == _LOCK_TIMEOUT or _sqlite_code(error) in _LOCK_CODES
+
+
+def is_missing_table(error: BaseException) -> bool:
+    """Return whether a statement has named a table that does not exist."""
+    return _sqlstate(error) == "42P01" or "no such table" in str(_unwrapped(error))
+
+
+def is_missing_savepoint(error: BaseException) -> bool:
+    """Return whether a statement has named a savepoint that does not exist."""
+    return _sqlstate(error) == "3B001" or "no such savepoint" in str(_unwrapped(error))
+
+
+def first_line(error: BaseException) -> str:
+    """Return an error's class and the first line of its message. Further lines may quote a row."""
+    return f"{type(error).__name__}: {error}".partition("\n")[0]
+
+
+def _unwrapped(error: BaseException) -> BaseException:
+    """Return the driver's error, which SQLAlchemy and Django wrap."""
+    return (error.__cause__ if is_from("django", error) else getattr(error, "orig", None)) or error
+
+
+def _sqlstate(error: BaseException) -> str:
+    cause = _unwrapped(error)
+    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None) or ""
+
+
+def _sqlite_code(error: BaseException) -> int:
+    return getattr(_unwrapped(error), "sqlite_errorcode", 0) & 0xFF  # The higher bits only add detail.

@@ -1,0 +1,360 @@
+"""Checkpoints in SQL: each projection has a row in the table `rewind_checkpoints`.
+
+`applying` is 0 outside a transaction, so any other committed value proves that a handler has committed a part of a
+batch. Runners of earlier versions may share the table, and they insert exactly these four columns.
+"""
+
+import inspect
+import logging
+import threading
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from typing import Any
+from uuid import uuid4
+
+from rewind.app.base.logs import log
+from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
+from rewind.app.projections.checkpoints import drivers
+from rewind.app.projections.checkpoints.base import (
+    LOCK_WAIT_S,
+    Checkpoint,
+    CheckpointLostError,
+    Clear,
+    CommitRefusedError,
+    LockedError,
+    Update,
+)
+from rewind.app.projections.checkpoints.shared_connections import Turns
+from rewind.app.projections.databases import SqliteFile
+from rewind.errors import InvalidArgument
+
+TRUNCATE_RETRY_S = 1.0  # While a long reader keeps the WAL, attempts to truncate it take a tenth of the time.
+
+_CREATE = """CREATE TABLE IF NOT EXISTS rewind_checkpoints (
+    name TEXT PRIMARY KEY, checkpoint TEXT NOT NULL, selection TEXT NOT NULL, applying INTEGER NOT NULL)"""
+_INSERT = "INSERT INTO rewind_checkpoints VALUES (:name, '', :selection, 0) ON CONFLICT DO NOTHING"
+_SELECT = "SELECT checkpoint, selection, applying FROM rewind_checkpoints WHERE name = :name"
+_SELECT_ANY = "SELECT 1 FROM rewind_checkpoints LIMIT 1"
+_LOCK = "UPDATE rewind_checkpoints SET applying = applying + 1 WHERE name = :name"
+_SAVE = (
+    "UPDATE rewind_checkpoints SET checkpoint = :checkpoint, selection = :selection, applying = 0 WHERE name = :name"
+)
+_SAVEPOINT = "SAVEPOINT rewind_batch"
+_RELEASE = "RELEASE SAVEPOINT rewind_batch"  # This fails if a handler has ended the transaction.
+_DELETE = "DELETE FROM rewind_checkpoints WHERE name = :name"
+
+_GET_LOCK_TIMEOUT_MS = {
+    "postgresql": "SELECT extract(epoch FROM CAST(current_setting('lock_timeout') AS interval)) * 1000",
+    "sqlite": "PRAGMA busy_timeout",
+}
+_SET_LOCK_TIMEOUT_MS = {"postgresql": "SET LOCAL lock_timeout = {}", "sqlite": "PRAGMA busy_timeout = {}"}
+# Each row has a table's name, and how to refer to it in SQL.
+_TABLES = {
+    "postgresql": """SELECT tablename, quote_ident(schemaname) || '.' || quote_ident(tablename) AS quoted FROM pg_tables
+        WHERE schemaname NOT IN ('pg_catalog', 'information_schema')""",
+    "sqlite": """SELECT name, '"' || replace(name, '"', '""') || '"' FROM sqlite_master WHERE type = 'table'""",
+}
+# These have rows before the application has written any.
+_TOOL_TABLES = ("alembic_version", "auth_permission", "django_", "rewind_checkpoints", "sqlite_")
+# It finds a row if the first schema of the search path has no checkpoints, but its own copy of another schema's table.
+_BORROWED = """SELECT quote_ident(current_schema()) AS own, CAST(CAST(relnamespace AS regnamespace) AS text) AS other
+    FROM pg_class WHERE oid = to_regclass('rewind_checkpoints')
+    AND relnamespace <> to_regnamespace(quote_ident(current_schema()))
+    AND EXISTS (SELECT FROM pg_tables a JOIN pg_tables b USING (tablename)
+        WHERE a.schemaname = current_schema() AND b.schemaname <> a.schemaname)"""
+
+
+class _RollbackError(Exception):
+    pass
+
+
+class SqlCheckpoint(Checkpoint):
+    """A row in a database that is reached through sqlite3, psycopg or SQLAlchemy."""
+
+    def __init__(self, runtime: Runtime, begin: Any, name: str, selection: str) -> None:
+        super().__init__(runtime, begin, name, selection)
+        self._turns = Turns(runtime, begin)
+        self._dialect = ""
+        self._is_probed = False
+        self._has_seen_row = False  # Otherwise a deleted row looks the same as the first start of a new projection.
+
+    @property
+    def is_bound_to_thread(self) -> bool:
+        """Whether another thread might get another database, or an error."""
+        return self._turns.pool is not None
+
+    async def prepare(self, *, is_loss_safe: bool) -> None:
+        """Create the table and the row, and refuse a `begin` that does not roll back."""
+        try:
+            await self._prepare(is_loss_safe=is_loss_safe)
+        except (InvalidArgument, LockedError):
+            raise
+        except Exception:  # noqa: BLE001 - PostgreSQL may refuse one of two concurrent creations
+            await self._prepare(is_loss_safe=is_loss_safe)
+
+    async def _prepare(self, *, is_loss_safe: bool) -> None:
+        if (rows := await self._rows()) is None:
+            is_harmless = is_loss_safe or await self._is_empty()
+            await self._commit(_CREATE)
+            self._report_start("has created the table rewind_checkpoints", is_harmless=is_harmless)
+        elif not rows and not is_loss_safe and not await self._commit(_SELECT_ANY):
+            self._report_start("has found the table rewind_checkpoints empty", is_harmless=await self._is_empty())
+        elif not rows and not is_loss_safe and self._has_seen_row:
+            log.warning(
+                "%r has lost its row in rewind_checkpoints, and starts over. Unless its tables were emptied too, it "
+                "now applies its events a second time: rebuild it",
+                self.name,
+            )
+        elif not rows:
+            self._report_start("has no row in rewind_checkpoints, and starts at the first event", is_harmless=True)
+        if rows and self._is_probed:
+            return
+        probe = uuid4().hex
+        with suppress(_RollbackError):
+            async with self._transaction_from(_INSERT, name=probe):
+                raise _RollbackError
+        if await self._commit(_SELECT, name=probe):
+            await self._commit(_DELETE, name=probe)
+            raise InvalidArgument("the transactions of `begin` do not roll back: turn autocommit off")
+        if not rows:
+            await self._commit(_INSERT)
+            if not await self._commit(_SELECT):
+                raise InvalidArgument("the transactions of `begin` do not commit: with SQLAlchemy, give engine.begin")
+        if self._dialect == "postgresql":
+            await self._check_search_path()
+        self._is_probed = self._has_seen_row = True
+
+    async def _is_empty(self) -> bool:
+        """Return whether the database surely holds no read model."""
+        with suppress(Exception):  # for example, a table that this user may not read
+            for name, quoted in await self._commit(_TABLES[self._dialect]):
+                if not name.startswith(_TOOL_TABLES) and await self._commit(f"SELECT 1 FROM {quoted} LIMIT 1"):  # noqa: S608
+                    return False
+            return True
+        return False
+
+    def _report_start(self, what: str, *, is_harmless: bool) -> None:
+        text = f"%r {what}"
+        if not is_harmless:
+            text += (
+                " in a database that has data. Ignore this at the first start. If the table was dropped or emptied, "
+                "the projections in this database now apply their events a second time: rebuild all of them"
+            )
+        log.log(logging.INFO if is_harmless else logging.WARNING, text, self.name)
+
+    async def _check_search_path(self) -> None:
+        for own, other in await self._commit(_BORROWED):
+            log.warning(
+                "projection %r finds its tables in the schema %s first, but its checkpoint in %s, so it skips what a "
+                "projection of that name has applied there. Give it a new name, or run `CREATE TABLE "
+                "%s.rewind_checkpoints (LIKE %s.rewind_checkpoints INCLUDING ALL)` and rebuild it",
+                *(self.name, own, other, own, other),
+            )
+
+    async def read(self, wait_s: float = LOCK_WAIT_S) -> str | None:
+        """Return the committed checkpoint, or None if the table or the row is missing."""
+        rows = await self._rows(wait_s)
+        self._has_seen_row |= bool(rows)
+        return self._checked(rows[0], own_locks=0) if rows else None
+
+    async def _rows(self, wait_s: float = LOCK_WAIT_S) -> list[Any] | None:
+        """Return a list with the projection's row if it has one, or None if the table is missing."""
+        try:
+            return await self._commit(_SELECT, wait_s)
+        except Exception as error:
+            if drivers.is_missing_table(error):
+                return None
+            raise
+
+    @asynccontextmanager
+    async def update(self) -> AsyncIterator[Update]:
+        """Begin a transaction that has locked the checkpoint."""
+        before, is_applied = None, False
+        try:
+            async with self._transaction_from(_LOCK) as (tx, _):
+                if not (rows := await self._execute(tx, _SELECT)):
+                    raise CheckpointLostError(self.name)
+                update = Update(tx, before := self._checked(rows[0], own_locks=1))
+                await self._execute(tx, _SAVEPOINT)
+                yield update
+                is_applied = True
+                await self._execute(tx, _RELEASE)
+                await self._execute(tx, _SAVE, checkpoint=update.checkpoint)
+        except LockedError:
+            raise
+        except Exception as error:
+            if drivers.is_missing_savepoint(error):
+                await self._commit(_LOCK)  # A rollback has removed the mark, and a commit may have followed.
+            if (stored := await self.read()) is None:  # The read raises the real cause if a handler has committed.
+                raise CheckpointLostError(self.name) from error
+            # If the checkpoint has moved, the error may have come after the commit, as from a hook.
+            if is_applied and stored == before and not drivers.is_outage(error) and not isinstance(error, OSError):
+                raise CommitRefusedError(error) from error
+            raise
+
+    async def check_handler(self, tx: Any) -> None:
+        """Flush a session of SQLAlchemy's ORM, which would otherwise report one event's error at a later event."""
+        if flush := getattr(tx, "flush", None):
+            await resolve(flush())
+
+    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:
+        """Empty the read model and go back to the start, atomically."""
+        if clear is None:
+            raise InvalidArgument("rebuild needs a function that empties the read model's tables")
+        self._has_seen_row = False  # A rebuild is the remedy for a lost row.
+        await self.prepare(is_loss_safe=is_loss_safe)
+        async with self._transaction_from(_LOCK) as (tx, _):
+            await self._execute(tx, _SAVEPOINT)
+            await resolve(clear(tx))
+            await self.check_handler(tx)
+            try:
+                await self._execute(tx, _RELEASE)
+            except Exception as error:
+                if drivers.is_outage(error):
+                    raise
+                text = "the transaction ended in `clear`, which must not commit or call `executescript`: rebuild again"
+                raise InvalidArgument(text) from error
+            await self._execute(tx, _SAVE, checkpoint="")
+
+    def _checked(self, row: Any, own_locks: int) -> str:
+        checkpoint, selection, applying = row
+        if applying != own_locks:
+            raise InvalidArgument(
+                f"a handler of projection {self.name!r} has committed or rolled back its transaction, so events could "
+                "take effect twice: remove that call, and rebuild the projection"
+            )
+        self._check_selection(selection)
+        return str(checkpoint)
+
+    async def _commit(self, statement: str, wait_s: float = LOCK_WAIT_S, **values: str) -> list[Any]:
+        async with self._transaction_from(statement, wait_s, **values) as (_, rows):
+            return rows
+
+    @asynccontextmanager
+    async def _transaction_from(
+        self, statement: str, wait_s: float = LOCK_WAIT_S, **values: str
+    ) -> AsyncIterator[tuple[Any, list[Any]]]:
+        """Yield a transaction and the rows of its first statement. Raise `LockedError` if that waits for `wait_s`."""
+        is_read = statement.startswith("SELECT")
+        async with self._transaction(wait_s, is_read=is_read) as tx:
+            self._dialect = drivers.dialect_of(tx)
+            async with self._limited_wait(tx, wait_s, is_read=is_read):
+                rows = await self._execute(tx, statement, **values)
+            yield tx, rows
+
+    @asynccontextmanager
+    async def _limited_wait(self, tx: Any, wait_s: float, *, is_read: bool) -> AsyncIterator[None]:
+        """Limit the wait for locks, and then restore the connection's own limit, which is meant for the handlers."""
+        if self._dialect not in _SET_LOCK_TIMEOUT_MS or (is_read and isinstance(self._begin, SqliteFile)):
+            yield  # In WAL mode, a reader waits for no writer.
+            return
+        [[own_ms]] = await self._execute(tx, _GET_LOCK_TIMEOUT_MS[self._dialect])
+        set_limit = _SET_LOCK_TIMEOUT_MS[self._dialect].format
+        await self._execute(tx, set_limit(max(1, int(wait_s * 1000))))
+        is_aborted = False
+        try:
+            yield
+        except BaseException as error:
+            is_aborted = self._dialect == "postgresql"  # Its rollback restores the limit.
+            if drivers.is_lock_timeout(error):
+                raise LockedError(int(own_ms) / 1000 if own_ms or not is_aborted else None) from error
+            raise
+        finally:
+            if not is_aborted:
+                await self._execute(tx, set_limit(int(own_ms)))
+
+    @asynccontextmanager
+    async def _transaction(self, wait_s: float = LOCK_WAIT_S, *, is_read: bool = False) -> AsyncIterator[Any]:  # noqa: ARG002
+        with ExitStack() as turn:
+            await self._turns.before_begin(turn, wait_s)
+            async with AsyncExitStack() as transaction:
+                tx = await self._enter(transaction)
+                await self._turns.after_begin(tx, turn)
+                yield tx
+
+    async def _enter(self, transaction: AsyncExitStack) -> Any:
+        manager = self._begin()
+        if inspect.iscoroutine(manager) and isinstance(self._runtime, Asyncio):  # as from psycopg's `connect`
+            manager = await manager
+        if drivers.is_from("django", manager):
+            raise InvalidArgument("Django's `atomic` does not say which connection it uses: give django_atomic()")
+        if drivers.is_from("psycopg", manager) and hasattr(manager, "close") and not getattr(manager, "_pool", None):
+            # Its `with` leaves a connection open if the commit fails.
+            transaction.push_async_callback(lambda: resolve(manager.close()))
+        if hasattr(manager, "__aenter__"):
+            return await transaction.enter_async_context(manager)
+        if hasattr(manager, "__enter__"):
+            return transaction.enter_context(manager)
+        raise InvalidArgument(f"begin() must return a context manager, not {type(manager).__name__}")
+
+    async def _execute(self, tx: Any, statement: str, **values: str) -> list[Any]:
+        values = {"name": self.name, "selection": self._selection, **values}
+        rows = await self._send(tx, statement, values, has_rows=statement.startswith(("SELECT", "PRAGMA")))
+        return [tuple(row.values()) if isinstance(row, dict) else row for row in rows]
+
+    async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
+        result = await drivers.send(tx, statement, values)
+        return list(await resolve(result.fetchall())) if has_rows else []
+
+
+class SqliteCheckpoint(SqlCheckpoint):
+    """A row in an `SqliteFile`. With asyncio, it waits for locks and for the disk in threads."""
+
+    _begin: SqliteFile
+
+    def __init__(self, runtime: Runtime, begin: SqliteFile, name: str, selection: str) -> None:
+        super().__init__(runtime, begin, name, selection)
+        self._deletions = 1  # An earlier process may have been killed between a commit and its purge.
+        self._purged = 0
+        self._retry_s = 0.0
+        self._purging = threading.Lock()
+
+    @asynccontextmanager
+    async def update(self) -> AsyncIterator[Update]:
+        """Begin a transaction that has locked the checkpoint."""
+        async with super().update() as update:
+            yield update
+            self._deletions += update.has_tombstone
+        await self.purge()
+
+    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:
+        """Empty the read model and go back to the start, atomically."""
+        await super().reset(clear, is_loss_safe=is_loss_safe)
+        self._deletions += 1
+        await self.purge()
+
+    @property
+    def needs_purge(self) -> bool:
+        """Whether the WAL may hold deleted data, and it is time for an attempt."""
+        return self._purged < self._deletions and now_s() >= self._retry_s
+
+    async def purge(self) -> None:
+        """Truncate the WAL, if it may hold deleted data."""
+        if self.needs_purge:
+            await self._runtime.offload(self._truncate_wal)
+
+    def _truncate_wal(self) -> None:
+        with self._purging:
+            deletions = self._deletions
+            if self._begin.truncate_wal():
+                self._purged = deletions
+            else:
+                self._retry_s = now_s() + TRUNCATE_RETRY_S
+
+    def kept_open(self) -> AbstractAsyncContextManager[object]:
+        """Hold an idle connection, because closing a file's last one costs two fsyncs."""
+        return self._transaction()
+
+    @asynccontextmanager
+    async def _transaction(self, wait_s: float = LOCK_WAIT_S, *, is_read: bool = False) -> AsyncIterator[Any]:  # noqa: ARG002
+        connection = await self._runtime.offload(self._begin.connect)
+        try:
+            yield connection
+            await self._runtime.offload(connection.commit)
+        finally:
+            connection.rollback()  # `close` would leave the lock to a cursor that a traceback still refers to.
+            await self._runtime.offload(connection.close)
+
+    async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
+        takes_lock = not has_rows and not tx.in_transaction
+        return await self._runtime.offload(lambda: list(tx.execute(statement, values)), takes_lock=takes_lock)

@@ -1,0 +1,132 @@
+"""Databases for read models that need no server: an SQLite file, and an object in memory."""
+
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass, field
+from os import PathLike
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from rewind.app.base.logs import log
+from rewind.app.base.runtimes import now_s
+from rewind.arguments import check_flag
+from rewind.errors import InvalidArgument
+
+T = TypeVar("T")
+
+BUSY_TIMEOUT_S = 30.0  # the wait for another writer, which may be applying a large batch
+BUSY_PAUSE_S = 0.01
+TRUNCATE_TIMEOUT_S = 0.1  # the wait for readers of the WAL, during which nobody can write
+
+# A commit needs no fsync: if a power cut loses it, its checkpoint is lost too.
+_PRAGMAS = "PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON"
+# These pragmas change what statements do, and last only as long as their connection. Each has its way out.
+_CONNECTION_PRAGMAS = {
+    "foreign_keys": "give sqlite(..., foreign_keys=True)",
+    "recursive_triggers": "give a `begin` of your own that sets it",
+}
+
+
+def sqlite(
+    path: str | PathLike[str], schema: str = "", *, foreign_keys: bool = False
+) -> Callable[[], AbstractContextManager[sqlite3.Connection]]:
+    """Return a `begin` for an SQLite file. It creates the file if necessary, and runs the script `schema` in it.
+
+    Each `with begin() as tx:` has a connection of its own, so any thread, task or forked process can use it. Deleted
+    rows are overwritten in the file. `foreign_keys`: enforce them; a pragma in `schema` cannot do that.
+    """
+    return SqliteFile(path, schema, foreign_keys=check_flag("foreign_keys", foreign_keys))
+
+
+class SqliteFile:
+    """An SQLite file in WAL mode. It keeps no connections, because SQLite's locks do not survive a fork."""
+
+    def __init__(self, path: str | PathLike[str], schema: str, *, foreign_keys: bool = False) -> None:
+        if str(path) in ("", ":memory:"):
+            raise InvalidArgument("each transaction opens the database again, so give the path of a file")
+        self._path = Path(path).absolute()
+        self._schema = schema
+        self._pragmas = _PRAGMAS + ("; PRAGMA foreign_keys = ON" if foreign_keys else "")
+        try:
+            self.create()
+        except sqlite3.Error as error:
+            raise InvalidArgument(f"cannot set up the SQLite file {self._path}: {error}") from error
+
+    def create(self) -> None:
+        """Create the file if it is missing, and run the schema."""
+        deadline_s = now_s() + BUSY_TIMEOUT_S
+        with closing(self.connect()) as connection:
+            while True:
+                try:
+                    connection.execute("PRAGMA journal_mode = WAL").fetchall()
+                    break
+                except sqlite3.OperationalError as error:  # This pragma does not wait for other processes.
+                    if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or now_s() > deadline_s:
+                        raise
+                    time.sleep(BUSY_PAUSE_S)
+            unset = [name for name in _CONNECTION_PRAGMAS if not _is_on(connection, name)]
+            connection.executescript(self._schema)
+            for name in unset:
+                if _is_on(connection, name):
+                    text = "`PRAGMA %s` in the schema of %s is lost, because each transaction has a new connection: %s"
+                    log.warning(text, name, self._path, _CONNECTION_PRAGMAS[name])
+
+    def connect(self) -> sqlite3.Connection:
+        """Return a new connection."""
+        connection = sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_S, check_same_thread=False)
+        try:
+            connection.executescript(self._pragmas)
+        except sqlite3.Error:
+            connection.close()
+            raise
+        return connection
+
+    @contextmanager
+    def __call__(self) -> Iterator[sqlite3.Connection]:
+        """Yield a new connection, and commit at the end unless there is an error."""
+        with closing(self.connect()) as connection, connection:
+            yield connection
+
+    def truncate_wal(self) -> bool:
+        """Empty the WAL, which holds old versions of rows. Return False if another transaction prevents it."""
+        with closing(self.connect()) as connection:
+            connection.execute(f"PRAGMA busy_timeout = {TRUNCATE_TIMEOUT_S * 1000:.0f}").fetchall()
+            is_busy, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        return not is_busy
+
+
+def _is_on(connection: sqlite3.Connection, pragma: str) -> bool:
+    return bool(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
+
+
+@dataclass
+class MemoryContent(Generic[T]):
+    """The state that a `Memory` shares with its projections. `rows` has the checkpoint and the filter of each."""
+
+    factory: Callable[[], T]
+    model: T
+    rows: dict[str, tuple[str, str]] = field(default_factory=dict)
+    failure: Exception | None = None
+    lock: "threading.RLock" = field(default_factory=lambda: threading.RLock())  # noqa: PLW0108 - gevent replaces it
+    has_writer: bool = False  # The lock does not separate the tasks of one thread.
+
+
+class Memory(Generic[T]):
+    """A `begin` for a read model in memory, which `factory()` creates. `with memory() as model:` locks it.
+
+    It cannot roll back. So after a handler has failed, reading it raises that failure, until it is rebuilt.
+    """
+
+    def __init__(self, factory: Callable[[], T]) -> None:
+        self._content = MemoryContent(factory, factory())
+
+    @contextmanager
+    def __call__(self) -> Iterator[T]:
+        """Yield the model, and keep other threads from changing it meanwhile."""
+        with self._content.lock:
+            if self._content.failure:
+                raise self._content.failure.with_traceback(None)
+            yield self._content.model

@@ -1,0 +1,242 @@
+"""The worker of a projection: it hands decoded events to the handler, and says how far the read model is."""
+
+import inspect
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from rewind.app.base.deadline import REQUEST_MIN_S
+from rewind.app.base.logs import log
+from rewind.app.base.runtimes import Blocking, Runtime, now_s, resolve
+from rewind.app.codec import Codec, Tombstone
+from rewind.app.projections.checkpoints.base import LOCK_WAIT_S, Clear, LockedError
+from rewind.app.projections.checkpoints.drivers import first_line, is_outage
+from rewind.app.projections.checkpoints.time_limits import TimeLimits
+from rewind.app.projections.runner import Apply, ProjectionFailed, Runner, origin_of, present_checkpoint
+from rewind.arguments import check_flag, check_timeout
+from rewind.core.order.cuts import CutRequest
+from rewind.errors import DeadlineExceeded, EventsDeleted, InvalidArgument, RewindError, Unavailable
+from rewind.events import Event, time_of
+from rewind.tokens import has_reached
+from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import MICROSECOND
+
+# `wait_for` asks the database at growing intervals, because the runner may be in another process.
+WAIT_MIN_S = 0.001
+WAIT_MAX_S = 0.05
+
+
+def _left_s(deadline_s: float) -> float:
+    """Return the time for the next request. A last one still gets enough to be answered."""
+    return max(deadline_s - now_s(), REQUEST_MIN_S)
+
+
+def _is_behind(stored: str, token: str) -> bool:
+    """Return whether a checkpoint surely lacks a token. One from before a restore cannot be compared."""
+    return not stored or (origin_of(stored) == origin_of(token) and not has_reached(stored, token))
+
+
+class ProjectionWorker(Runner):
+    """The implementation of both `Projection` and `AsyncProjection`."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        name: object,
+        codec: Codec[Any],
+        begin: object,
+        apply: object,
+        batch: int,
+        selection: dict[str, object],
+        skip_expired: bool,
+    ) -> None:
+        if not isinstance(name, str) or not name or not name.isprintable():
+            raise InvalidArgument(f"name {shown(name)} is not the name of a projection: give a printable text")
+        if type(batch) is not int or batch < 1:
+            raise InvalidArgument(f"batch {shown(batch)} is not a number of events: give 1 or more")
+        if not callable(apply) or inspect.isgeneratorfunction(apply) or inspect.isasyncgenfunction(apply):
+            raise InvalidArgument("apply must be a function without `yield`: give apply(tx, value, event)")
+        if isinstance(runtime, Blocking) and inspect.iscoroutinefunction(apply):
+            raise InvalidArgument("apply is asynchronous: use AsyncProjection")
+        super().__init__(runtime, name, begin, batch, **selection)
+        # Not a part of the stored filter, so that it can be turned on without a rebuild.
+        self._selection["skip_expired"] = check_flag("skip_expired", skip_expired)
+        self._limits = TimeLimits(runtime)
+        self._has_checked_start = False
+        self._codec = codec
+        self._handler: Callable[[Any, Any, Event], object] = apply
+
+    async def run(self) -> None:
+        """Follow the context until `is_stopping` or a permanent error."""
+        self._has_checked_start = False
+        await super().run()
+
+    async def rebuild(self, clear: Clear) -> None:
+        """Empty the read model, and send all runners back to the start."""
+        await super().rebuild(clear)
+        self._has_checked_start = False
+
+    async def _follow(self) -> None:
+        with self._explaining_expiry():
+            await super()._follow()
+
+    async def _read_to_end(self, start: str) -> bool:
+        with self._explaining_expiry():
+            return await super()._read_to_end(start)
+
+    @contextmanager
+    def _explaining_expiry(self) -> Iterator[None]:
+        """Replace the advice of a store's reader, which a projection cannot follow."""
+        try:
+            yield
+        except EventsDeleted as error:
+            if error.checkpoint is None:
+                raise
+            raise EventsDeleted(
+                f"projection {self.name!r} is behind events that have expired: give it skip_expired=True to go on "
+                "without them, or rebuild it from the events that are left",
+                checkpoint=error.checkpoint,
+            ) from None
+
+    async def _when_starting(self, start: str) -> None:
+        if not start and not self._has_checked_start and any((await self._expired_positions()).values()):
+            log.warning(
+                "projection %r starts from the oldest event that is left. Earlier ones have expired, so its read model "
+                "may be incomplete",
+                self.name,
+            )
+        self._has_checked_start = not start  # A retry does not warn again.
+
+    async def _prepare_batch(self, events: Sequence[Event], end: str) -> Apply:  # noqa: ARG002
+        erased = [event for event in events if not event.data and event.is_tombstone and event.erased]
+        return partial(self._apply, {event: await self._reconstruct(event) for event in erased})
+
+    async def _apply(self, tombstones: Mapping[Event, Tombstone], tx: Any, events: Sequence[Event]) -> None:
+        for event in events:
+            try:
+                if (value := self._codec.decode(event)) is not None:
+                    if type(value) is Tombstone:
+                        value = tombstones.get(event, value)
+                    await resolve(self._handler(tx, value, event))
+                    await self._checkpoint.check_handler(tx)
+            except Exception as error:
+                if self._checkpoint.can_roll_back and is_outage(error):
+                    raise
+                raise ProjectionFailed(self.name, event) from error
+
+    async def _reconstruct(self, tombstone: Event) -> Tombstone:
+        """Ask the stream what a tombstone covers, because a later erasure has removed the tombstone's own data."""
+        read = partial(self._runtime.store.read, tombstone.stream, after=None, before=tombstone.version)
+        if tombstone.type == "$erased":
+            erased: set[int] = set()
+            await self._runtime.consume(read(), lambda event: erased.add(event.version) if event.erased else None)
+            return Tombstone(tombstone.type, erased)
+        first: list[Event] = []
+        await self._runtime.consume(read(limit=1), first.append)
+        return Tombstone(tombstone.type, range(1, first[0].version if first else tombstone.version))
+
+    async def wait_for(self, token: str | None, timeout_s: float) -> None:
+        """Wait until the stored checkpoint includes a token."""
+        deadline_s, pause_s = now_s() + check_timeout(timeout_s) / 1e6, WAIT_MIN_S
+        if token is None:
+            return
+        cluster_id, is_converted = origin_of(token).cluster_id, False
+        while True:
+            stored, cause, why_frozen = await self._look(token, deadline_s, is_converted=is_converted)
+            if stored and origin_of(stored).cluster_id == cluster_id:
+                if has_reached(stored, token):
+                    break
+            elif stored and not is_converted:
+                convert = partial(self._in_this_cluster, stored, token, _left_s(deadline_s))
+                token = await self._limits.run(convert, _left_s(deadline_s), "the cluster")
+                cluster_id, is_converted = origin_of(token).cluster_id, True
+            if why_frozen:
+                raise DeadlineExceeded(
+                    f"projection {self.name!r} has not reached the token, and {why_frozen}"
+                ) from cause
+            if now_s() >= deadline_s:
+                text = f"projection {self.name!r} has not reached the token in {timeout_s:g} s"
+                raise DeadlineExceeded(f"{text}: it is behind, has failed, or is not running") from cause
+            await self._runtime.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, WAIT_MAX_S)
+        self._forget_failure_before(stored)
+        if self._checkpoint.needs_purge:
+            await self._limits.run(self._checkpoint.purge, _left_s(deadline_s), "the database")
+
+    async def _look(self, token: str, deadline_s: float, *, is_converted: bool) -> tuple[str, Exception | None, str]:
+        """Return the stored checkpoint, an error that may pass, and the reason if waiting cannot help."""
+        stored, cause, why_frozen = "", self.error, ""
+        try:
+            stored = await self._stored(deadline_s, token)
+            if is_converted or _is_behind(stored, token):
+                why_frozen = self._checkpoint.why_frozen()
+        except Exception as error:  # noqa: BLE001 - the database may come back in time
+            cause = error
+        if cause and self._is_permanent(cause):
+            raise cause
+        return stored, cause, why_frozen
+
+    async def _in_this_cluster(self, stored: str, token: str, timeout_s: float) -> str:
+        """Return a token that includes this one. The read refuses what is foreign, or was lost in a restore."""
+        reader = self._runtime.store.read_all(after=stored, at_least=token, limit=0, timeout=timeout_s)
+        await self._runtime.consume(reader, bool)
+        return await present_checkpoint(self._runtime)
+
+    async def lag(self, timeout_s: float) -> timedelta:
+        """Return the age of the oldest event that the stored checkpoint lacks, or zero."""
+        deadline_s = now_s() + check_timeout(timeout_s) / 1e6
+        while True:
+            try:
+                stored = await self._stored(deadline_s)
+                break
+            except RewindError:
+                raise
+            except Exception as error:
+                if not isinstance(error, LockedError) or now_s() >= deadline_s:
+                    text = f"the checkpoint of projection {self.name!r} cannot be read: {first_line(error)}"
+                    raise Unavailable(text) from error
+            await self._runtime.sleep(WAIT_MAX_S)
+        with self._explaining_expiry():
+            left_s = _left_s(deadline_s)
+            return await self._limits.run(partial(self._age_after, stored, left_s), left_s, "the cluster")
+
+    async def _age_after(self, stored: str, timeout_s: float) -> timedelta:
+        store, first = self._runtime.store, list[Event]()
+        selection = self._selection | {"ordered": True, "skip_expired": False}
+        reader = store.read_all(after=stored or None, limit=1, timeout=timeout_s, **selection)
+        await self._runtime.consume(reader, first.append)
+        if not first:
+            return timedelta(0)
+        # The present is that of the clock which has stamped the event, because this machine's may be behind.
+        request = CutRequest(origin_of(reader.checkpoint), [first[0].partition], check_timeout(timeout_s))
+        cut: Any = await resolve(store._engine.execute(request))  # noqa: SLF001 - no public call returns that clock
+        return max(time_of(cut.timestamp) - first[0].time, MICROSECOND)
+
+    async def _stored(self, deadline_s: float, awaited: str = "") -> str:
+        """Return the stored checkpoint in time, even if the driver would wait for ever."""
+        read = partial(self._checkpoint.read, min(_left_s(deadline_s), LOCK_WAIT_S))
+        limit_s = _left_s(deadline_s)
+        if awaited and self._checkpoint.connects_for_each_read:
+            read = partial(self._read_until, awaited, deadline_s)
+            limit_s = _left_s(deadline_s + REQUEST_MIN_S)  # Its last read begins at the deadline.
+        if not self._checkpoint.is_bound_to_thread:
+            try:
+                return await self._limits.run(read, limit_s, "the database") or ""
+            except (sqlite3.ProgrammingError, AttributeError):  # `begin` has a connection for the caller's thread only.
+                pass
+        return await self._checkpoint.read_in_caller(_left_s(deadline_s)) or ""
+
+    async def _read_until(self, token: str, deadline_s: float) -> str | None:
+        """Read on one connection, until there is something for `wait_for` to decide."""
+        pause_s = WAIT_MIN_S
+        async with self._checkpoint.kept_open():
+            while True:
+                stored = await self._checkpoint.read(min(_left_s(deadline_s), LOCK_WAIT_S))
+                has_ended = self.error and self._is_permanent(self.error)
+                if has_ended or not _is_behind(stored or "", token) or now_s() >= deadline_s:
+                    return stored
+                await self._runtime.sleep(pause_s)
+                pause_s = min(1.5 * pause_s, WAIT_MAX_S)

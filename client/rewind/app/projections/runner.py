@@ -1,0 +1,359 @@
+"""The runner of a projection: it reads batches of events, and commits each together with its checkpoint.
+
+Any number of runners may share a checkpoint. Each locks it, skips the events that it already covers, and stores the
+highest position of each partition. So each event takes effect once.
+"""
+
+import json
+import logging
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from rewind.app.base.logs import describe, log
+from rewind.app.base.runtimes import Runtime, now_s, resolve
+from rewind.app.projections.checkpoints.base import (
+    LOCK_WAIT_S,
+    Checkpoint,
+    CheckpointLostError,
+    Clear,
+    CommitRefusedError,
+    LockedError,
+    MemoryCheckpoint,
+)
+from rewind.app.projections.checkpoints.batches import batch_ends, checkpoint_before, middle
+from rewind.app.projections.checkpoints.django_orm import DjangoCheckpoint, DjangoDatabase
+from rewind.app.projections.checkpoints.drivers import first_line
+from rewind.app.projections.checkpoints.sql import SqlCheckpoint, SqliteCheckpoint
+from rewind.app.projections.databases import BUSY_PAUSE_S, Memory, SqliteFile
+from rewind.core.feed import NOW
+from rewind.errors import Closed, InvalidArgument, RewindError, Unavailable
+from rewind.events import Event
+from rewind.tokens import Origin, has_reached, make_token, parse_token
+
+Apply = Callable[[Any, Sequence[Event]], Awaitable[None]]
+
+POLL_S = 0.1  # the longest delay in noticing `stop`, or a timer that has become due
+POLL_EVENTS_MAX = 500  # Decoding this many holds an event loop for a few milliseconds.
+REBUILD_CHECK_S = 1.0  # the longest delay in noticing a rebuild
+RETRY_MAX_S = 30.0
+STALL_S = 10.0  # A lock that is held for this long while the checkpoint stands still is no ordinary batch.
+HELD_BACK_S = 3.0  # A subscription that is catching up holds its last event back, usually for a second at most.
+
+
+class ProjectionFailed(RewindError):  # noqa: N818 - public names have no "Error" suffix
+    """A projection could not decode or apply `event`, or commit its changes. The original error is its `__cause__`."""
+
+    def __init__(self, name: str, event: Event, reason: str = "") -> None:
+        super().__init__(f"projection {name!r} failed at event {event.version} of stream {event.stream!r}{reason}")
+        self._name = name
+        self._reason = reason
+        self.event = event
+
+    def __reduce__(self) -> tuple[type, tuple[str, Event, str]]:
+        # The event is not in `args`, because `repr` would show its data.
+        return type(self), (self._name, self.event, self._reason)
+
+
+def origin_of(token: str) -> Origin:
+    """Return the cluster and the context of a token or checkpoint."""
+    return parse_token("token", token)[0]
+
+
+def positions_of(checkpoint: str) -> dict[int, int]:
+    """Return the positions of a checkpoint by partition."""
+    return parse_token("checkpoint", checkpoint)[1]
+
+
+async def present_checkpoint(runtime: Runtime) -> str:
+    """Return a checkpoint that includes all events so far."""
+    subscription: Any = await resolve(runtime.store.subscribe(after=NOW, types=["$deleted"]))
+    checkpoint: str = subscription.checkpoint
+    await resolve(subscription.close())
+    return checkpoint
+
+
+def _includes(checkpoint: str | None, token: str) -> bool:
+    if not checkpoint:
+        return False
+    return origin_of(checkpoint) == origin_of(token) and has_reached(checkpoint, token)
+
+
+def _checkpoint_in(runtime: Runtime, begin: object, name: str, selection: str) -> Checkpoint:
+    if isinstance(begin, Memory):
+        return MemoryCheckpoint(runtime, begin, name, selection)
+    if isinstance(begin, SqliteFile):
+        return SqliteCheckpoint(runtime, begin, name, selection)
+    if isinstance(begin, DjangoDatabase):
+        return DjangoCheckpoint(runtime, begin, name, selection)
+    if not callable(begin) or hasattr(begin, "__enter__"):
+        raise InvalidArgument("begin must be a function that opens a transaction, such as sqlite(path) or engine.begin")
+    return SqlCheckpoint(runtime, begin, name, selection)
+
+
+class Runner(ABC):
+    """Applies the events that `selection`, the filter of `subscribe` and `read_all`, lets through."""
+
+    _is_loss_safe = False  # whether it may apply all events again if its checkpoint is lost
+
+    def __init__(self, runtime: Runtime, name: str, begin: object, batch: int, **selection: Any) -> None:
+        self.name = name
+        self.error: Exception | None = None
+        self.is_stopping = False
+        self._runtime = runtime
+        self._checkpoint = _checkpoint_in(runtime, begin, name, json.dumps(selection, sort_keys=True))
+        self._batch = batch
+        self._selection = selection
+        self._last_start = ""
+        self._has_started = False  # whether this `run` has found or created its checkpoint
+
+    @abstractmethod
+    async def _prepare_batch(self, events: Sequence[Event], end: str) -> Apply:
+        """Ask the cluster what the events up to `end` need, before a lock is held, and return what applies them."""
+
+    async def _when_caught_up(self) -> bool:
+        """Do other work between two batches, and return whether more of it may be waiting."""
+        return False
+
+    async def _when_starting(self, start: str) -> None:  # noqa: B027 - optional
+        """Look at the checkpoint after which events will be read."""
+
+    async def check(self) -> None:
+        """Raise what would end `run` at once. Other errors are left to it, which logs and retries them."""
+        try:
+            await self.prepare()
+        except Exception as error:
+            if self._is_permanent(error):
+                raise
+
+    async def prepare(self) -> str:
+        """Check the database, and return the checkpoint to start from."""
+        await self._checkpoint.prepare(is_loss_safe=self._is_loss_safe)
+        return await self._checkpoint.read() or ""
+
+    async def _start(self, *, is_again: bool) -> str:
+        """Return the checkpoint to start from. Only the first start of a run may create it."""
+        start = await (self._checkpoint.read() if is_again and not self._is_loss_safe else self.prepare())
+        if start is None:
+            raise CheckpointLostError(self.name)
+        await self._when_starting(start)
+        self._last_start = start
+        return start
+
+    async def rebuild(self, clear: Clear) -> None:
+        """Empty the read model, and send all runners back to the start."""
+        await self._outwait_locks(partial(self._checkpoint.reset, clear, is_loss_safe=self._is_loss_safe))
+        self.error = None
+
+    async def run(self) -> None:
+        """Follow the context until `is_stopping` or a permanent error."""
+        pause_s, self._has_started = POLL_S, False
+        while not self.is_stopping:
+            try:
+                async with self._checkpoint.kept_open():
+                    await self._outwait_locks(self._follow, is_run=True)
+            except Exception as error:
+                pause_s = min(2 * pause_s, RETRY_MAX_S) if self.error else POLL_S
+                self.error = error
+                text = describe(error) if isinstance(error, RewindError) else first_line(error)
+                if self._is_permanent(error):
+                    log.log(
+                        logging.INFO if isinstance(error, Closed) else logging.ERROR, "%r ends: %s", self.name, text
+                    )
+                    raise
+                log.error("%r will try again in %.1f s: %s", self.name, pause_s, text)  # noqa: TRY400 - see `describe`
+                await self._pause(pause_s)
+
+    def _is_permanent(self, error: Exception) -> bool:
+        if isinstance(error, ProjectionFailed):
+            return not self._checkpoint.can_roll_back
+        return isinstance(error, RewindError) and not error.retriable
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait before a retry, but not beyond a stop or a rebuild."""
+        end_s, check_s, before = now_s() + seconds, 0.0, ""
+        while not self.is_stopping and now_s() < end_s:
+            if now_s() >= check_s:
+                with suppress(Exception):  # The retry reports what is wrong with the database.
+                    stored = await self._checkpoint.read() or ""
+                    if before and not _includes(stored, before):
+                        return
+                    before = stored
+                check_s = now_s() + REBUILD_CHECK_S
+            await self._runtime.sleep(POLL_S)
+
+    async def _outwait_locks(self, work: Callable[[], Awaitable[None]], *, is_run: bool = False) -> None:
+        """Repeat `work` while the checkpoint is locked, for as long as the application's connections would wait."""
+        since_s, failed_s, report_s, start = 0.0, -math.inf, STALL_S, ""
+        while not (is_run and self.is_stopping):
+            try:
+                return await work()
+            except LockedError as error:
+                locked = error
+            if self._last_start != start or now_s() > failed_s + STALL_S:  # Something has moved since the last time.
+                since_s, report_s, start = now_s() - LOCK_WAIT_S, STALL_S, self._last_start
+            failed_s = now_s()
+            waited_s = failed_s - since_s
+            if locked.limit_s is not None and waited_s >= locked.limit_s:
+                raise locked.__cause__ or locked
+            if waited_s >= report_s:
+                text = f"{self.name!r} has waited {waited_s:.0f} s for a lock on its checkpoint"
+                stall = Unavailable(f"{text}: another runner or transaction stands still, or takes that long")
+                log.warning("%s", stall)
+                report_s += RETRY_MAX_S
+                if is_run:
+                    self.error = stall
+            await self._runtime.sleep(BUSY_PAUSE_S)
+        return None
+
+    async def _follow(self) -> None:
+        """Apply events as they come. Return at a stop, or if the stored checkpoint has gone back."""
+        start, check_s, is_busy = await self._start(is_again=self._has_started), 0.0, False
+        self._has_started = True
+        subscription: Any = await resolve(self._runtime.store.subscribe(after=start or None, **self._selection))
+        events: list[Event] = []  # They have arrived, and are not committed yet.
+        arrived_s = 0.0
+        try:
+            while not self.is_stopping:
+                count, before = len(events), start
+                is_drained = await self._poll(subscription, events, 0 if is_busy else POLL_S)
+                arrived_s = now_s() if len(events) > count else arrived_s
+                is_caught_up = subscription.caught_up
+                is_complete = is_drained and (is_caught_up or not events or now_s() > arrived_s + HELD_BACK_S)
+                if (end := subscription.checkpoint) != start:
+                    reached = await self._commit_batches(start, events, end, is_complete=is_complete, is_run=True)
+                    if reached is None:
+                        return
+                    start = reached
+                elif now_s() >= check_s:
+                    if not _includes(await self._checkpoint.read(), start):
+                        return
+                    await self._checkpoint.purge()
+                    check_s = now_s() + REBUILD_CHECK_S
+                is_busy = is_caught_up and await self._when_caught_up()
+                has_advanced = (before and start != before) or (is_caught_up and not events)
+                if has_advanced and not isinstance(self.error, ProjectionFailed):
+                    self.error = None
+                self._forget_failure_before(start)
+        finally:
+            await resolve(subscription.close())
+
+    async def _poll(self, subscription: Any, events: list[Event], timeout_s: float) -> bool:
+        """Add the events that have arrived, about a batch at most, and return whether those were all."""
+        enough = self._enough(events)
+        while more := await resolve(subscription.poll(min(POLL_EVENTS_MAX, enough - len(events)), timeout_s)):
+            events += more
+            if len(events) == enough:
+                return False
+            timeout_s = 0
+            if len(more) == POLL_EVENTS_MAX:
+                await self._runtime.sleep(0)  # Other tasks run while a large batch is collected.
+        return True
+
+    def _enough(self, events: Sequence[Event]) -> int:
+        """Return how many events to collect: another batch, and ever more while the end of an append is not found."""
+        return len(events) + max(self._batch, len(events))
+
+    def _forget_failure_before(self, checkpoint: str) -> None:
+        error = self.error
+        if checkpoint and isinstance(error, ProjectionFailed):
+            position = positions_of(checkpoint).get(error.event.partition, 0)
+            if position >= error.event.position:
+                self.error = None
+
+    async def catch_up(self) -> None:
+        """Apply all events that exist now."""
+        has_started = False
+
+        async def work() -> None:
+            nonlocal has_started
+            while True:
+                start, has_started = await self._start(is_again=has_started), True
+                if await self._read_to_end(start):
+                    return
+
+        async with self._checkpoint.kept_open():
+            await self._outwait_locks(work)
+            await self._checkpoint.purge()
+
+    async def _read_to_end(self, start: str) -> bool:
+        reader = self._runtime.store.read_all(after=start or None, **self._selection)
+        events: list[Event] = []
+
+        def take(event: Event) -> bool:
+            events.append(event)
+            return len(events) == enough
+
+        while True:
+            enough = self._enough(events)
+            await self._runtime.consume(reader, take)
+            is_complete = len(events) < enough
+            if reader.checkpoint != start:
+                reached = await self._commit_batches(start, events, reader.checkpoint, is_complete=is_complete)
+                if reached is None:
+                    return False
+                start = reached
+            if is_complete:
+                return True
+
+    async def _commit_batches(
+        self, start: str, events: list[Event], end: str, *, is_complete: bool, is_run: bool = False
+    ) -> str | None:
+        """Commit the batches that are ready, remove their events, and return the checkpoint, or None to start over."""
+        first = 0
+        for last in batch_ends(events, self._batch, is_complete=is_complete):
+            reached = checkpoint_before(events[last:], end) if last < len(events) else end
+            if (is_run and self.is_stopping) or not await self._commit(start, events[first:last], reached):
+                return None
+            start, first = reached, last
+        del events[:first]
+        return start
+
+    async def _commit(self, start: str, events: Sequence[Event], end: str) -> bool:
+        """Do what `_commit_all` does. If an event fails, commit those before it, and raise."""
+        try:
+            return await self._commit_all(start, events, end)
+        except CheckpointLostError:
+            if self._is_loss_safe:
+                return False
+            raise
+        except ProjectionFailed as failure:
+            if self._checkpoint.can_roll_back and (index := events.index(failure.event)):
+                await self._commit(start, events[:index], checkpoint_before(events[index:], end))
+            raise
+        except CommitRefusedError as refusal:
+            error = refusal.error
+        if not events:
+            raise error
+        if len(events) == 1:
+            reason = f", whose changes the database has refused ({first_line(error)})"
+            raise ProjectionFailed(self.name, events[0], reason) from error
+        index = middle(events)  # The database does not say which event it has refused.
+        half = checkpoint_before(events[index:], end)
+        return await self._commit(start, events[:index], half) and await self._commit(half, events[index:], end)
+
+    async def _commit_all(self, start: str, events: Sequence[Event], end: str) -> bool:
+        """Apply the events between two checkpoints. Return False if the read model is not even at `start`."""
+        apply = await self._prepare_batch(events, end)
+        async with self._checkpoint.update() as update:
+            if (stored := update.checkpoint) != start:  # Another runner has moved it.
+                if (start and not _includes(stored, start)) or origin_of(stored) != origin_of(end):
+                    return False
+                done = positions_of(stored)
+                events = [event for event in events if event.position > done[event.partition]]
+                highest = {partition: max(at, done[partition]) for partition, at in positions_of(end).items()}
+                end = make_token(origin_of(end), highest)
+            await apply(update.tx, events)
+            update.checkpoint = end
+            update.has_tombstone = any(event.is_tombstone for event in events)
+        self._forget_failure_before(end)
+        return True
+
+    async def _expired_positions(self) -> dict[int, int]:
+        """Return the position up to which each partition has expired."""
+        reader = self._runtime.store.read_all(limit=0)  # A subscription's checkpoint would move on before it is read.
+        await self._runtime.consume(reader, bool)
+        return positions_of(reader.checkpoint)

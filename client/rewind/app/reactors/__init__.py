@@ -1,0 +1,91 @@
+"""`Reactor` and `AsyncReactor`: signatures and reference. `rewind.app.reactors.reactor_worker` has the logic."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
+
+from rewind.app.base.background import InTask, InThread
+from rewind.app.base.runtimes import run_blocking
+from rewind.app.base.timer_events import Timer
+from rewind.app.codec import Codec, Erased, Tombstone
+from rewind.app.commands import AsyncCommands, Commands
+from rewind.app.reactors.reactor_worker import Membership, ReactorWorker
+from rewind.calls.calls import After
+from rewind.core.feed import Now
+from rewind.errors import InvalidArgument
+from rewind.events import Event
+
+S = TypeVar("S")
+E = TypeVar("E")
+C = TypeVar("C")
+
+MAX_ATTEMPTS = 1000  # about three and a half days, because parking an event lets the later ones of its stream overtake
+
+
+class Reactor(InThread):
+    """Executes commands in response to events. Each takes effect once, in any number of processes.
+
+    `react(value, event)` gets an event as `codec` reads it, and returns a `decide` for each target stream of
+    `commands`. The targets must depend on the event alone. `with` runs the reactor in a thread.
+
+    `name`: that of its consumer group, and a part of its command IDs. `after`: where a new group starts, such as
+    `rewind.NOW`, or None for the first event. `prefix`: that of the source streams. `skip_unknown`: pass over the types
+    that the codec lacks, instead of failing at them. `max_attempts` and `skip_expired` are those of `Store.group`.
+
+    An exception is logged, kept in `error`, and retried, while the later events of that source stream wait.
+    """
+
+    _runner: ReactorWorker
+
+    def __init__(
+        self,
+        commands: Commands[S, E],
+        name: str,
+        codec: Codec[C],
+        react: Callable[[C | Erased | Tombstone, Event], Mapping[str, Callable[[S], Sequence[E | Timer]]]],
+        *,
+        after: After | Now,
+        prefix: str = "",
+        max_attempts: int = MAX_ATTEMPTS,
+        skip_unknown: bool = False,
+        skip_expired: bool = False,
+    ) -> None:
+        if not isinstance(commands, Commands):
+            raise InvalidArgument(f"Reactor needs Commands, not {type(commands).__name__}")
+        membership = Membership(after, prefix, max_attempts, skip_expired)
+        super().__init__(ReactorWorker(commands._executor, name, codec, react, membership, skip_unknown))  # noqa: SLF001 - of this package
+
+    def catch_up(self, *, timeout: float = 30.0) -> None:
+        """React to all events that exist now, one by one in this thread. If the reactor is running, wait for it.
+
+        It retries nothing, but raises the error of `react` or of a command. Raises `DeadlineExceeded` if the group
+        stands still for `timeout` seconds. A new group with `after=NOW` begins at the first call.
+        """
+        run_blocking(self._runner.catch_up(timeout))
+
+
+class AsyncReactor(InTask):
+    """`Reactor` for asyncio. `react` stays a plain function. `async with` runs it in a task."""
+
+    _runner: ReactorWorker
+
+    def __init__(
+        self,
+        commands: AsyncCommands[S, E],
+        name: str,
+        codec: Codec[C],
+        react: Callable[[C | Erased | Tombstone, Event], Mapping[str, Callable[[S], Sequence[E | Timer]]]],
+        *,
+        after: After | Now,
+        prefix: str = "",
+        max_attempts: int = MAX_ATTEMPTS,
+        skip_unknown: bool = False,
+        skip_expired: bool = False,
+    ) -> None:
+        if not isinstance(commands, AsyncCommands):
+            raise InvalidArgument(f"AsyncReactor needs AsyncCommands, not {type(commands).__name__}")
+        membership = Membership(after, prefix, max_attempts, skip_expired)
+        super().__init__(ReactorWorker(commands._executor, name, codec, react, membership, skip_unknown))  # noqa: SLF001 - of this package
+
+    async def catch_up(self, *, timeout: float = 30.0) -> None:
+        """See `Reactor.catch_up`."""
+        await self._runner.catch_up(timeout)

@@ -1,0 +1,284 @@
+"""The worker of a reactor: it takes events from a consumer group, executes their commands, and then acknowledges.
+
+The group delivers at least once. Each command's key is derived from its cause, and is stored in the target with the
+effect, or with a receipt if there is none. So a redelivery, or a member that has lost its partition, changes nothing.
+"""
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from copy import copy
+from typing import Any, NamedTuple
+
+from rewind.app.base.deadline import retry_pause_s
+from rewind.app.base.logs import describe, log
+from rewind.app.base.runtimes import now_s, resolve
+from rewind.app.codec import Codec, Erased
+from rewind.app.commands.command_ids import key_of
+from rewind.app.commands.stream_commands import Executor, on_state
+from rewind.app.projections.runner import positions_of, present_checkpoint
+from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_stream, check_timeout
+from rewind.blocking.group import postpone
+from rewind.calls.calls import After
+from rewind.core.feed import NOW, Now
+from rewind.errors import (
+    AccessDenied,
+    Closed,
+    ContextNotFound,
+    DeadlineExceeded,
+    InvalidArgument,
+    OutcomeUnknown,
+    ProtocolError,
+    RewindError,
+)
+from rewind.events import Event
+from rewind_cluster.protocol.group_messages import Wanted
+
+BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well within the wait of a rebalancing
+POLL_S = 0.1  # the longest delay in noticing `stop`
+CATCH_UP_POLL_S = 0.02  # a fifth of the time in which acknowledgements reach the cluster
+OUTAGE_PAUSE_S = 1.0  # Each try has already waited for its timeout.
+CLAIM_WAIT_S = 5.0  # A healthy cluster answers a new group's claims within milliseconds.
+
+
+class Membership(NamedTuple):
+    """The arguments of `Store.group`."""
+
+    after: After | Now
+    prefix: str
+    max_attempts: int
+    skip_expired: bool
+
+
+def reaction_key(name: str, cause: Event, target: str) -> bytes | None:
+    """Return the key of a reactor's command. This must never change.
+
+    Erasure removes the cause's ID, and an expired stream uses its versions again, so it has version and timestamp.
+    """
+    return key_of(f"{cause.version}:{cause.timestamp}", "reactor", name, cause.stream, target)
+
+
+def _is_outage(error: Exception) -> bool:
+    return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
+
+
+class ReactorWorker:
+    """One member of a reactor's consumer group."""
+
+    def __init__(
+        self,
+        executor: Executor[Any, Any],
+        name: str,
+        codec: Codec[Any],
+        react: Callable[[Any, Event], object],
+        membership: Membership,
+        skip_unknown: bool,
+    ) -> None:
+        if not isinstance(codec, Codec):
+            raise InvalidArgument("codec is not a Codec: give the one of the source streams")
+        if inspect.iscoroutinefunction(react) or not callable(react):
+            raise InvalidArgument("react must be a plain function of (value, event), also with asyncio")
+        check_prefix(membership.prefix)
+        check_max_attempts(membership.max_attempts)
+        self.name = check_group(name)
+        self.error: Exception | None = None
+        self.is_stopping = False
+        self._executor = executor
+        self._runtime = executor.runtime
+        self._codec = codec
+        self._react = react
+        self._membership = membership
+        self._skip_unknown = check_flag("skip_unknown", skip_unknown)
+        self._group: Any = None
+        self._failures: dict[tuple[int, str], Exception] = {}  # of the events that wait for a retry, by their streams
+
+    async def check(self) -> None:
+        """Join the group. With `NOW` that cannot be left to `run`, which would miss what is appended meanwhile."""
+        try:
+            await self._join()
+        except RewindError as error:
+            if self._membership.after is NOW or not _is_outage(error):
+                raise
+
+    async def run(self) -> None:
+        """Work until `is_stopping` or a permanent error."""
+        try:
+            while not self.is_stopping:
+                await (self._work() if self._group else self._try_to_join())
+        except Exception as error:
+            self.error = error
+            level = logging.INFO if isinstance(error, Closed) else logging.ERROR
+            log.log(level, "reactor %r ends: %s", self.name, describe(error))
+            raise
+        finally:
+            await self._leave()
+
+    async def catch_up(self, timeout_s: float) -> None:
+        """Return when the group has settled all events that exist now. Unless `run` is at work, join it meanwhile."""
+        check_timeout(timeout_s)
+        if self._group and not self.is_stopping:
+            await self._reach_present(self._watch, timeout_s)
+        else:
+            await copy(self)._catch_up_as_member(timeout_s)  # noqa: SLF001 - a copy, because `run` may begin meanwhile
+
+    async def _catch_up_as_member(self, timeout_s: float) -> None:
+        self._group, self._failures = None, {}
+        await self._join()
+        try:
+            await self._reach_present(self._settle_next, timeout_s)
+        finally:
+            await self._leave()
+
+    async def _reach_present(self, step: Callable[[], Awaitable[Event | None]], timeout_s: float) -> None:
+        """Repeat a step, which returns the event that it has settled, until the group has passed the present."""
+        heads = positions_of(await present_checkpoint(self._runtime))
+        left_before, moved_s = 0, now_s()
+        while True:
+            status = await resolve(self._runtime.store.group_status(self.name))
+            done = {number: each.checkpoint if each.lag else each.head for number, each in status.partitions.items()}
+            left = status.replaying + sum(max(0, head - done.get(number, 0)) for number, head in heads.items())
+            if not left:
+                return
+            if left != left_before:
+                left_before, moved_s = left, now_s()
+            if now_s() - moved_s >= timeout_s:
+                cause = "failed events wait for their retry" if status.waiting else "a member of its group holds events"
+                raise DeadlineExceeded(
+                    f"reactor {self.name!r} has not advanced for {timeout_s:g} s, because {cause}: see the log of "
+                    "its workers, or give a longer timeout"
+                )
+            while (event := await step()) and event.position <= heads[event.partition]:
+                moved_s = now_s()
+
+    async def _watch(self) -> None:
+        if error := self.error:
+            raise error
+        await self._runtime.sleep(CATCH_UP_POLL_S)
+
+    async def _settle_next(self) -> Event | None:
+        """React to one event in the caller's thread, which may have a test's transaction. A failure is no attempt."""
+        if not (deliveries := await resolve(self._group.poll(1, CATCH_UP_POLL_S))):
+            return None
+        event: Event = deliveries[0].event
+        try:
+            await self._handle(deliveries[0])
+        except Exception as error:
+            postpone(deliveries[0], 0)
+            self._note_cause(error, event)
+            raise
+        return event
+
+    async def _try_to_join(self) -> None:
+        try:
+            await self._join()
+        except RewindError as error:
+            if not _is_outage(error):
+                raise
+            self.error = error
+            log.error("reactor %r will try again to join its group: %s", self.name, error)
+            await self._runtime.sleep(OUTAGE_PAUSE_S)
+
+    async def _join(self) -> None:
+        if self._group:
+            return
+        await self._check_members()
+        self._group = await resolve(self._runtime.store.group(self.name, **self._membership._asdict()))
+        try:
+            # The first claim stores where a partition starts. Without it, the next process would take a later `NOW`.
+            end_s = now_s() + CLAIM_WAIT_S
+            while not await self._check_members() and now_s() < end_s:  # Another may have joined at the same time.
+                await self._runtime.sleep(POLL_S / 10)
+        except BaseException:
+            await self._leave()
+            raise
+
+    async def _check_members(self) -> bool:
+        """Refuse to share a group with another filter. Return whether the group has begun in all its partitions."""
+        try:
+            status = await resolve(self._runtime.store.group_status(self.name))
+        except InvalidArgument:  # There is no such group yet.
+            return False
+        own = str(Wanted(None, self._membership.prefix))
+        for member in status.members:
+            if member.wanted not in ("", own):
+                raise InvalidArgument(
+                    f"reactor {self.name!r} wants {own}, but {member.label} in its group wants {member.wanted}, so "
+                    "each would skip events of the other: give this reactor another name, or stop that member first"
+                )
+        assigned = {partition for member in status.members for partition in member.assigned}
+        return bool(assigned) and assigned <= status.partitions.keys()
+
+    async def _leave(self) -> None:
+        group, self._group = self._group, None
+        self._failures.clear()
+        if group:
+            await resolve(group.close())
+
+    async def _work(self) -> None:
+        if deliveries := await resolve(self._group.poll(BATCH_EVENTS, POLL_S)):
+            for delivery, error in zip(deliveries, await self._runtime.map(self._settle, deliveries), strict=True):
+                source = delivery.event.partition, delivery.event.stream
+                self._failures.pop(source, None)
+                if error:
+                    self._failures[source] = error
+        if self._failures:
+            own = self._group.partitions
+            self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
+        self.error = next(reversed(self._failures.values()), None)
+
+    async def _settle(self, delivery: Any) -> Exception | None:
+        """React to an event and settle it. Return the error for which it will come again."""
+        if self.is_stopping:  # During an outage, a stop would otherwise wait for the timeouts of a whole batch.
+            return None
+        try:
+            await self._handle(delivery)
+        except (AccessDenied, Closed, ContextNotFound, ProtocolError):  # The store has failed, and not this event.
+            postpone(delivery, 0)
+            raise
+        except Exception as error:  # noqa: BLE001 - logged and retried
+            return self._fail(delivery, error)
+        return None
+
+    async def _handle(self, delivery: Any) -> None:
+        value = self._decode(event := delivery.event)
+        if type(value) is Erased and not self._codec.accepts_erased:
+            self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
+            return
+        if value is not None:
+            await self._execute(self._react(value, event), event)
+        delivery.ack()
+
+    def _decode(self, event: Event) -> object:
+        # The group has no filter by types, because a new version of the codec could then not join the old one.
+        is_skipped = self._skip_unknown and event.type not in self._codec.types and not event.is_tombstone
+        return None if is_skipped else self._codec.decode(event)
+
+    async def _execute(self, commands: object, cause: Event) -> None:
+        if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
+            raise InvalidArgument("react must return a mapping of streams to `decide` functions, or {} to do nothing")
+        metadata = self._executor.model.propagated(cause.metadata) | {"causation_id": f"{cause.stream}:{cause.version}"}
+        for target, decide in [(check_stream(target), decide) for target, decide in commands.items()]:
+            key = reaction_key(self.name, cause, target)
+            await self._executor.execute_reaction(target, on_state(decide), key, metadata)
+
+    def _fail(self, delivery: Any, error: Exception) -> Exception | None:
+        event = delivery.event
+        if _is_outage(error):
+            postpone(delivery, pause_s := OUTAGE_PAUSE_S)
+        elif delivery.attempt < self._membership.max_attempts:
+            delivery.nack(pause_s := retry_pause_s(delivery.attempt - 1))
+        else:
+            self._park(delivery, f"attempt {delivery.attempt} failed with {describe(error)}")
+            return None
+        text = "reactor %r will try event %d of stream %r again in %d s: %s"
+        log.error(text, self.name, event.version, event.stream, pause_s, describe(error))
+        self._note_cause(error, event)
+        return error
+
+    def _note_cause(self, error: Exception, event: Event) -> None:
+        error.add_note(f"reactor {self.name!r} failed at event {event.version} of stream {event.stream!r}")
+
+    def _park(self, delivery: Any, reason: str) -> None:
+        event = delivery.event
+        log.error("reactor %r parks event %d of stream %r: %s", self.name, event.version, event.stream, reason)
+        delivery.park(reason.partition("\n")[0])

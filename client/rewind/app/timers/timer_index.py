@@ -1,0 +1,107 @@
+"""The timer index: an SQLite table that says which stream to look at, and when. Only the stream says what is pending.
+
+It is a projection of `$timers` events. Times are microseconds since the epoch.
+"""
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from operator import attrgetter
+from os import PathLike
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from rewind.app.base.timer_events import timers_in
+from rewind.app.projections.databases import SqliteFile
+from rewind.events import TIMERS_TYPE, Event
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND
+
+AT_ONCE_US = -(2**62)  # Earlier than any timer. A row that wakes then is compared with its stream, even if not due.
+
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS rewind_timers (
+    prefix, stream, name, position, at, wake, failures, PRIMARY KEY (prefix, stream, name)) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS rewind_timers_by_wake ON rewind_timers (prefix, wake);
+"""
+# A timer that is only listed again keeps its failures, and its pause.
+_SET = """
+INSERT INTO rewind_timers VALUES (?, ?, ?, ?, ?, ?, 0) ON CONFLICT (prefix, stream, name) DO UPDATE SET
+    position = excluded.position,
+    at = excluded.at,
+    wake = CASE at WHEN excluded.at THEN wake ELSE excluded.at END,
+    failures = CASE at WHEN excluded.at THEN failures ELSE 0 END
+"""
+_DELETE_OLDER = "DELETE FROM rewind_timers WHERE prefix = ? AND stream = ? AND position < ?"
+_WAKE_STREAM = "UPDATE rewind_timers SET wake = ? WHERE prefix = ? AND stream = ?"
+_DELETE = "DELETE FROM rewind_timers WHERE (prefix, stream, name, position) = (?, ?, ?, ?)"
+_POSTPONE = "UPDATE rewind_timers SET wake = ?, failures = ? WHERE (prefix, stream, name, position) = (?, ?, ?, ?)"
+_SELECT = "SELECT stream, name, position, at, wake, failures FROM rewind_timers WHERE prefix = ?"
+
+
+class Row(NamedTuple):
+    """A timer, the `position` of the event that listed it last, and the time of its next attempt, `wake_us`."""
+
+    stream: str
+    name: str
+    position: int
+    at_us: int
+    wake_us: int
+    failures: int
+
+
+def to_us(time: datetime) -> int:
+    """Return a time as the index stores it."""
+    return (time - EPOCH) // MICROSECOND
+
+
+def from_us(time_us: int) -> datetime:
+    """Return a time of the index in UTC."""
+    return EPOCH + time_us * MICROSECOND
+
+
+class TimerIndex:
+    """The rows of one prefix. All methods block."""
+
+    def __init__(self, path: str | PathLike[str], prefix: str) -> None:
+        self.file = SqliteFile(path, _SCHEMA)
+        self._prefix = prefix
+
+    def apply(self, tx: Connection, events: Sequence[Event]) -> None:
+        """Apply `$timers` events and tombstones to the index."""
+        for event in sorted(events, key=attrgetter("stream")):  # The table's order saves page reads and writes.
+            key = self._prefix, event.stream
+            if event.type == TIMERS_TYPE:
+                for name, at in timers_in(event).items():
+                    at_us = to_us(at)
+                    tx.execute(_SET, (*key, name, event.position, at_us, at_us))
+                tx.execute(_DELETE_OLDER, (*key, event.position))
+            else:  # Anybody can append an event that looks like a tombstone, so the stream is asked what is left.
+                tx.execute(_WAKE_STREAM, (AT_ONCE_US, *key))
+
+    def clear(self, tx: Connection) -> None:
+        """Delete all rows."""
+        tx.execute("DELETE FROM rewind_timers WHERE prefix = ?", (self._prefix,))
+
+    def due(self, now_us: int, limit: int) -> list[Row]:
+        """Return the first rows whose next attempt is due."""
+        return self._select("AND wake <= ? ORDER BY wake LIMIT ?", now_us, limit)
+
+    def first(self, stream: str | None, limit: int) -> list[Row]:
+        """Return the first rows of a stream, or of all."""
+        if stream is None:
+            return self._select("ORDER BY wake LIMIT ?", limit)
+        # The plus sign keeps SQLite from scanning the whole index by time.
+        return self._select("AND stream = ? ORDER BY +wake LIMIT ?", stream, limit)
+
+    def replace(self, changes: Iterable[tuple[Row, Row | None]]) -> None:
+        """Replace rows, or delete them for None, unless a newer event has listed them meanwhile."""
+        with self.file() as tx:
+            for old, new in changes:
+                key = self._prefix, old.stream, old.name, old.position
+                if new is None:
+                    tx.execute(_DELETE, key)
+                else:
+                    tx.execute(_POSTPONE, (new.wake_us, new.failures, *key))
+
+    def _select(self, clauses: str, *values: object) -> list[Row]:
+        with self.file() as tx:
+            return [Row(*row) for row in tx.execute(f"{_SELECT} {clauses}", (self._prefix, *values))]

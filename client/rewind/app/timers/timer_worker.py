@@ -1,0 +1,274 @@
+"""The timer worker: it keeps the index, and fires what is due.
+
+Firing is a command. The handler's events and the timer's removal are one append with an expected version, so a timer
+takes effect once, and never after its cancellation, whatever the index says. The stream also decides the order: a timer
+fires only after each earlier one has fired, or has just failed.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
+from itertools import chain
+from operator import attrgetter
+from os import PathLike
+from typing import Any, NamedTuple
+
+from rewind.app.base.deadline import retry_pause_s
+from rewind.app.base.logs import describe, log
+from rewind.app.base.runtimes import now_s
+from rewind.app.base.timer_events import Fired, Timer, timers_to_write
+from rewind.app.commands.cache import Folded
+from rewind.app.commands.stream_commands import TIMEOUT_S, Executor, check_list
+from rewind.app.projections.runner import Apply, Runner, origin_of, present_checkpoint
+from rewind.app.timers.timer_index import AT_ONCE_US, Row, TimerIndex, from_us, to_us
+from rewind.app.timers.timer_losses import TimerLosses
+from rewind.arguments import check_limit, check_prefix, check_stream
+from rewind.errors import (
+    AccessDenied,
+    Closed,
+    ContextNotFound,
+    DeadlineExceeded,
+    EventsDeleted,
+    InvalidArgument,
+    OutcomeUnknown,
+    Overloaded,
+    ProtocolError,
+    StorageFull,
+    Unavailable,
+)
+from rewind.events import TIMERS_TYPE, TOMBSTONE_TYPES, Event
+from rewind.tokens import has_reached
+
+Handlers = Mapping[str, Callable[[Any, Timer], object]]
+
+BATCH_EVENTS = 10_000  # Rows are scattered over the index, so a larger transaction writes fewer pages for each.
+ROUND_TIMERS = 256  # They share one check of the cluster's time, and one transaction.
+RUNAWAY_ROUNDS = 50  # Fewer could be a handler that sets its timer again a few times, and then stops.
+
+_PERMANENT = AccessDenied, Closed, ContextNotFound, ProtocolError
+_TEMPORARY = DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavailable
+
+
+class _Attempt(NamedTuple):
+    row: Row | None  # what remains in the index
+    fired_at: datetime | None = None  # the time of the timer that has fired, which may be an earlier one than the row's
+
+
+class _Pending(NamedTuple):
+    """A timer as a stream lists it. Anybody can append such a list, so `Timer` may refuse its name."""
+
+    at: datetime
+    name: str
+
+
+@dataclass
+class _Turn:
+    """The attempts of one round on one stream."""
+
+    now_us: int
+    failed: set[_Pending] = field(default_factory=set)  # They hold no later timer back.
+    chosen: _Pending | None = None  # the timer of the last decision
+    handler_error: Exception | None = None
+    has_outage: bool = False
+
+
+class _NotFiredError(Exception):
+    """Ends a command without needing the stream's state, which a deletion may have destroyed."""
+
+    def __init__(self, *, is_pending: bool) -> None:
+        self.is_pending = is_pending
+
+
+def _check_handlers(handlers: object) -> None:
+    if not isinstance(handlers, Mapping) or not all(
+        isinstance(name, str) and ":" not in name and callable(fire) for name, fire in handlers.items()
+    ):
+        raise InvalidArgument("handlers must map the names of timers, without the part from ':' on, to functions")
+
+
+class TimerWorker(Runner):
+    """Fires the timers of the streams with a prefix."""
+
+    _is_loss_safe = True
+
+    def __init__(
+        self, executor: Executor[Any, Any], handlers: Handlers, path: str | PathLike[str], prefix: str
+    ) -> None:
+        _check_handlers(handlers)
+        self._executor = executor
+        self._handlers = handlers
+        self._losses = TimerLosses(executor.runtime)
+        self._index = TimerIndex(path, check_prefix(prefix))
+        selection = {"types": sorted([TIMERS_TYPE, *TOMBSTONE_TYPES]), "prefix": prefix, "skip_expired": True}
+        super().__init__(executor.runtime, f"{TIMERS_TYPE} {prefix}", self._index.file, BATCH_EVENTS, **selection)
+
+    async def prepare(self) -> str:
+        """Return the checkpoint to start from, after emptying an index that this context has not produced.
+
+        A restore or recovery changes the cluster's ID. An older index may then have a valid checkpoint, and still lack
+        a timer whose firing was lost.
+        """
+        await self._runtime.offload(self._index.file.create)
+        with suppress(InvalidArgument):
+            if not (stored := await super().prepare()):
+                return stored
+            present = await present_checkpoint(self._runtime)
+            if origin_of(stored) == origin_of(present) and has_reached(present, stored):
+                return stored
+        log.warning("the index of %r is from another context or from before a restore, so it is rebuilt", self.name)
+        await self.rebuild(partial(self._runtime.offload, self._index.clear))
+        return ""
+
+    async def _prepare_batch(self, events: Sequence[Event], end: str) -> Apply:
+        await self._losses.warn_of_expiry(events, origin_of(end).context)
+        return partial(self._runtime.offload, self._index.apply)
+
+    async def _when_caught_up(self) -> bool:
+        now_us = to_us(datetime.now(UTC))
+        rows = await self._runtime.offload(self._index.due, now_us, ROUND_TIMERS)
+        if rows and not await self._has_passed(now_us):  # This machine's clock is ahead of the cluster's.
+            await self._read_until(0)  # This raises if the refusal had another reason.
+            while rows and not await self._has_passed(now_us := rows[-1].wake_us):
+                rows = rows[: len(rows) // 2]
+        if rows:
+            await self._attempt_all(rows, now_us, may_stop=True)
+        return bool(rows)
+
+    async def _has_passed(self, time_us: int) -> bool:
+        """Return whether the cluster will give all further events a later time."""
+        try:
+            await self._read_until(max(0, time_us))
+        except InvalidArgument:
+            return False
+        return True
+
+    async def _read_until(self, time_us: int) -> None:
+        time = from_us(time_us)
+        with suppress(EventsDeleted):
+            await self._runtime.consume(self._runtime.store.read_all(after=time, until=time, limit=1), bool)
+
+    async def fire_due(self, now_us: int) -> int:
+        """Fire all that is due at a time, whatever the clocks say, and return how many timers have fired."""
+        fired, times = 0, defaultdict[str, list[tuple[datetime, float]]](list)
+        async with self._checkpoint.kept_open():
+            while True:
+                await self.catch_up()
+                if not (rows := await self._runtime.offload(self._index.due, now_us, ROUND_TIMERS)):
+                    return fired
+                firings = await self._attempt_all(rows, now_us)
+                fired += len(firings)
+                for stream, at in dict(firings).items():
+                    times[stream].append((at, now_s()))
+                    if len(times[stream]) == RUNAWAY_ROUNDS:
+                        _check_progress(stream, times.pop(stream))
+
+    async def pending(self, stream: str | None, limit: int) -> list[Row]:
+        """Return the first rows, without the timers that were deleted or have expired."""
+        if stream is not None and not check_stream(stream).startswith(prefix := self._selection["prefix"]):
+            raise InvalidArgument(f"stream {stream!r} lacks the prefix {prefix!r}, so its timers need another worker")
+        if check_limit(limit) is None:
+            raise InvalidArgument("limit must be a number of timers")
+        await self.catch_up()
+        expired, partition_of = await self._expired_positions(), self._runtime.store.partition_of
+        checked: set[Row] = set()
+        while True:
+            rows = await self._runtime.offload(self._index.first, stream, limit)
+            doubtful = [
+                row
+                for row in rows
+                if row not in checked
+                and (row.wake_us == AT_ONCE_US or row.position <= expired[partition_of(row.stream)])
+            ]
+            if not doubtful:
+                return rows
+            await self._attempt_all(doubtful, AT_ONCE_US)
+            checked = set(rows)
+
+    async def _attempt_all(
+        self, rows: Sequence[Row], now_us: int, *, may_stop: bool = False
+    ) -> list[tuple[str, datetime]]:
+        """Attempt the rows, those of a stream in order, and return the stream and the time of each fired timer."""
+        by_stream = defaultdict[str, list[Row]](list)
+        for row in sorted(rows, key=attrgetter("at_us")):
+            by_stream[row.stream].append(row)
+
+        async def attempt(own: list[Row]) -> list[tuple[Row, _Attempt]]:
+            turn = _Turn(now_us)
+            # During an outage, a stop would otherwise wait for the timeouts of a whole round.
+            return [
+                (row, await self._attempt(turn, row))
+                for row in own
+                if not (turn.has_outage or (may_stop and self.is_stopping))
+            ]
+
+        attempts = list(chain.from_iterable(await self._runtime.map(attempt, list(by_stream.values()))))
+        await self._runtime.offload(self._index.replace, [(row, each.row) for row, each in attempts], takes_lock=True)
+        return [(row.stream, each.fired_at) for row, each in attempts if each.fired_at]
+
+    async def _attempt(self, turn: _Turn, row: Row) -> _Attempt:
+        """Fire a row's timer, or the earliest one of its stream that comes before it and does not fail."""
+        own = _Pending(from_us(row.at_us), row.name)
+        while True:
+            turn.chosen = own
+            try:
+                await self._executor.execute([row.stream], partial(self._decide, turn, own), None, None, TIMEOUT_S)
+            except _NotFiredError as result:
+                if result.is_pending:
+                    return _Attempt(row._replace(wake_us=max(row.at_us, row.wake_us)))
+                await self._losses.warn_if_lost(row)
+                return _Attempt(None)
+            except Exception as error:
+                is_foreign = error is not turn.handler_error
+                if row.at_us > turn.now_us or (is_foreign and isinstance(error, _PERMANENT)):
+                    raise  # The store has failed, and not this timer.
+                turn.has_outage = is_foreign and isinstance(error, _TEMPORARY)
+                turn.failed.add(turn.chosen)
+                if turn.has_outage or turn.chosen == own:  # An earlier timer's failure is reported at its own row.
+                    return _Attempt(_postponed(row, turn.now_us, error))
+            else:
+                return _Attempt(None if turn.chosen == own else row, turn.chosen.at)
+
+    def _decide(self, turn: _Turn, own: _Pending, entries: list[Folded[Any]]) -> list[list[object]]:
+        [entry] = entries
+        is_pending = entry.timers.get(own.name) == own.at
+        if not is_pending or to_us(own.at) > turn.now_us:
+            raise _NotFiredError(is_pending=is_pending)
+        earlier = {_Pending(at, name) for name, at in entry.timers.items() if at < own.at}
+        turn.chosen = min(earlier - turn.failed, default=own)
+        timer = Timer(turn.chosen.name, turn.chosen.at)
+        kind = timer.name.partition(":")[0]
+        try:
+            fire = self._handlers[kind]
+        except KeyError:
+            raise InvalidArgument(f"this worker has no handler for {kind!r}") from None
+        try:
+            decision = check_list("a timer's decision", fire(entry.state(), timer))
+        except Exception as error:
+            turn.handler_error = error
+            raise
+        again = timers_to_write({}, decision) or {}
+        if timer.name in again and again[timer.name] <= timer.at:
+            raise InvalidArgument(f"timer {timer.name!r} may be set again only for a later time")
+        return [[Fired(timer.name, timer.at), *decision]]
+
+
+def _postponed(row: Row, now_us: int, error: Exception) -> Row:
+    pause_s = retry_pause_s(row.failures)
+    log.error("timer %r of stream %r will be tried again in %d s: %s", row.name, row.stream, pause_s, describe(error))
+    return row._replace(wake_us=now_us + pause_s * 1_000_000, failures=row.failures + 1)
+
+
+def _check_progress(stream: str, firings: Sequence[tuple[datetime, float]]) -> None:
+    """Refuse timers whose times advance only with the clock. `firings`: those times, each with that of its firing."""
+    times = [at for at, _ in firings]
+    advance = max(times) - max(times[: len(times) // 2])
+    # Short steps of whole milliseconds are chosen, and not read from a clock.
+    is_regular = advance and not advance.microseconds % 1000
+    if not is_regular and advance.total_seconds() <= 2 * (firings[-1][1] - firings[0][1]):
+        raise InvalidArgument(
+            f"fire_due would not end: the timers of stream {stream!r} are set again and again for about the same time. "
+            "Let the handler compute the next time from `timer.at`, and not from the present"
+        )

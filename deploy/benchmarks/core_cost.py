@@ -38,7 +38,7 @@ from rewind_node.connections.frames import Frames
 from rewind_node.core.node import Node
 from rewind_node.loop import turn
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 NAMES = ("n1", "n2", "n3")
 CLIENT_ROUTE = b"\0client"

@@ -24,7 +24,7 @@ from rewind_node.base.version import VERSION
 from rewind_node.config import config_text
 from rewind_node.config.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
 from rewind_node.exits import INTERNAL_ERROR, NodeExit
-from rewind_node.storage.errors import StorageError, StorageFailedError
+from rewind_node.storage.base.errors import StorageError, StorageFailedError
 
 PROGRAM = "rewind-node"
 BACKUP_KEY_VARIABLE = "REWIND_BACKUP_KEY"
@@ -259,7 +259,7 @@ def dump(data_dir: Path) -> None:
 
     Exits with 7 if it finds corruption.
     """
-    from rewind_node.storage.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.storage.offline.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
 
     write = sys.stdout.write  # unlike click.echo it does not flush each of what may be millions of lines
     if count := dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write):

@@ -6,7 +6,7 @@
     ├── ForeignClusterError          5  the data directory belongs to another cluster
     └── RemovedNodeError             8  the cluster has removed this node for ever
 
-Codes 4, 6 and 7 belong to storage errors; see `rewind_node.storage.errors`.
+Codes 4, 6 and 7 belong to storage errors; see `rewind_node.storage.base.errors`.
 
 A supervisor restarts a node unless the code is 2, 5, 6 or 8, which are reserved for permanent errors.
 

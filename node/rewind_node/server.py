@@ -38,8 +38,8 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.clone_detection import clear_clone_mark
 from rewind_node.peers.other_clusters import BootstrapRevoked
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY, NODE_ID_KEY
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import BOOTSTRAP_RECORD_KEY, NODE_ID_KEY
+from rewind_node.storage.log.store import Store
 from rewind_node.transport import Transport
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 

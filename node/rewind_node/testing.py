@@ -32,8 +32,8 @@ from rewind_node.connections.frames import ANONYMOUS, Caller, Frames, OnClientMe
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.loop import monotonic_us, turn, wall_us
 from rewind_node.storage.data_directory import init_or_check_format
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 from rewind_node.transport import Transport
 
 __all__ = ["MemoryCluster"]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from chaos import verdict
 
-from rewind_node.storage.errors import StorageFailedError
+from rewind_node.storage.base.errors import StorageFailedError
 
 
 @pytest.mark.parametrize("damaged", [True, False])

@@ -7,11 +7,12 @@ from unittest.mock import patch
 
 import pytest
 
-from rewind_node.storage import file_pages, page_cache
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.lmdb_reader import DATA_FILE, _wait_until_closed
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base import page_cache
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.engine import file_pages
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE, _wait_until_closed
 
 ROWS = [(b"%06d" % (2 * number), bytes([number % 256]) * (9000 if number % 7 == 0 else 300)) for number in range(3000)]
 KEY, BETWEEN = ROWS[1400][0], b"%06d" % (2 * 1400 - 1)

@@ -11,8 +11,8 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS, Pair
 from rewind_cluster.records import RecordBatch, pack_record, pack_run, pack_session
 from rewind_node.partition.applied.applying import Applied, EventIndex
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 PAIR = PAIRS["apply_records"]
 SESSIONS = 3  # The log also has appends of one more, which stands for an evicted one.

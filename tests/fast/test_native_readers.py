@@ -28,8 +28,8 @@ from rewind_node.partition.reads import range_reader, stream_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
-from rewind_node.storage import layout
-from rewind_node.storage.errors import NotCachedError
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.errors import NotCachedError
 
 SEEDS = range(scaled(4))
 MUCH = 1 << 40

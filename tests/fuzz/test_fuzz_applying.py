@@ -22,8 +22,8 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.records import RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.applied.applying import SLICE_ROWS, EventIndex
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import PositionRow, Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import PositionRow, Store
 
 SMALL = st.integers(0, 3)
 BELOW_0 = st.integers(-3, -1)

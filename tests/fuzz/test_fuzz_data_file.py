@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from long_runs import IS_LONG, scaled
 
+from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.dump import dump
-from rewind_node.storage.errors import StorageFailedError
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.lmdb_pages import holds_all_pages
-from rewind_node.storage.lmdb_reader import LmdbReader
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_pages import holds_all_pages
+from rewind_node.storage.engine.lmdb_reader import LmdbReader
+from rewind_node.storage.offline.dump import dump
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 CUTS = scaled(40)
@@ -23,9 +23,9 @@ READ_EACH = """
 import os, shutil, sys
 from pathlib import Path
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.lmdb_reader import LmdbReader
-from rewind_node.storage.errors import StorageFailedError
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_reader import LmdbReader
+from rewind_node.storage.base.errors import StorageFailedError
 
 source, copy = Path(sys.argv[1]), Path(sys.argv[2])
 for cut in map(int, sys.argv[3:]):

@@ -80,7 +80,7 @@ from rewind_cluster.raft.messages import (
 from rewind_node.core.client_protocol import DEADLINE_AHEAD_MAX_US
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.partition.replica import SENDERS_MAX
-from rewind_node.storage.errors import DataDirectoryInUseError
+from rewind_node.storage.base.errors import DataDirectoryInUseError
 
 PARTITIONS = 2
 DEFAULT = 1

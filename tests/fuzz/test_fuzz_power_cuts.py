@@ -16,9 +16,9 @@ import pytest
 from long_runs import scaled
 
 from rewind_cluster.fast import NATIVE, PAIRS
-from rewind_node.storage.journal import SECTOR_BYTES, TAGS, Journal
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.offline_reader import open_offline
+from rewind_node.storage.engine.journal import SECTOR_BYTES, TAGS, Journal
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.offline.offline_reader import open_offline
 
 SEEDS = range(scaled(8))
 COMMITS = 100
@@ -195,7 +195,7 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     disk = Disk(random.Random(seed))
-    monkeypatch.setattr("rewind_node.storage.journal.os", disk)
+    monkeypatch.setattr("rewind_node.storage.engine.journal.os", disk)
     begin = Journal.begin
 
     def check_and_begin(journal: Journal) -> None:
@@ -203,11 +203,13 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
         begin(journal)
 
     monkeypatch.setattr(Journal, "begin", check_and_begin)
-    monkeypatch.setattr("rewind_node.storage.journal.TAGGED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
+    monkeypatch.setattr("rewind_node.storage.engine.journal.TAGGED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
     if NATIVE is not None:  # Its function has been given all 127 tags.
         pair = PAIRS["pack_record"]
         given = tuple(TAGS[: 2 + seed % 3] if each is TAGS else each for each in pair.given)
-        monkeypatch.setattr("rewind_node.storage.journal.pack_record", pair._replace(given=given).replacement(NATIVE))
+        monkeypatch.setattr(
+            "rewind_node.storage.engine.journal.pack_record", pair._replace(given=given).replacement(NATIVE)
+        )
     machine = Machine(tmp_path, seed, disk)
 
     for number in range(COMMITS):

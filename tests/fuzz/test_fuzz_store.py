@@ -24,9 +24,9 @@ from node_storage.engines import LmdbMachine, MemoryMachine
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import AppendOrderError
-from rewind_node.storage.layout import U64_MAX, PositionRow
-from rewind_node.storage.store import GroupRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.base.errors import AppendOrderError
+from rewind_node.storage.base.layout import U64_MAX, PositionRow
+from rewind_node.storage.log.store import GroupRow, ReplicaState, SessionRun, Store
 
 STEPS = 40
 SMALL_MAP_BYTES = 1 << 18  # so small that it has to grow during the test

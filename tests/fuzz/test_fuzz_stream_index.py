@@ -14,9 +14,9 @@ from rewind_cluster.names import checksums_of
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes import stream_index
 from rewind_node.partition.indexes.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
-from rewind_node.storage import segment_tree, segments, stream_blocks
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store, StreamRow
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.index import segment_tree, segments, stream_blocks
+from rewind_node.storage.log.store import Store, StreamRow
 
 STEPS = 60
 CONTEXTS = (1, 7)

@@ -23,7 +23,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.planner import next_changes
 from rewind_node.placement.controller import current_situation
-from rewind_node.storage.layout import RAFT, U16, log_table
+from rewind_node.storage.base.layout import RAFT, U16, log_table
 
 SECOND_US = 1_000_000
 EVENTS = 8  # in each partition, so that a copy takes several messages

@@ -10,7 +10,7 @@ from simulator.disk import FaultyEngine, Stopwatch
 from simulator.faults.kinds import apply
 from simulator.plan import Fault
 
-from rewind_node.storage.errors import StorageFailedError
+from rewind_node.storage.base.errors import StorageFailedError
 
 LONG_US = 5_000_000
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
 
-from rewind_node.storage.disk_reserve import DISK_RESERVE_BYTES_MIN
-from rewind_node.storage.errors import StorageFailedError, StorageFullError
+from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN
+from rewind_node.storage.base.errors import StorageFailedError, StorageFullError
 
 TABLE = "table"
 

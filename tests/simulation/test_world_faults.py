@@ -13,7 +13,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import Failed, ReadStream, StreamIs
 from rewind_cluster.raft.membership import Membership
-from rewind_node.storage.layout import STREAMS, log_table
+from rewind_node.storage.base.layout import STREAMS, log_table
 
 LONG_US = 5_000_000
 

@@ -1,6 +1,6 @@
 # Native fast paths that pack what a turn writes: `rewind_cluster.entry.build_entry`, and a record of the journal.
 
-cdef enum:  # Part of the stored format, so they never change; see `rewind_node.storage.journal`.
+cdef enum:  # Part of the stored format, so they never change; see `rewind_node.storage.engine.journal`.
     SECTOR_BYTES = 512
     JOURNAL_HEAD_BYTES = 25
 

@@ -1,4 +1,4 @@
-# The prediction of page faults, for `rewind_node.storage.file_pages`. `lmdb_pages` beside it has the format of a page.
+# The prediction of page faults, for `rewind_node.storage.engine.file_pages`. `lmdb_pages` beside it has the format of a page.
 # This file has no Python reference: without it, a node limits the time that it waits for its disk.
 
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec

@@ -47,7 +47,7 @@ from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
 from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import NOT_CURRENT, State, is_map_current
-from rewind_node.storage.page_cache import WAITING, Waiting
+from rewind_node.storage.base.page_cache import WAITING, Waiting
 
 # A lookup stops after reading this many bytes of records: an eighth of a client read's limit.
 READ_BYTES_MAX = 128 * 1024

@@ -14,7 +14,7 @@ from rewind_cluster.protocol.peer_messages import PeerFound, PeerLookup
 from rewind_node.admin.lookup_execution import best_node, find, find_contexts
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
 from rewind_node.state import State
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING
 
 PAUSE_FACTOR = 19  # The pause is this many times as long as the work before it.
 PAUSE_US_MAX = 2_000_000  # A longer pause would be due to a stopped process or a stalled disk, not to work.

@@ -1,4 +1,4 @@
-"""Appends whose validation waits for the disk; see `rewind_node.storage.page_cache`.
+"""Appends whose validation waits for the disk; see `rewind_node.storage.base.page_cache`.
 
 A connection's later batches for the same partition wait behind such a batch, which keeps a session's order. When a
 batch goes on, it passes all checks again, including those of leader, epoch and deadline. So to its client it is a
@@ -17,8 +17,8 @@ from rewind_cluster.protocol.client_messages import AppendBatch, Code
 from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.page_cache import WAITING
 
 DEFERRED_BYTES_MAX = 64 * 1024 * 1024  # per node; beyond that, the largest queue is refused as `OVERLOADED`
 RUN_BYTES, PART_BYTES = 2048, 512  # the memory of a decoded run and of each of its parts, besides their text

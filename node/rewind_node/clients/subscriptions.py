@@ -41,7 +41,7 @@ from rewind_node.partition.deletion.contexts import DELETED, missing_context_err
 from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import State
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.trackers.disk_speed import SLOW_DISK
 
 MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages

@@ -21,7 +21,7 @@ from rewind_cluster.access.grants import EVERYTHING
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.users import ADMINISTRATOR, Access, User
 from rewind_node.exits import UsageError
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 STAGE_KEY = "security"
 KEY_HOLDER = User(ADMINISTRATOR, (), (EVERYTHING,))

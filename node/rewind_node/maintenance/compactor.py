@@ -14,7 +14,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.compaction import Compaction, is_due
 from rewind_node.partition.deletion.entry_compaction import CompactionError
 from rewind_node.state import State
-from rewind_node.storage.layout import LEVEL_5_RECORDS
+from rewind_node.storage.base.layout import LEVEL_5_RECORDS
 
 # A compaction is behind unless it has read this many bytes for each byte that its log has grown meanwhile. The factor
 # allows for an expired entry being read twice.

@@ -24,14 +24,14 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion, highest_id
 from rewind_node.state import State
-from rewind_node.storage import layout
-from rewind_node.storage.damaged_keys import corrupt_partitions
-from rewind_node.storage.dropping import remaining_ranges
-from rewind_node.storage.errors import CorruptKeyError, DefragmentationError, NoRoomError
-from rewind_node.storage.log_pieces import KEY, restore_piece_keys
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.damaged_keys import corrupt_partitions
+from rewind_node.storage.base.errors import CorruptKeyError, DefragmentationError, NoRoomError
+from rewind_node.storage.log.dropping import remaining_ranges
+from rewind_node.storage.log.log_pieces import KEY, restore_piece_keys
 
 if TYPE_CHECKING:
-    from rewind_node.storage.tables import Defragmentation
+    from rewind_node.storage.base.tables import Defragmentation
 
 NOTE_KEY = "defragged"
 DELAY_US = 30_000_000  # A run starts this long after it is due, so that it also covers the deletions that follow soon.

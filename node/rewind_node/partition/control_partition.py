@@ -27,7 +27,7 @@ from rewind_node.connections.clients import Client, Outbox
 from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.partition.deletion.contexts import context_message
 from rewind_node.partition.replica import PendingRead, Replica
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 CREATING_MAX = 1000  # queued context creations; each takes a round trip and an fsync
 CHANGING_MAX = 100  # queued changes of the map, mostly from operators

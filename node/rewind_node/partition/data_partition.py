@@ -65,9 +65,9 @@ from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, R
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import Chunk, StreamReader
 from rewind_node.partition.replica import CHECKPOINT_STEP_BYTES, PendingRead, Replica
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.log.store import Store
 
 CHUNK_BYTES_MAX = 1024 * 1024  # the records in one reply, not counting the last
 TURN_ANSWER_BYTES_MAX = 4 * 1024 * 1024  # read replies per turn, for all partitions together: about 2 ms of reading

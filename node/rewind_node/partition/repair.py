@@ -26,10 +26,10 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
-from rewind_node.storage.layout import INDEX_TABLES, LEVEL_5_RECORDS, TAGGED_ENTRIES, partition_range
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.store import ReplicaState, Store
-from rewind_node.storage.tables import are_cached
+from rewind_node.storage.base.layout import INDEX_TABLES, LEVEL_5_RECORDS, TAGGED_ENTRIES, partition_range
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.tables import are_cached
+from rewind_node.storage.log.store import ReplicaState, Store
 
 SLICE_BYTES = 512 * 1024  # log bytes verified in one slice: about 2 ms
 DROP_ROWS = 2000  # index rows dropped in one slice

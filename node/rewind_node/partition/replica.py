@@ -24,8 +24,8 @@ from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.steady import SteadyRaft
 from rewind_node.connections.clients import Client
-from rewind_node.storage.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.base.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
+from rewind_node.storage.log.store import ReplicaState, Store
 
 # A follower without readers applies entries in batches of this many, because with cold caches one entry costs as much
 # as ten.
@@ -52,7 +52,7 @@ class PendingRead(msgspec.Struct, eq=False):
 
     It waits for read-index round `round` (0 for none), then until that round's `index` is applied, and then until
     `ready` returns True. Unless it `writes`, `ready` and `serve` run within an attempt, so they must change nothing
-    before their last lookup; see `rewind_node.storage.page_cache`.
+    before their last lookup; see `rewind_node.storage.base.page_cache`.
     """
 
     round: int

@@ -30,7 +30,7 @@ from rewind_cluster.settings import Settings
 from rewind_node.config.options import DEFAULTS, Bootstrap, Plan
 from rewind_node.connections.peers import Seed
 from rewind_node.peers.lineage import SeedReport, Seeds
-from rewind_node.storage.layout import LEVEL_7_REACHED, TAGGED_ENTRIES
+from rewind_node.storage.base.layout import LEVEL_7_REACHED, TAGGED_ENTRIES
 
 BOOTSTRAP_DELAY_US = 2_000_000  # members redial each 0.5 s, or within 1.5 s where the machine was unreachable
 AWAITING_MEMBERS = "this node bootstraps a new cluster in a moment, unless an existing one has it as a member"

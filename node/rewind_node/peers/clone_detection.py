@@ -45,8 +45,8 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.protocol.peer_messages import PeerHello, PeerHelloRequired, PeerRefused, PeerWelcome
 from rewind_node.connections.peers import Incarnation, Link, PendingHello
 from rewind_node.state import State
-from rewind_node.storage.errors import DataDirectoryInUseError
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.errors import DataDirectoryInUseError
+from rewind_node.storage.log.store import Store
 
 COPY_KEY = "copy"  # the store key of the reason why this data directory must not be used any more
 # A sole node becomes a member this long after its start; by then it has met any original at its seeds.

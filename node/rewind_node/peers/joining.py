@@ -13,7 +13,7 @@ from rewind_cluster.protocol.peer_messages import PeerHello, PeerRefused
 from rewind_node.config.options import Plan
 from rewind_node.peers.bootstrap import option_conflict
 from rewind_node.state import State
-from rewind_node.storage.layout import TAGGED_ENTRIES
+from rewind_node.storage.base.layout import TAGGED_ENTRIES
 
 SEEDS_WAIT_US = 500_000  # seeds that have not answered this long after the first are assumed to be down
 

@@ -16,8 +16,8 @@ from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
 from rewind_cluster.wire import UINT_MAX
 from rewind_node.state import State
-from rewind_node.storage.layout import NODE, U64
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.layout import NODE, U64
+from rewind_node.storage.log.store import Store
 
 GRACE_US = 30_000_000  # deletion waits this long, so that an operator who sees a problem can still stop this node
 POLL_INTERVAL_US = 1_000_000

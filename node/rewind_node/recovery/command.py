@@ -28,8 +28,8 @@ from rewind_node.health.origin import entry_time
 from rewind_node.recovery import preparation
 from rewind_node.recovery.log_report import old_cluster_map, read_log_report
 from rewind_node.storage.data_directory import SHARD, DataDirectory
-from rewind_node.storage.prepared import NODE_ID_KEY, Prepared, Recovery, read_prepared, stored_ancestors
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import NODE_ID_KEY, Prepared, Recovery, read_prepared, stored_ancestors
+from rewind_node.storage.log.store import Store
 
 CLUSTER_ID_DIGITS = 32
 AGE_COUNT_MAX = 999_999

@@ -14,9 +14,9 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Membership
 from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, record_id
 from rewind_node.recovery.preparation import REPORT_ID_KEY
-from rewind_node.storage import layout
-from rewind_node.storage.prepared import delete_prepared
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.prepared import delete_prepared
+from rewind_node.storage.log.store import ReplicaState, Store
 
 
 def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, report: LogReport | None) -> None:

@@ -35,9 +35,9 @@ from rewind_node.partition.applied.applying import apply_to_map, unpack_control
 from rewind_node.partition.deletion.entry_compaction import watermarks_of
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.repair import LogCheck
-from rewind_node.storage import layout
-from rewind_node.storage.prepared import Prepared, Recovery, stored_bootstrap_record
-from rewind_node.storage.store import LogStore, ReplicaState, Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.prepared import Prepared, Recovery, stored_bootstrap_record
+from rewind_node.storage.log.store import LogStore, ReplicaState, Store
 
 SLICE_BYTES = 4 * 1024 * 1024  # This many bytes of entries are in memory at once.
 # These tables show which context numbers are taken. A deleted context's number stays taken, because its final

@@ -1,6 +1,6 @@
 """Preparation of a stopped node's store for a recovery. It writes the row `prepared`, and changes no log.
 
-That row marks the logs as those from which a new cluster is to be bootstrapped (`rewind_node.storage.prepared`). When
+That row marks the logs as those from which a new cluster is to be bootstrapped (`rewind_node.storage.log.prepared`). When
 the node starts, it describes them to the other seeds in a *log report*. It may then enter only the cluster that was
 bootstrapped from a report with the same ID.
 """
@@ -13,7 +13,7 @@ from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import shown
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.recovery.log_report import held_partitions, read_log_report, verify_log
-from rewind_node.storage.prepared import (
+from rewind_node.storage.log.prepared import (
     Prepared,
     Recovery,
     delete_prepared,
@@ -22,7 +22,7 @@ from rewind_node.storage.prepared import (
     stored_ancestors,
     stored_bootstrap_record,
 )
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 REPORT_ID_KEY = "report-id"  # `--undo` keeps this row, so that a node which is prepared again can still enter.
 UNFINISHED_RESTORE = (

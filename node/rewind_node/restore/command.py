@@ -39,10 +39,10 @@ from rewind_node.restore.options import RestoreOptions, Share, share_by_host
 from rewind_node.restore.output import Output
 from rewind_node.restore.state import Restored, Undone, check_split, descends_from, finished_restore, read_progress
 from rewind_node.restore.undone import contexts_with_retention
+from rewind_node.storage.base.errors import UnknownFormatError
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.errors import UnknownFormatError
-from rewind_node.storage.prepared import put_prepared, read_prepared, stored_bootstrap_record
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import put_prepared, read_prepared, stored_bootstrap_record
+from rewind_node.storage.log.store import Store
 
 READER_THREADS = 4
 ANSWER_TIMEOUT_S = 10.0  # A switch to a standby waits this long for a repository, which may be lost with its site.

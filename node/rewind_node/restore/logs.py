@@ -27,9 +27,9 @@ from rewind_cluster.records import count_events
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.restore.splitting import Splitter, is_unfinished_snapshot
 from rewind_node.restore.state import Progress, commit_progress, last_timestamp, read_progress
-from rewind_node.storage.layout import TAGGED_ENTRIES
-from rewind_node.storage.prepared import Restore, read_prepared
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.base.layout import TAGGED_ENTRIES
+from rewind_node.storage.log.prepared import Restore, read_prepared
+from rewind_node.storage.log.store import ReplicaState, Store
 
 COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and one fsync for so much costs little.
 SLICE_BYTES = 4 * 1024 * 1024

@@ -8,8 +8,8 @@ from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.names import CONTROL, PARTITIONS_MAX
 from rewind_node.exits import UsageError
-from rewind_node.storage.prepared import read_prepared
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import read_prepared
+from rewind_node.storage.log.store import Store
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,9 +56,9 @@ from rewind_node.restore.state import (
     read_progress,
 )
 from rewind_node.restore.undone import UndoneChanges, changes_in
-from rewind_node.storage.errors import StorageFullError
-from rewind_node.storage.prepared import Restore
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.errors import StorageFullError
+from rewind_node.storage.log.prepared import Restore
+from rewind_node.storage.log.store import Store
 
 LISTINGS_MAX = 10  # A restore gives up if its chains are replaced this often while it reads them.
 

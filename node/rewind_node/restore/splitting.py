@@ -51,7 +51,7 @@ from rewind_node.partition.applied.applying import unpack_control
 from rewind_node.partition.applied.group_state import VANISHED, GroupState
 from rewind_node.partition.applied.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
 from rewind_node.partition.deletion.entry_compaction import pack_stretches
-from rewind_node.storage.layout import GroupRow
+from rewind_node.storage.base.layout import GroupRow
 
 # A child gets this empty record in place of a deletion in another child's stream.
 _SIBLING_DELETION = pack_record(RecordKind.SIBLING_DELETION, ())

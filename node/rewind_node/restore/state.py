@@ -15,9 +15,15 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.lineage import decode
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
-from rewind_node.storage import layout
-from rewind_node.storage.prepared import Restore, put_restore, read_prepared, stored_ancestors, stored_bootstrap_record
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.prepared import (
+    Restore,
+    put_restore,
+    read_prepared,
+    stored_ancestors,
+    stored_bootstrap_record,
+)
+from rewind_node.storage.log.store import Store
 
 
 class Undone(msgspec.Struct, frozen=True):

@@ -18,8 +18,8 @@ import msgspec
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, microseconds
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.peer_messages import BackupProblemReport
-from rewind_node.storage.layout import U64
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.layout import U64
+from rewind_node.storage.log.store import Store
 
 BACKUP_KEY = "backup"
 INHERITED_KEY = "backup-inherited"

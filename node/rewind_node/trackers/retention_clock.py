@@ -11,8 +11,8 @@ jumps in the same way. So only a start of the whole cluster delays retention.
 from collections.abc import Iterable
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.store import Store
 
 RETENTION_CLOCK_KEY = "retention-clock"
 JUMP_US = 60_000_000  # A smaller step forward is followed at once.

@@ -32,8 +32,8 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import pack_snapshot
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 pytestmark = pytest.mark.slow
 

@@ -24,8 +24,8 @@ from rewind_node.recovery.preparation import report_at_start
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.data_directory import init_or_check_format
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 from rewind_node.testing import MemoryCluster
 
 STREAMS = [f"order-{number}" for number in range(40)]

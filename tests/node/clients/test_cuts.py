@@ -10,7 +10,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import ANY_VERSION, Code, CreateContext, DeleteContext, Ping
 from rewind_cluster.protocol.ranges import WHOLE_LOG, Cut, CutIs, CutRow
 from rewind_node.clients import cuts
-from rewind_node.storage.layout import NODE
+from rewind_node.storage.base.layout import NODE
 
 DEFAULT = 1  # the number of the default context
 NOW = 0  # A request with this clock asks for the node's time.

@@ -20,7 +20,7 @@ from rewind_cluster.protocol.client_messages import (
 from rewind_cluster.protocol.ranges import EventsAre, ReadAll, Subscribe, unpack_rows
 from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_node.clients import deferred_appends
-from rewind_node.storage import layout
+from rewind_node.storage.base import layout
 
 COUNT = 30
 STREAMS = [f"{{k}}{number:02}" for number in range(COUNT)]
@@ -30,7 +30,7 @@ POSITIONS = list(range(1, 2 * COUNT + 1))  # Those of `LONG` are the even ones.
 
 @pytest.fixture
 def cluster(make_cluster, monkeypatch):
-    monkeypatch.setattr("rewind_node.storage.segments.block_ends", lambda names: range(1, len(names) + 1))
+    monkeypatch.setattr("rewind_node.storage.index.segments.block_ends", lambda names: range(1, len(names) + 1))
     monkeypatch.setattr("rewind_node.partition.reads.range_reader.RECENT_BYTES_MAX", 0)
     cluster = make_cluster(3, partitions=1, level=feature_levels.V0_4).start()
     cluster.until(lambda: all(host.state.map.level == feature_levels.V0_4 for host in cluster.hosts))
@@ -226,7 +226,7 @@ def test_deferred_appends_end_with_their_connection(cluster, writer, leader, han
 @pytest.mark.slow
 def test_an_append_to_more_streams_than_the_cache_holds_hardly_blocks(writer, leader, eviction, monkeypatch):
     evict_constantly(eviction, monkeypatch, 5)
-    monkeypatch.setattr("rewind_node.storage.page_cache.AHEAD_ITEMS_MAX", 3)
+    monkeypatch.setattr("rewind_node.storage.base.page_cache.AHEAD_ITEMS_MAX", 3)
 
     assert writer.append(to_all(writer, 1)) == [Code.OK]
     assert_fetched(eviction)
@@ -310,7 +310,7 @@ def test_evicted_events_are_read_without_blocking(writer, leader, monkeypatch, r
     eviction = Eviction(leader, layout.log_table(1))
     if is_evicting:
         evict_constantly(eviction, monkeypatch, 12)
-        monkeypatch.setattr("rewind_node.storage.page_cache.AHEAD_ITEMS_MAX", 4)
+        monkeypatch.setattr("rewind_node.storage.base.page_cache.AHEAD_ITEMS_MAX", 4)
 
     assert read(writer.client, leader, reverse=reverse) == sorted(wanted, reverse=reverse)
     assert_fetched(eviction)

@@ -11,9 +11,9 @@ from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.ranges import Subscribe, SubscriptionEnded
 from rewind_node.partition.deletion import compaction, entry_compaction
-from rewind_node.storage import layout
+from rewind_node.storage.base import layout
 from rewind_node.storage.data_directory import SHARD
-from rewind_node.storage.dump import dump
+from rewind_node.storage.offline.dump import dump
 
 
 @pytest.fixture

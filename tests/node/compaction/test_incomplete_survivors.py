@@ -9,8 +9,8 @@ from planted.compaction_scripts import lab as make_lab
 from rewind_node.recovery import command
 from rewind_node.recovery.log_report import read_log_report
 from rewind_node.recovery.preparation import prepare_recovery
-from rewind_node.storage.prepared import Recovery, read_prepared
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import Recovery, read_prepared
+from rewind_node.storage.log.store import Store
 
 
 @pytest.fixture

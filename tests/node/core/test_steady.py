@@ -28,7 +28,7 @@ from rewind_node.core import retention
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
 from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
 from rewind_node.core.steady import SHORT_SYNC_US
-from rewind_node.storage.layout import LEVEL_7_REACHED
+from rewind_node.storage.base.layout import LEVEL_7_REACHED
 
 STREAM = "order-1"
 TAGGED = pack_events(Events(bytes(range(16)), ["T"], [b""], [join_tags(["a"], EMPTY_MAP)]))

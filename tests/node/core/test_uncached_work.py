@@ -12,7 +12,7 @@ from rewind_node.admin.lookups import LOOKUP_CODEC, FindRange
 from rewind_node.base.metrics import ACTIVITY_STEPS
 from rewind_node.core import retention
 from rewind_node.health.status import status
-from rewind_node.storage import layout
+from rewind_node.storage.base import layout
 from rewind_node.trackers.catch_up import Sizes
 
 STREAMS = [f"order-{number:02}" for number in range(40)]
@@ -23,7 +23,7 @@ FAULTS_MAX = 6  # The first contact blocks, and so do a few lookups between writ
 @pytest.fixture
 def lab(make_cluster, monkeypatch):
     """Return a cluster in which each stream has one event, in an entry and in an index block of its own."""
-    monkeypatch.setattr("rewind_node.storage.segments.block_ends", lambda names: range(1, len(names) + 1))
+    monkeypatch.setattr("rewind_node.storage.index.segments.block_ends", lambda names: range(1, len(names) + 1))
     with make_lab(make_cluster) as lab:
         append_to_all(lab, SECRET)
         store_all(lab)
@@ -79,7 +79,7 @@ def test_a_restarted_replica_applies_uncached_entries(lab):
 
 @pytest.mark.slow
 def test_a_backup_reads_uncached_entries_many_at_a_time(lab, monkeypatch):
-    monkeypatch.setattr("rewind_node.storage.store.SAMPLE_BYTES", 1)  # Here a request brings no neighbours.
+    monkeypatch.setattr("rewind_node.storage.log.store.SAMPLE_BYTES", 1)  # Here a request brings no neighbours.
     last, indexes = lab.replica(lab.follower).applied, [0]
     lab.client.hello(lab.follower)
     eviction = Eviction(lab.follower)

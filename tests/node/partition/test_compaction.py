@@ -4,10 +4,10 @@ import pytest
 
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS_MIN, SLICE_ROWS, EventIndex
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.segment_catalogue import Catalogue
-from rewind_node.storage.segment_tree import MERGED_AT_ONCE
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.index.segment_catalogue import Catalogue
+from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE
+from rewind_node.storage.log.store import Store
 
 MANY_PARTITIONS = 1_000  # of one node: then each one's checkpoints are as small as they get
 IDLE_TURNS_MAX = 20_000

@@ -12,9 +12,9 @@ from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.core import damaged_replicas
 from rewind_node.partition import repair
 from rewind_node.partition.repair import Repair
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import ReplicaState, Store
 
 MEMBERS = Membership({ReplicaId(1): Member("n1", voter=True)})
 

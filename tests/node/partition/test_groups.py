@@ -25,9 +25,9 @@ from rewind_node.connections.clients import Client, Outbox
 from rewind_node.health.group_report import measure_groups
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
-from rewind_node.storage.layout import CONTEXT_KEY, group_key, pack_group
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.layout import CONTEXT_KEY, group_key, pack_group
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 STREAM = "{all}a"
 LEASE_TURNS = GROUP_LEASE_US // 1000

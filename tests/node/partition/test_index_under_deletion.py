@@ -24,9 +24,9 @@ from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StreamReader
-from rewind_node.storage import layout
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 STREAMS = "abcde"
 CONTEXTS = (1, 2)  # Only the first has retention.

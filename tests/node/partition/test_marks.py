@@ -11,7 +11,7 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import APPEND_MARKS_MAX, MARK_VALUE_MAX
 from rewind_cluster.protocol.client_messages import Code
 from rewind_node.partition.appends import appender, version_conflicts
-from rewind_node.storage import layout
+from rewind_node.storage.base import layout
 
 
 @pytest.fixture

@@ -3,8 +3,8 @@
 import pytest
 
 from rewind_node.partition.indexes.position_index import PositionIndex
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import PositionRow, Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import PositionRow, Store
 
 ROWS = [PositionRow(1, 3, 10), PositionRow(4, 1, 12), PositionRow(5, 5, 13), PositionRow(10, 2, 17)]
 OTHER = [PositionRow(1, 100, 11)]

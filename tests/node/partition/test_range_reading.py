@@ -13,8 +13,8 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads import range_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import PositionRow, Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import PositionRow, Store
 
 CONTEXT = 1
 LIMITS = Limits(4096, 1 << 20, 1 << 30)

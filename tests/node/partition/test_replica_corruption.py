@@ -24,8 +24,8 @@ from rewind_node.core import replicas as replicas_module
 from rewind_node.health.status import status
 from rewind_node.partition import repair
 from rewind_node.partition.repair import Repair
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import ReplicaState, Store
 
 
 def restart_all(cluster, client):

@@ -8,7 +8,7 @@ from rewind_cluster.batches import BATCH_BYTES_MAX, AppendRun, pack_runs
 from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import SESSION_WINDOW, AppendsDone, Code, Refused
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 STREAM = "{run}"
 

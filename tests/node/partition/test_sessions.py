@@ -4,7 +4,7 @@ from random import Random
 
 from rewind_node.partition.applied import sessions
 from rewind_node.partition.applied.sessions import SessionTable
-from rewind_node.storage.store import SessionRun
+from rewind_node.storage.log.store import SessionRun
 
 SESSION = 1
 

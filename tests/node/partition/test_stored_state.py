@@ -11,8 +11,8 @@ from rewind_cluster.raft.options import RaftOptions
 from rewind_node.connections.clients import Outbox
 from rewind_node.core.replicas import create_replica
 from rewind_node.partition.control_partition import ControlPartition
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 LEADER, OWN = ReplicaId(1), ReplicaId(2)
 FOUNDERS = Membership({ReplicaId(number): Member(f"node-{number}", voter=True) for number in (1, 2, 3)})

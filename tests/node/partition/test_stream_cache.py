@@ -13,9 +13,9 @@ from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ChunkRow
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX, StreamCache
-from rewind_node.storage.layout import log_table
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.layout import log_table
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 NAMES = ["e1", "e2", "e3", "e4"]
 

@@ -7,9 +7,9 @@ from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello
 from rewind_node.connections.peers import Incarnation
 from rewind_node.peers.clone_detection import CLEAR_AGE_GAP_US, SOLE_MEMBER_DELAY_US, clear_clone_mark, is_older
-from rewind_node.storage.errors import DataDirectoryInUseError
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.errors import DataDirectoryInUseError
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 
 def copied(engine):

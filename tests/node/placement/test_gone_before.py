@@ -27,8 +27,9 @@ from rewind_node.partition.applied.pending_deletions import CONTEXTS_MAX, Gone, 
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import replica_lifecycle
-from rewind_node.storage import dropping, layout
-from rewind_node.storage.errors import DefragmentationError
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.errors import DefragmentationError
+from rewind_node.storage.log import dropping
 
 KEPT = "deleted data is on a disk after gone_before"
 STEP_MS = 50

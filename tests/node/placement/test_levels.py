@@ -14,7 +14,7 @@ from rewind_node.health.status import status
 from rewind_node.health.work import UNREAD
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import controller
-from rewind_node.storage.layout import RAFT, U16
+from rewind_node.storage.base.layout import RAFT, U16
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from rewind_cluster.raft.membership import Membership
 from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.replica_lifecycle import GRACE_US
-from rewind_node.storage.layout import RAFT, U16, log_table
+from rewind_node.storage.base.layout import RAFT, U16, log_table
 
 
 @pytest.fixture

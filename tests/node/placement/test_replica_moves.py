@@ -17,8 +17,8 @@ from rewind_node.health.status import status
 from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement import leader_transfer, replica_lifecycle
 from rewind_node.placement.controller import current_situation
-from rewind_node.storage.errors import DefragmentationError
-from rewind_node.storage.layout import RAFT, U16
+from rewind_node.storage.base.errors import DefragmentationError
+from rewind_node.storage.base.layout import RAFT, U16
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.maintenance.throttle import BUSY_US, BackgroundThrottle, DutyCycle
 from rewind_node.placement import replica_lifecycle
-from rewind_node.storage.layout import PIECES
+from rewind_node.storage.base.layout import PIECES
 
 EVENT_BYTES = 150_000  # one to a slice
 EVENTS = 80  # fewer entries than a replica may lack, and three times the bytes that a log has in memory

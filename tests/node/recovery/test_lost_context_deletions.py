@@ -4,7 +4,7 @@ import pytest
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import CreateContext, DeleteContext, ListContexts
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 
 def ask(site, kind, *fields):

@@ -11,8 +11,8 @@ from rewind_node.config.options import Bootstrap
 from rewind_node.exits import ForeignClusterError, RemovedNodeError, UsageError
 from rewind_node.health.status import status
 from rewind_node.recovery.preparation import undo_recovery
-from rewind_node.storage.prepared import read_prepared
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import read_prepared
+from rewind_node.storage.log.store import Store
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from rewind_cluster.protocol.client_messages import ANY_VERSION, Code, CreateCon
 from rewind_node.exits import RemovedNodeError
 from rewind_node.health.status import status
 from rewind_node.placement.controller import current_situation
+from rewind_node.storage.base.layout import LEVEL_5_RECORDS, U64, log_table
 from rewind_node.storage.data_directory import read_format
-from rewind_node.storage.layout import LEVEL_5_RECORDS, U64, log_table
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 from rewind_node.trackers.last_backup import LastBackup
 
 

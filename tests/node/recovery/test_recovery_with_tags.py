@@ -3,7 +3,7 @@
 import pytest
 
 from rewind_cluster import feature_levels
-from rewind_node.storage.layout import TAGGED_ENTRIES
+from rewind_node.storage.base.layout import TAGGED_ENTRIES
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["first seed", "last seed"])

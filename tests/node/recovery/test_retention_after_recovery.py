@@ -12,8 +12,8 @@ from rewind_node.core import retention
 from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.recovery import command
 from rewind_node.recovery.log_report import read_log_report
-from rewind_node.storage.prepared import put_prepared, read_prepared
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.prepared import put_prepared, read_prepared
+from rewind_node.storage.log.store import Store
 
 POLICY, NO_LIMITS = Retention(1, 30 * 86_400_000_000, 500), Retention(1)
 

@@ -9,8 +9,8 @@ from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import UsageError
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer, SilentObserver, UnusableBackupError
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 
 class Restore(SilentObserver):

@@ -13,9 +13,9 @@ from rewind_node.restore.logs import revert_to_finished
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer, SilentObserver, UnusableBackupError
 from rewind_node.restore.state import finished_restore
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.prepared import Prepared, Recovery, read_prepared
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.prepared import Prepared, Recovery, read_prepared
+from rewind_node.storage.log.store import Store
 
 
 class Interrupter(SilentObserver):

@@ -22,8 +22,8 @@ from rewind_cluster.util.formatting import shown_time
 from rewind_node import cli
 from rewind_node.keys import key_file
 from rewind_node.restore import command, logs, output, undone
+from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.disk_reserve import DiskReserve
 
 SEEDS = ("--seeds", "a:1,b:1,c:1,d:1")
 

@@ -21,9 +21,9 @@ from rewind_node.restore import logs
 from rewind_node.restore.options import RestoreOptions, Share, share_by_host
 from rewind_node.restore.restorer import Restorer, UnusableBackupError
 from rewind_node.restore.state import Undone, finished_restore, last_timestamp, read_progress
-from rewind_node.storage.errors import StorageFullError
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.prepared import (
+from rewind_node.storage.base.errors import StorageFullError
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.prepared import (
     BOOTSTRAP_RECORD_KEY,
     Prepared,
     Recovery,
@@ -31,7 +31,7 @@ from rewind_node.storage.prepared import (
     put_prepared,
     read_prepared,
 )
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.log.store import ReplicaState, Store
 
 KEY, OTHER_KEY = BackupKey.of("11" * 32), BackupKey.of("22" * 32)
 AUDIT = AuditEntry("what", "by", "host")

@@ -26,10 +26,10 @@ from rewind_node.restore import logs
 from rewind_node.restore.options import RestoreOptions, Share
 from rewind_node.restore.restorer import Restorer, SilentObserver
 from rewind_node.restore.splitting import Splitter
-from rewind_node.storage import layout
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.prepared import Recovery
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.prepared import Recovery
+from rewind_node.storage.log.store import Store
 
 SEEDS = scaled(2)
 

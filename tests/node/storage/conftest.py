@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from node_storage.engines import SMALL_MAP_BYTES, LmdbMachine, Log, Machine, MemoryMachine
 
-from rewind_node.storage.store import Store
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.base.tables import Tables
+from rewind_node.storage.log.store import Store
 
 
 @pytest.fixture(params=["memory", "lmdb"])

@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import defrag, layout
-from rewind_node.storage.damaged_keys import corrupt_partitions
-from rewind_node.storage.errors import CorruptKeyError
-from rewind_node.storage.layout import U16
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.damaged_keys import corrupt_partitions
+from rewind_node.storage.base.errors import CorruptKeyError
+from rewind_node.storage.base.layout import U16
+from rewind_node.storage.engine import defrag
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, Store
 
 PARTITIONS = (1, 2, 3)
 ROWS = 300  # of each partition, on several pages

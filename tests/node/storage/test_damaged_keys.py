@@ -12,9 +12,9 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
 from rewind_node.partition.repair import FETCH_ENTRIES, Repair
-from rewind_node.storage.layout import U64
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.base.layout import U64
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.store import ReplicaState, Store
 
 PARTITION = 1
 ENTRIES = 300  # on several pages, several on each

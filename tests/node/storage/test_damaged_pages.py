@@ -12,14 +12,14 @@ import pytest
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.repair import Repair
-from rewind_node.storage import layout
-from rewind_node.storage.dropping import remaining_ranges
-from rewind_node.storage.layout import U64
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.lmdb_pages import BRANCH, NODE, PAGE_HEAD, PAGE_HEADER_BYTES
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import PositionRow, ReplicaState, Store
-from rewind_node.storage.tables import Pair
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.layout import U64
+from rewind_node.storage.base.tables import Pair
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_pages import BRANCH, NODE, PAGE_HEAD, PAGE_HEADER_BYTES
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.dropping import remaining_ranges
+from rewind_node.storage.log.store import PositionRow, ReplicaState, Store
 
 PARTITION = 1
 ENTRIES = 300  # on several pages

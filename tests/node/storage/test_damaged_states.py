@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from rewind_node.storage.layout import U16
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.base.layout import U16
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.store import ReplicaState, Store
 
 PARTITIONS = range(17)
 MAP_BYTES = 1 << 20

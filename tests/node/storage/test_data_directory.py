@@ -10,11 +10,16 @@ from pathlib import Path
 import pytest
 
 from rewind_node.storage import data_directory
+from rewind_node.storage.base.errors import (
+    DataDirectoryInUseError,
+    StorageError,
+    StorageFailedError,
+    UnknownFormatError,
+)
+from rewind_node.storage.base.layout import format_row
 from rewind_node.storage.data_directory import FORMAT_KEY, FORMAT_VERSION, DataDirectory, DataDirectoryLock, read_format
-from rewind_node.storage.errors import DataDirectoryInUseError, StorageError, StorageFailedError, UnknownFormatError
-from rewind_node.storage.journal import JOURNAL_BYTES
-from rewind_node.storage.layout import format_row
-from rewind_node.storage.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.journal import JOURNAL_BYTES
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 
 HOLDER = """
 import sys

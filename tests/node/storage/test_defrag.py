@@ -13,13 +13,13 @@ import psutil
 import pytest
 from planted.plant import Change, Plant, planted
 
-from rewind_node.storage import defrag, lmdb_engine
+from rewind_node.storage.base.disk_reserve import DiskReserve
+from rewind_node.storage.base.errors import DefragmentationError, NoRoomError, StorageFailedError
+from rewind_node.storage.base.tables import Defragmentation, Tables
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.disk_reserve import DiskReserve
-from rewind_node.storage.errors import DefragmentationError, NoRoomError, StorageFailedError
-from rewind_node.storage.lmdb_reader import CLOSING_THREAD, close_in_background
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.tables import Defragmentation, Tables
+from rewind_node.storage.engine import defrag, lmdb_engine
+from rewind_node.storage.engine.lmdb_reader import CLOSING_THREAD, close_in_background
+from rewind_node.storage.engine.memory_engine import MemoryEngine
 
 WORD = b"forget-me"
 TABLES = ("a", "b", "c")

@@ -16,7 +16,7 @@ from long_runs import scaled
 from node_storage import defragmenting_writer as writer
 
 from rewind_node.storage.data_directory import SHARD, DataDirectory
-from rewind_node.storage.lmdb_reader import LOCK_FILE
+from rewind_node.storage.engine.lmdb_reader import LOCK_FILE
 
 KILLS = scaled(3)
 KILLS_PER_STORE = 5  # A store that kept growing would soon be killed before each switch.

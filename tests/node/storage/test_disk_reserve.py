@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.disk_reserve import DiskReserve
 
 MIB = 1 << 20
 

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from node_storage.segments import put_segment, run_of, segments_of
 
-from rewind_node.storage import dropping
-from rewind_node.storage.layout import U16, pack_state
-from rewind_node.storage.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.base.layout import U16, pack_state
+from rewind_node.storage.base.tables import Tables
+from rewind_node.storage.log import dropping
+from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store
 
 STATE = ReplicaState(7, 3, 9, 2, b"newest", 2, b"older", 1)
 

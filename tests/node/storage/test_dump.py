@@ -15,13 +15,13 @@ from node_storage.segments import put_segment, segments_of
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
 from rewind_cluster.records import Marking, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
+from rewind_node.storage.base.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
+from rewind_node.storage.base.layout import format_row
 from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, init_or_check_format
-from rewind_node.storage.dump import dump
-from rewind_node.storage.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
-from rewind_node.storage.layout import format_row
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.lmdb_reader import LmdbReader
-from rewind_node.storage.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_reader import LmdbReader
+from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
+from rewind_node.storage.offline.dump import dump
 
 ONE, TWO, THREE = (UUID(int=number) for number in (1, 2, 3))
 PAGE_FLAGS_OFFSET = 10  # in the header of an LMDB page, after its number and a pad

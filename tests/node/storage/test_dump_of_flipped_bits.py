@@ -9,10 +9,10 @@ import pytest
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_node.cli import execute
+from rewind_node.storage.base.errors import RESTORE
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.errors import RESTORE
-from rewind_node.storage.lmdb_pages import NODE, OVERFLOW
-from rewind_node.storage.store import PositionRow, ReplicaState
+from rewind_node.storage.engine.lmdb_pages import NODE, OVERFLOW
+from rewind_node.storage.log.store import PositionRow, ReplicaState
 
 PAGE_BYTES = 4096
 SEED = 5  # one of those with pages that end whoever follows them

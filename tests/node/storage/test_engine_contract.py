@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import AppendOrderError
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.base.errors import AppendOrderError
+from rewind_node.storage.base.tables import Tables
 
 A_TO_E = [(key, key.upper()) for key in (b"a", b"b", b"c", b"d", b"e")]
 

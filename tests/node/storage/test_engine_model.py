@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from rewind_node.storage.errors import AppendOrderError
+from rewind_node.storage.base.errors import AppendOrderError
 
 KEYS = st.binary(min_size=1, max_size=3)
 VALUES = st.binary(max_size=8)

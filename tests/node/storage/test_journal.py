@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rewind_node.storage.errors import StorageFailedError, StorageFullError
-from rewind_node.storage.journal import (
+from rewind_node.storage.base.errors import StorageFailedError, StorageFullError
+from rewind_node.storage.engine.journal import (
     HEAD_BYTES,
     NO_JOURNAL,
     PAYLOAD_BYTES_MAX,

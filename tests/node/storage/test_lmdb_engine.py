@@ -14,10 +14,10 @@ import lmdb
 import pytest
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.disk_reserve import DiskReserve
-from rewind_node.storage.errors import AppendOrderError, StorageError, StorageFailedError, StorageFullError
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.lmdb_reader import LmdbReader, as_storage_error
+from rewind_node.storage.base.disk_reserve import DiskReserve
+from rewind_node.storage.base.errors import AppendOrderError, StorageError, StorageFailedError, StorageFullError
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_reader import LmdbReader, as_storage_error
 
 TINY_MAP_BYTES = 1 << 16
 PAGE_FLAGS_OFFSET = 10  # in the header of an LMDB page, after its number and a pad
@@ -352,7 +352,7 @@ def test_durability_is_never_traded(open_engine: Open) -> None:
 
 ABANDONING = """
 import gc, pathlib, tempfile, threading
-from rewind_node.storage.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 gc.disable()
 kept = LmdbEngine.open(pathlib.Path(tempfile.mkdtemp(dir=".")))
 LmdbEngine.open(pathlib.Path(tempfile.mkdtemp(dir=".")))

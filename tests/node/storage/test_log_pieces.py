@@ -11,9 +11,9 @@ import pytest
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.repair import Repair
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.log_pieces import KEY, PIECE_BYTES, REST_BYTES
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.log_pieces import KEY, PIECE_BYTES, REST_BYTES
+from rewind_node.storage.log.store import ReplicaState, Store
 
 STATE = ReplicaState(7, 1, 0, 0, b"", 0, b"", 0)
 SIZES = (100, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 5000, PIECE_BYTES + REST_BYTES, 100_000, 200)

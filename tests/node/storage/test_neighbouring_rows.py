@@ -6,10 +6,10 @@ from random import Random
 import pytest
 from long_runs import scaled
 
-from rewind_node.storage import layout
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.log_pieces import KEY
-from rewind_node.storage.store import PositionRow, ReplicaState, Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.log_pieces import KEY
+from rewind_node.storage.log.store import PositionRow, ReplicaState, Store
 
 PARTITIONS = (1, 2, 3)
 ROUNDS = scaled(40)

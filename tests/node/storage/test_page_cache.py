@@ -4,11 +4,11 @@ from collections import deque
 
 import pytest
 
-from rewind_node.storage import page_cache
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.page_cache import WAITING, PageCache, Pages
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import page_cache
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.page_cache import WAITING, PageCache, Pages
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 READ_S, TURN_S = 0.01, 0.001
 SPACING = 1000  # between the pages of two rows, so that no request brings both

@@ -8,9 +8,9 @@ from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import AppendOrderError
-from rewind_node.storage.layout import U64_MAX
-from rewind_node.storage.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
+from rewind_node.storage.base.errors import AppendOrderError
+from rewind_node.storage.base.layout import U64_MAX
+from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
 
 STATE = ReplicaState(
     replica=7,

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTEXTS_MAX, PARTITIONS_MAX
-from rewind_node.storage.layout import U64_MAX, seal
-from rewind_node.storage.store import GroupRow, PositionRow, SessionRun, Store
+from rewind_node.storage.base.layout import U64_MAX, seal
+from rewind_node.storage.log.store import GroupRow, PositionRow, SessionRun, Store
 
 
 def test_contexts_and_partitions_at_the_ends_of_their_ranges_stay_apart(store: Store) -> None:

@@ -10,9 +10,9 @@ from rewind_cluster.raft.membership import Member, Membership
 from rewind_node.partition.applied.snapshots import SnapshotState
 from rewind_node.partition.repair import LogCheck, Repair
 from rewind_node.recovery.log_report import read_log_report
-from rewind_node.storage import layout
-from rewind_node.storage.prepared import Prepared
-from rewind_node.storage.store import ReplicaState
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.prepared import Prepared
+from rewind_node.storage.log.store import ReplicaState
 
 STATE = ReplicaState(7, 3, 9, 0, b"members", 0, b"former", 0)
 HORIZON = 50

@@ -10,12 +10,12 @@ from node_storage.segments import put_segment, run_of, segments_of
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS
 from rewind_cluster.names import STREAM_BYTES_MAX, checksums_of
-from rewind_node.storage import stream_blocks
-from rewind_node.storage.layout import FILTERS, SEGMENTS, STREAMS, U64_MAX
-from rewind_node.storage.segment_tree import MERGED_AT_ONCE, StreamSegments
-from rewind_node.storage.store import Store, StreamRow
-from rewind_node.storage.stream_blocks import FILTER_BITS_PER_ROW, ROW, StreamFilter, suspects
-from rewind_node.storage.tables import KEY_BYTES_MAX, Tables
+from rewind_node.storage.base.layout import FILTERS, SEGMENTS, STREAMS, U64_MAX
+from rewind_node.storage.base.tables import KEY_BYTES_MAX, Tables
+from rewind_node.storage.index import stream_blocks
+from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE, StreamSegments
+from rewind_node.storage.index.stream_blocks import FILTER_BITS_PER_ROW, ROW, StreamFilter, suspects
+from rewind_node.storage.log.store import Store, StreamRow
 
 
 @pytest.fixture

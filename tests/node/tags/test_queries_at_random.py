@@ -25,9 +25,9 @@ from rewind_node.partition.indexes import tag_index
 from rewind_node.partition.reads import range_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage import layout
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 SEEDS = range(scaled(3))
 STREAMS = [letter + digit for letter in "ab" for digit in "123456"]

@@ -18,8 +18,8 @@ from rewind_node.partition import data_partition
 from rewind_node.partition.appends import appender
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import controller
-from rewind_node.storage import layout
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.store import Store
 
 QUERY = (MatchRow((), ("a",)),)
 TAGGED = b"\xde\x00\x01\xd9\x05$tags"

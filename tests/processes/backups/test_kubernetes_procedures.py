@@ -13,7 +13,7 @@ from fakes.kubernetes import DEPLOY, FakeKubernetes
 from real_kubernetes import commands
 
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.prepared import read_prepared
+from rewind_node.storage.log.prepared import read_prepared
 
 pytestmark = pytest.mark.processes
 

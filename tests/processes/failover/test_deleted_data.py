@@ -18,7 +18,7 @@ from rewind import NewEvent
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
-from rewind_node.storage.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 
 pytestmark = pytest.mark.processes
 

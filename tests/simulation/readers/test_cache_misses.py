@@ -10,7 +10,7 @@ from simulator.profiles import draw_plan
 from simulator.run import run
 
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.storage.page_cache import WAITING, PageCache
+from rewind_node.storage.base.page_cache import WAITING, PageCache
 
 KINDS = {"short": short_runs.FIRST_SEED, "deletions": 2_000_006, "tags": 4_000_001}
 WRITING_READ = Plant(

@@ -20,9 +20,9 @@ from rewind_node.health.attention import attention
 from rewind_node.loop import turn
 from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.partition.replica import Replica
-from rewind_node.storage import lmdb_engine
-from rewind_node.storage.journal import Journal
-from rewind_node.storage.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine import lmdb_engine
+from rewind_node.storage.engine.journal import Journal
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 NODE_PROGRAM = (sys.executable, str(Path(__file__).parents[1] / "chaos_node.py"))
@@ -215,7 +215,7 @@ BUGS = (
                     turn,
                     """
                     - store.commit()
-                    + from rewind_node.storage.errors import StorageFailedError
+                    + from rewind_node.storage.base.errors import StorageFailedError
                     + try:
                     +     store.commit()
                     + except StorageFailedError:

@@ -22,7 +22,7 @@ from chaos.journal import Journaled, read_journals
 from chaos.placement import Status, misplaced, voters_of
 from chaos.stored_data import StoredData, read_stored_data
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import StorageError
+from rewind_node.storage.base.errors import StorageError
 
 SERVES_S = 5.0
 CALLS_END_S = 45.0  # three times the longest timeout of 8 s, plus the time queued

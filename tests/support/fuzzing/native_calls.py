@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
 import rewind_node.core.node
-import rewind_node.storage.journal  # noqa: F401 - with these two all of a node's pairs are known
+import rewind_node.storage.engine.journal  # noqa: F401 - with these two all of a node's pairs are known
 from rewind import NewEvent
 from rewind.core.appends.append import RUN_BYTES_TARGET, Append, Single
 from rewind.core.base import rows
@@ -25,8 +25,8 @@ from rewind_cluster.protocol.client_messages import ChunkRow, pack_chunk
 from rewind_cluster.protocol.ranges import EventRow, pack_row, pack_rows
 from rewind_cluster.records import VERSION_MAX, pack_record
 from rewind_cluster.tags import join_tags
-from rewind_node.storage.layout import PositionRow, pack_position
-from rewind_node.storage.stream_blocks import ROW
+from rewind_node.storage.base.layout import PositionRow, pack_position
+from rewind_node.storage.index.stream_blocks import ROW
 
 ODD_ARGUMENTS = (
     None,

@@ -9,9 +9,9 @@ from rewind_cluster.records import RUN, RecordBatch, iterate_body, pack_run, pac
 from rewind_cluster.tags import join_tags
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.deletion.entry_compaction import merge_gaps, remove_events
-from rewind_node.storage import layout
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import PositionRow, Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import PositionRow, Store
 
 STREAMS = ["a-1", "bé", "a-" + "x" * 40, "a-truncated", "b-erased"]
 SIZES = (0, 5, 300) * 9 + (5000, 20_000)

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator, Sequence
 
-from rewind_node.storage.errors import NoRoomError
-from rewind_node.storage.layout import LOG_PREFIX, PIECES
-from rewind_node.storage.memory_engine import MemoryDefragmentation, MemoryEngine
-from rewind_node.storage.tables import Pair, TableRange
+from rewind_node.storage.base.errors import NoRoomError
+from rewind_node.storage.base.layout import LOG_PREFIX, PIECES
+from rewind_node.storage.base.tables import Pair, TableRange
+from rewind_node.storage.engine.memory_engine import MemoryDefragmentation, MemoryEngine
 
 
 def _holds_entries(table: str) -> bool:

@@ -19,9 +19,9 @@ from rewind_cluster.entry import MEMBERSHIP, NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import Record, RecordKind, iterate_body, unpack_run
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import Snapshot
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.base.tables import Tables
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 BROKEN_LOG = "compacted log differs"
 LIVE_DATA_LOST = "compaction lost live data"

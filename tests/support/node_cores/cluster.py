@@ -39,8 +39,8 @@ from rewind_node.core.node import Node
 from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import turn
 from rewind_node.state import State
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 if TYPE_CHECKING:
     from rewind_cluster.access.keys import ClusterKey

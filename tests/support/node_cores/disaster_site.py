@@ -9,8 +9,8 @@ from rewind_cluster.protocol.client_messages import Code
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.status import status
 from rewind_node.recovery.preparation import find_damage, prepare_recovery
-from rewind_node.storage.prepared import Recovery, Restore, put_restore
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.log.prepared import Recovery, Restore, put_restore
+from rewind_node.storage.log.store import ReplicaState, Store
 
 
 class Site:

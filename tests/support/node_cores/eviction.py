@@ -3,8 +3,8 @@
 from bisect import bisect_left
 from itertools import islice
 
-from rewind_node.storage.page_cache import EXTENT_BYTES, Pages
-from rewind_node.storage.tables import TABLE_END
+from rewind_node.storage.base.page_cache import EXTENT_BYTES, Pages
+from rewind_node.storage.base.tables import TABLE_END
 
 READ_S = 0.003
 SPACING = EXTENT_BYTES // Pages.page_bytes  # So no request brings a second row.

@@ -1,7 +1,7 @@
 """Hand-built logs, and corruption injected directly into a node's storage."""
 
 from rewind_cluster.entry import NO_DIGEST, Entry
-from rewind_node.storage.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 
 
 def flip(host, table, key):

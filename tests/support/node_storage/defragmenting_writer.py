@@ -11,10 +11,11 @@ from itertools import count
 from pathlib import Path
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
-from rewind_node.storage import defrag, layout
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.layout import MarkRow, ReplicaState
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.layout import MarkRow, ReplicaState
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine import defrag
+from rewind_node.storage.log.store import Store
 
 PARTITION = 1
 MARKS = 5

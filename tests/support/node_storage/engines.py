@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Protocol
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
-from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.base.tables import Tables
+from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.engine.memory_engine import MemoryEngine
 
 SMALL_MAP_BYTES = 1 << 20
 SMALL_JOURNAL_BYTES = 16 << 10  # full after some thirty commits

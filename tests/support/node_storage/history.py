@@ -18,8 +18,8 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.records import NO_SESSION, RecordBatch, RecordKind, pack_record, pack_run, pack_session
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import pack_snapshot
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 
 START_US = 1_790_000_000_000_000
 STREAMS = [f"order-{number}" for number in range(12)]

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
-from rewind_node.storage.segment_tree import StreamSegments
-from rewind_node.storage.store import Store, StreamRow
-from rewind_node.storage.stream_blocks import ROW
+from rewind_node.storage.index.segment_tree import StreamSegments
+from rewind_node.storage.index.stream_blocks import ROW
+from rewind_node.storage.log.store import Store, StreamRow
 
 Rows = Mapping[str, Sequence[StreamRow]]
 

@@ -15,7 +15,7 @@ from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.repair import Repair
 from rewind_node.partition.replica import Replica
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 
 def _plant(name: str, where: Callable[..., Any] | property, old: str, new: str) -> Plant:

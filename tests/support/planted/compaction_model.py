@@ -33,9 +33,10 @@ from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.partition.repair import Repair
-from rewind_node.storage import layout, segment_tree
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.index import segment_tree
+from rewind_node.storage.log.store import ReplicaState, Store
 
 PARTITION = 1
 CONTEXTS = (1, 2)  # Only the first has retention.

@@ -31,8 +31,8 @@ from rewind_node.partition import data_partition
 from rewind_node.partition.applied import snapshots
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion import compaction
-from rewind_node.storage import layout
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.store import Store
 
 PARTITION = CONTEXT = 1
 SECRET = b"a secret to be deleted"

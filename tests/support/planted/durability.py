@@ -85,7 +85,7 @@ PLANTS = (
                 turn,
                 """
                 - store.commit()
-                + from rewind_node.storage.errors import StorageFailedError
+                + from rewind_node.storage.base.errors import StorageFailedError
                 + try:
                 +     store.commit()
                 + except StorageFailedError:

@@ -43,7 +43,7 @@ from rewind_node.partition.deletion import compaction
 from rewind_node.partition.groups import group_pruning
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 DEFAULT, ORDERED, EXPIRING, DOOMED = 1, 2, 3, 4
 CONTEXTS = (DEFAULT, ORDERED, EXPIRING)

@@ -8,7 +8,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_node.health.status import status
-from rewind_node.storage.layout import RAFT, log_table, partition_range
+from rewind_node.storage.base.layout import RAFT, log_table, partition_range
 from simulator.host import Host
 from simulator.world import World
 

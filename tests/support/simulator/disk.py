@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from histories.remembering_engine import RememberingEngine
 
-from rewind_node.storage.disk_reserve import DISK_RESERVE_BYTES_MIN, DiskReserve
-from rewind_node.storage.errors import StorageFailedError, StorageFullError
-from rewind_node.storage.tables import Pair
+from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN, DiskReserve
+from rewind_node.storage.base.errors import StorageFailedError, StorageFullError
+from rewind_node.storage.base.tables import Pair
 
 COMMIT_US = (200, 3000)
 SPACE_BYTES = 1 << 40

@@ -20,7 +20,7 @@ from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_progress import ready_replicas
 from rewind_node.state import State
-from rewind_node.storage import dropping
+from rewind_node.storage.log import dropping
 from simulator.findings import (
     HALF_COPIED,
     LEVEL_TOO_HIGH,

@@ -18,7 +18,7 @@ from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
 from rewind_cluster.names import CONTROL
 from rewind_node.maintenance.deletion_progress import waiting_report
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.storage.layout import LOG_PREFIX, RAFT
+from rewind_node.storage.base.layout import LOG_PREFIX, RAFT
 from simulator.clients.workload import Workload
 from simulator.convergence import unsettled
 from simulator.deletions import plans as deletions

@@ -64,7 +64,7 @@ from rewind_node.partition.applied.sessions import answer_of
 from rewind_node.partition.applied.snapshots import session_owner
 from rewind_node.partition.deletion.contexts import DELETED
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING
 
 # A draft of this size is closed, because replication and reads move whole entries.
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024

@@ -21,7 +21,7 @@ from rewind_cluster.tags import APPEND_TAGS_MAX
 from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.partition.appends.appender import TAIL_BYTES_MAX, Appender
 from rewind_node.partition.appends.uncommitted_state import Draft, Pending
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING
 
 # The limit for an append's events, and for a draft that takes them. So few bytes cannot reach the limits on the size of
 # an entry or on the events of an append.

@@ -37,7 +37,7 @@ from rewind_cluster.records import (
 from rewind_node.connections.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.applied.applying import Applied, EventIndex
 from rewind_node.partition.applied.sessions import SESSIONS_MAX, SequenceRanges, appended_outcome
-from rewind_node.storage.store import SessionRun
+from rewind_node.storage.log.store import SessionRun
 
 TAG_BYTES = 256
 SINGLE_EVENTS_MAX = 256  # `apply_singles` stops after so many, which take a few milliseconds.

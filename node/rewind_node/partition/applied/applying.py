@@ -55,10 +55,10 @@ from rewind_node.partition.indexes.position_index import PositionIndex
 from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.indexes.tag_index import TagIndex
-from rewind_node.storage.layout import SnapshotRow
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
-from rewind_node.storage.stream_blocks import ROW
+from rewind_node.storage.base.layout import SnapshotRow
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.index.stream_blocks import ROW
+from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
 # This many rows in memory, over all partitions of a node, trigger early checkpoints. They take about 50 MB, and twice
 # that while they are written. The more rows a checkpoint has, the more of them share a page.

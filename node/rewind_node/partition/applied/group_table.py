@@ -12,7 +12,7 @@ from rewind_cluster.group_records import Claim, Delete, Operation, Prune, Reset,
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.group_messages import GROUPS_MAX, NO_MEMBER
 from rewind_node.partition.applied.group_state import GroupState, RefusedError
-from rewind_node.storage.store import GroupRow
+from rewind_node.storage.log.store import GroupRow
 
 GroupKey = tuple[int, str]  # context, group
 Heads = Callable[[int], int]  # context → its newest position

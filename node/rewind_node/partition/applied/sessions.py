@@ -20,7 +20,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.records import Marking, RecordBatch
 from rewind_node.connections.clients import Answer
-from rewind_node.storage.store import SessionRun
+from rewind_node.storage.log.store import SessionRun
 
 SESSIONS_MAX = 4096  # per partition; that is some 100 MB if all windows are full, and usually a few MB
 SessionKey = tuple[int, int]  # session, first sequence number of a run

@@ -19,8 +19,8 @@ from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.records import RecordKind, iterate_body, pack_record, unpack_session
 from rewind_cluster.wire import convert_payload
 from rewind_node.partition.applied.pending_deletions import Gone, PendingDeletions
-from rewind_node.storage.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
+from rewind_node.storage.log.store import Store
 
 PART_BYTES = 1024 * 1024  # the usual limit of an entry, because replication moves whole entries
 INCOMPLETE = "this replica is catching up on a compacted log; ask another node"

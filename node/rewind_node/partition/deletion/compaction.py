@@ -33,8 +33,8 @@ from rewind_node.partition.deletion.entry_compaction import (
     watermarks_of,
 )
 from rewind_node.partition.indexes.position_index import ROW_POSITIONS_MAX
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.store import PositionRow, Store, StreamRow
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
 SLICE_BYTES = 256 * 1024  # A slice costs about this much. It takes a few milliseconds, and is one commit.
 ENTRY_COST_BYTES = 2048  # Handling an entry or an index row of any size takes as long as copying this many bytes.

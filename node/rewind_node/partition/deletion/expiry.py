@@ -12,7 +12,7 @@ from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.range_reader import RangeReader
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 
 def due_position(index: EventIndex, ranges: RangeReader, retention: Retention, time_us: int) -> int:

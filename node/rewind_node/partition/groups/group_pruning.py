@@ -17,7 +17,7 @@ from rewind_cluster.names import slot
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import GroupState
 from rewind_node.partition.reads.range_reader import RangeReader
-from rewind_node.storage.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING
 
 LOOKUPS_PER_TURN = 32  # Each lookup may read an entry of a megabyte.
 

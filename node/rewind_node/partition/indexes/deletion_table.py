@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from rewind_cluster.deletion.records import Deletion, LowWatermark, VersionRanges
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.damaged_keys import check_adjacent_rows, scan_verified
-from rewind_node.storage.store import Store
-from rewind_node.storage.stream_blocks import StreamFilter, suspects
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.damaged_keys import check_adjacent_rows, scan_verified
+from rewind_node.storage.index.stream_blocks import StreamFilter, suspects
+from rewind_node.storage.log.store import Store
 
 FILTER_STREAMS_MIN = 1024  # The first filter has room for so many streams, and each further one for four times as many.
 SWEEP_ROWS_MIN = 1024  # A checkpoint examines at least so many rows of a context for whether they have expired.

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import chain
 
-from rewind_node.storage.store import PositionRow, Store
+from rewind_node.storage.log.store import PositionRow, Store
 
 ROW_POSITIONS_MAX = (1 << 32) - 1  # A row counts its positions in four bytes.
 _NO_ROWS: list[PositionRow] = []

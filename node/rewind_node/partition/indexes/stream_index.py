@@ -2,7 +2,7 @@
 
 A *row* points from a range of a stream's versions to the record in the log that holds them. Rows accumulate in a
 *fresh* table in memory as entries are applied, like an LSM tree's memtable. A checkpoint *freezes* that table and
-writes its rows to the store in key order, one slice per turn, see `rewind_node.storage.segment_tree`. A crash loses
+writes its rows to the store in key order, one slice per turn, see `rewind_node.storage.index.segment_tree`. A crash loses
 only rows that the log can rebuild: the checkpoint's applied index is written with its last row, and later entries are
 applied again.
 
@@ -27,11 +27,11 @@ from rewind_cluster.fast import native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import DeletionTable
-from rewind_node.storage.page_cache import WAITING, Lookup
-from rewind_node.storage.segment_tree import StreamSegments
-from rewind_node.storage.segments import Prune, SegmentWriter
-from rewind_node.storage.store import Store, StreamRow
-from rewind_node.storage.stream_blocks import LOWEST_STREAM, ROW, Item, new_row, split_items
+from rewind_node.storage.base.page_cache import WAITING, Lookup
+from rewind_node.storage.index.segment_tree import StreamSegments
+from rewind_node.storage.index.segments import Prune, SegmentWriter
+from rewind_node.storage.index.stream_blocks import LOWEST_STREAM, ROW, Item, new_row, split_items
+from rewind_node.storage.log.store import Store, StreamRow
 
 BUCKET_NAMES = 2048  # the average size of a bucket; sorting one takes less than a millisecond
 SAMPLES_PER_BUCKET = 8  # enough that few buckets are much larger than the average, whatever the names

@@ -20,8 +20,8 @@ from rewind_cluster.queries import Query
 from rewind_cluster.records import RUN, Record, iterate_body, unpack_run
 from rewind_cluster.tags import tags_in
 from rewind_node.partition.indexes.stream_index import StreamIndex
-from rewind_node.storage.layout import U64_MAX, StreamRow
-from rewind_node.storage.stream_blocks import ROW
+from rewind_node.storage.base.layout import U64_MAX, StreamRow
+from rewind_node.storage.index.stream_blocks import ROW
 
 # A key begins with one of these. `START` has a row for each checkpoint, with the first position that it has indexed.
 START, TAG, TYPE = "\x01", "\x02", "\x03"

@@ -36,10 +36,10 @@ from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.hiding import hide_in_run
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.layout import U64, log_table
-from rewind_node.storage.log_pieces import PIECE_BYTES
-from rewind_node.storage.store import PositionRow, Store, StreamRow
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.layout import U64, log_table
+from rewind_node.storage.log.log_pieces import PIECE_BYTES
+from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
 RUN_OVERHEAD_BYTES = 1024  # the objects of a cached run, which for one small event take far more than its bytes

@@ -35,11 +35,11 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
 from rewind_node.partition.reads.hiding import hide_in_part
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.layout import U64, log_table
-from rewind_node.storage.log_pieces import PIECE_BYTES
-from rewind_node.storage.page_cache import Lookup
-from rewind_node.storage.store import Store, StreamRow
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.layout import U64, log_table
+from rewind_node.storage.base.page_cache import Lookup
+from rewind_node.storage.log.log_pieces import PIECE_BYTES
+from rewind_node.storage.log.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
 SHORT_CHUNK_PARTS_MIN = 64  # With fewer parts before a miss of the page cache, a read prefers to wait for the rest.

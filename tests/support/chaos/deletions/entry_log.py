@@ -12,7 +12,7 @@ from pathlib import Path
 from histories.uncompacted import UncompactedLogs
 
 from rewind_cluster.entry import Entry
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 
 LENGTH = struct.Struct("<I")
 SUFFIX = ".entries"

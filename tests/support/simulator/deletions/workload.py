@@ -14,7 +14,7 @@ from rewind_cluster.control_records import Retention
 from rewind_cluster.entry import Entry, is_compacted
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.applied.applying import apply_to_map
-from rewind_node.storage.layout import log_table
+from rewind_node.storage.base.layout import log_table
 from simulator.clients.client_machine import ClientMachine
 from simulator.clients.subscribers import Subscriber
 from simulator.clients.workload import Workload

@@ -29,7 +29,7 @@ from rewind_node.exits import UsageError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 from simulator.disasters.backups import Backups, Deletion, Report
 from simulator.disasters.logs import (
     Logs,

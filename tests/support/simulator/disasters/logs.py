@@ -14,8 +14,8 @@ from rewind_node.recovery.log_report import held_partitions
 from rewind_node.restore.options import RestoreOptions
 from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.data_directory import init_or_check_format
-from rewind_node.storage.memory_engine import MemoryEngine
-from rewind_node.storage.store import Store
+from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.log.store import Store
 from simulator.disasters.memory_repository import MemoryRepository
 from simulator.world import World
 

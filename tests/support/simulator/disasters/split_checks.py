@@ -19,7 +19,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import VANISHED, GroupState
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage.store import Store
+from rewind_node.storage.log.store import Store
 from simulator.disasters.logs import restored_store
 from simulator.findings import WRONG_RESTORE, Finding
 

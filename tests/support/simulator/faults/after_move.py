@@ -4,7 +4,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 
 from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_node.storage.layout import RAFT, U16
+from rewind_node.storage.base.layout import RAFT, U16
 from simulator.faults.elastic import active_nodes, newest_map, order
 from simulator.faults.fault_actions import ActiveFault
 from simulator.faults.tolerance import may_miss

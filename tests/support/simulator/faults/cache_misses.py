@@ -8,7 +8,7 @@ from dataclasses import replace
 from random import Random
 from zlib import crc32
 
-from rewind_node.storage.page_cache import Pages
+from rewind_node.storage.base.page_cache import Pages
 from simulator.disk import Stopwatch
 from simulator.plan import Plan
 from simulator.randomness import source

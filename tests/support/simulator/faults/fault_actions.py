@@ -4,7 +4,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from rewind_node.storage.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, partition_range
+from rewind_node.storage.base.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, partition_range
 from simulator.connection import DIALLER, LISTENER
 from simulator.faults import changes
 from simulator.faults.contests import ElectionFaults, Swing

@@ -13,7 +13,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.control_group import next_control_step
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.membership import Membership
-from rewind_node.storage.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, unpack_state
+from rewind_node.storage.base.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, unpack_state
 from simulator.disk import Flip
 from simulator.host import Host
 from simulator.world import World

@@ -14,7 +14,7 @@ from rewind_node.partition.appends.conditions import Conditions, Repetition
 from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.indexes import tag_index
 from rewind_node.partition.reads import range_reader, selection
-from rewind_node.storage import segment_tree
+from rewind_node.storage.index import segment_tree
 from simulator.randomness import source
 from simulator.world import World
 

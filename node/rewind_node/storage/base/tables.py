@@ -19,8 +19,8 @@ from contextlib import AbstractContextManager
 from itertools import chain, islice, starmap
 from typing import Protocol
 
-from rewind_node.storage.errors import AppendOrderError
-from rewind_node.storage.page_cache import WAITING, PageCache
+from rewind_node.storage.base.errors import AppendOrderError
+from rewind_node.storage.base.page_cache import WAITING, PageCache
 
 KEY_BYTES_MAX = 511  # LMDB's limit in its default build.
 TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key, even a corrupt one.

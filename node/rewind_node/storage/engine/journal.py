@@ -29,7 +29,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from rewind_cluster.fast import native_fast_path
-from rewind_node.storage.errors import RESTORE, StorageFailedError, disk_failure
+from rewind_node.storage.base.errors import RESTORE, StorageFailedError, disk_failure
 
 JOURNAL_FILE = "journal"
 # A full journal forces an LMDB commit, which stalls the node for milliseconds; a larger one would stall it noticeably.

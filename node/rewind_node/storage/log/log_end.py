@@ -15,8 +15,8 @@ The log is intact only if they agree. Repair uses the highest of them.
 
 from rewind_cluster.entry import HEADER, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.tables import Tables, TablesReader
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.tables import Tables, TablesReader
 
 _INDEX_FIELD = 5  # The position of the index among the fields of an entry's header.
 

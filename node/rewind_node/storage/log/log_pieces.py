@@ -20,10 +20,10 @@ from struct import Struct
 
 from rewind_cluster.entry import HEADER, HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.damaged_keys import delete_out_of_order, restore_keys
-from rewind_node.storage.layout import PIECES, U64, log_table, partition_range
-from rewind_node.storage.log_end import index_of
-from rewind_node.storage.tables import Pair, Tables, TablesReader
+from rewind_node.storage.base.damaged_keys import delete_out_of_order, restore_keys
+from rewind_node.storage.base.layout import PIECES, U64, log_table, partition_range
+from rewind_node.storage.base.tables import Pair, Tables, TablesReader
+from rewind_node.storage.log.log_end import index_of
 
 PIECE_BYTES = 4080  # The largest value in one LMDB overflow page: 4,096 bytes minus a 16-byte header.
 KEY = Struct(">HQH")  # Partition, index, piece number. Piece 0 follows the part in the log's table.

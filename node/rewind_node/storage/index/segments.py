@@ -4,7 +4,7 @@ A *row* locates one append to a stream in the log, and an *item* is a row prefix
 stores rows in blocks, and has a Bloom *filter* of their streams; `stream_blocks` defines the formats.
 
 A segment is written in slices: its rows in ascending order, then its filter. It is live once `Catalogue.add` has put
-its row into table `segments`. See `rewind_node.storage.segment_tree` for the purpose of segments.
+its row into table `segments`. See `rewind_node.storage.index.segment_tree` for the purpose of segments.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,9 +15,10 @@ from operator import eq
 from struct import Struct
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.stream_blocks import (
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.tables import Pair, Tables
+from rewind_node.storage.index.stream_blocks import (
     LOWEST_STREAM,
     ROW,
     Block,
@@ -28,7 +29,6 @@ from rewind_node.storage.stream_blocks import (
     pack_block,
     split_items,
 )
-from rewind_node.storage.tables import Pair, Tables
 
 MERGE_BUFFER_ROWS = 128  # Rows buffered per merge input, so that each step processes many at once.
 FILTER_PIECES_MAX = 256  # Filter pieces written in one slice: 1 MiB.

@@ -27,10 +27,15 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import ENTRY_FORMAT, HEADER_BYTES, Entry, read_first_index, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import dropping, layout, mark_rows
-from rewind_node.storage.damaged_keys import check_adjacent_rows, delete_index_range, delete_out_of_order, scan_verified
-from rewind_node.storage.errors import NotCachedError
-from rewind_node.storage.layout import (
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.damaged_keys import (
+    check_adjacent_rows,
+    delete_index_range,
+    delete_out_of_order,
+    scan_verified,
+)
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.layout import (
     U16,
     U64,
     GroupRow,
@@ -41,8 +46,11 @@ from rewind_node.storage.layout import (
     SnapshotRow,
     StreamRow,
 )
-from rewind_node.storage.log_end import counted_end, index_of, log_end, log_ends, put_covered
-from rewind_node.storage.log_pieces import (
+from rewind_node.storage.base.page_cache import Lookup
+from rewind_node.storage.base.tables import Pair, Tables
+from rewind_node.storage.log import dropping, mark_rows
+from rewind_node.storage.log.log_end import counted_end, index_of, log_end, log_ends, put_covered
+from rewind_node.storage.log.log_pieces import (
     PIECE_BYTES,
     delete_pieces,
     further_pieces,
@@ -52,8 +60,6 @@ from rewind_node.storage.log_pieces import (
     reassemble,
     size_of,
 )
-from rewind_node.storage.page_cache import Lookup
-from rewind_node.storage.tables import Pair, Tables
 
 __all__ = ["GroupRow", "LogStore", "MarkRow", "PositionRow", "ReplicaState", "SessionRun", "Store", "StreamRow"]
 

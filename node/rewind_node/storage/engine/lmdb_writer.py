@@ -15,9 +15,9 @@ import lmdb
 import msgpack
 import msgspec
 
-from rewind_node.storage.errors import StorageFailedError, UnknownFormatError
-from rewind_node.storage.lmdb_reader import LmdbReader, seek_after
-from rewind_node.storage.tables import Pair, check_append
+from rewind_node.storage.base.errors import StorageFailedError, UnknownFormatError
+from rewind_node.storage.base.tables import Pair, check_append
+from rewind_node.storage.engine.lmdb_reader import LmdbReader, seek_after
 
 Change = tuple[Any, ...]  # A name from `CHANGES`, followed by its arguments.
 CHANGES = frozenset({"put", "append_again", "delete", "delete_range", "delete_run", "replace_run", "create"})

@@ -15,8 +15,8 @@ from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.lineage import Ancestor, Ancestors, Split, decode
 from rewind_cluster.wire import ENCODER, Number, Text
-from rewind_node.storage.layout import LEVEL_5_RECORDS, NODE
-from rewind_node.storage.store import Store
+from rewind_node.storage.base.layout import LEVEL_5_RECORDS, NODE
+from rewind_node.storage.log.store import Store
 
 PREPARED_KEY = "prepared"
 BOOTSTRAP_RECORD_KEY = "founding"  # Released versions store the bootstrap record under this name.

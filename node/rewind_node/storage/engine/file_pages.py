@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any
 
 from rewind_cluster.fast import NATIVE
-from rewind_node.storage.page_cache import Pages
+from rewind_node.storage.base.page_cache import Pages
 
 
 class FilePages(Pages):

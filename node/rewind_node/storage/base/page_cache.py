@@ -23,7 +23,7 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import NotCachedError
+from rewind_node.storage.base.errors import NotCachedError
 
 SAMPLE_S = 0.002  # Attempts count the thread's major faults this often, which takes a system call.
 GATE_S = 5.0

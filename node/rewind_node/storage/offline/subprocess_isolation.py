@@ -17,7 +17,7 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import StorageFailedError
+from rewind_node.storage.base.errors import StorageFailedError
 
 Work = Callable[[Callable[[str], object]], None]  # The work is called with a function that receives its output lines.
 

@@ -9,9 +9,9 @@ one that was never set, so its consumer would process events twice. Marks are th
 from collections.abc import Iterable
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.layout import MarkRow
-from rewind_node.storage.tables import Tables
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.layout import MarkRow
+from rewind_node.storage.base.tables import Tables
 
 
 def put(engine: Tables, partition: int, rows: Iterable[MarkRow]) -> None:

@@ -14,8 +14,8 @@ from contextlib import suppress
 from itertools import pairwise
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.layout import INDEX_TABLES, U16, has_valid_checksum, log_table, partition_range
-from rewind_node.storage.tables import TABLE_END, KeyRange, Pair, Tables
+from rewind_node.storage.base.layout import INDEX_TABLES, U16, has_valid_checksum, log_table, partition_range
+from rewind_node.storage.base.tables import TABLE_END, KeyRange, Pair, Tables
 
 KeyCheck = Callable[[bytes, bytes], bool]  # Returns whether a value belongs to a key.
 KeyGuess = Callable[[Pair], Iterable[bytes]]  # Yields the keys that a corrupt row may have been written with.

@@ -27,8 +27,8 @@ from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
-from rewind_node.storage.layout import CHECKSUM, FILTERS, STREAMS, U64, StreamRow, seal, unseal
-from rewind_node.storage.tables import Pair
+from rewind_node.storage.base.layout import CHECKSUM, FILTERS, STREAMS, U64, StreamRow, seal, unseal
+from rewind_node.storage.base.tables import Pair
 
 Item = bytes  # A stream name, 0x00 and a packed row. Items sort by stream, then by version.
 

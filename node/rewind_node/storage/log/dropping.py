@@ -12,11 +12,11 @@ A *drop marker*, a row of table `node`, records how far the deletion is:
 from collections.abc import Iterable
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.damaged_keys import delete_out_of_order, restore_index_keys
-from rewind_node.storage.log_pieces import is_piece, restore_piece_keys
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.tables import TABLE_END, Pair, TableRange, Tables, TablesReader
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.damaged_keys import delete_out_of_order, restore_index_keys
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.tables import TABLE_END, Pair, TableRange, Tables, TablesReader
+from rewind_node.storage.log.log_pieces import is_piece, restore_piece_keys
 
 DELETING, DELETED = b"\x00", b"\x01"  # The values of a drop marker.
 ROW_BYTES_MIN = 256  # Each row counts as at least this size, because deleting even a small one takes time.

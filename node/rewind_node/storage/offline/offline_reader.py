@@ -11,10 +11,10 @@ from pathlib import Path
 import lmdb
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.errors import StorageFailedError
-from rewind_node.storage.journal import NO_JOURNAL, read_journal
-from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader, open_environment
-from rewind_node.storage.lmdb_writer import LmdbWriter
+from rewind_node.storage.base.errors import StorageFailedError
+from rewind_node.storage.engine.journal import NO_JOURNAL, read_journal
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LmdbReader, open_environment
+from rewind_node.storage.engine.lmdb_writer import LmdbWriter
 
 MAP_BYTES = 1 << 30  # Address space beyond the file's size, so that the journal's changes always fit.
 

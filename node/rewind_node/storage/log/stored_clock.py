@@ -7,8 +7,8 @@ to write.
 
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.store import Store
+from rewind_node.storage.base import layout
+from rewind_node.storage.log.store import Store
 
 CLOCK_KEY = "clock"
 # The bound is set 200 ms ahead of the clock, so most commits need not write it. Any restart takes longer than that.

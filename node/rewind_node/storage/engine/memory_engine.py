@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.page_cache import PageCache, Pages
-from rewind_node.storage.tables import KEY_BYTES_MAX, TABLE_END, Pair, TableRange, check_append
+from rewind_node.storage.base.page_cache import PageCache, Pages
+from rewind_node.storage.base.tables import KEY_BYTES_MAX, TABLE_END, Pair, TableRange, check_append
 
 
 class _Table:

@@ -7,8 +7,8 @@
                                                          `compacted` 8 if the length's highest bit is set,
                                                          membership, previous membership
     log:P      index 8                                   an entry, see `rewind_cluster.entry`, or its first piece
-    pieces     partition 2, index 8, piece 2             a further piece, see `rewind_node.storage.log_pieces`
-    streams    partition 2, context 4, segment 4,        a block of rows, see `rewind_node.storage.stream_blocks`
+    pieces     partition 2, index 8, piece 2             a further piece, see `rewind_node.storage.log.log_pieces`
+    streams    partition 2, context 4, segment 4,        a block of rows, see `rewind_node.storage.index.stream_blocks`
                stream in UTF-8, 0x00, first version 8
     filters    partition 2, context 4, segment 4,        a piece of the segment's filter
                piece 4
@@ -105,7 +105,7 @@ class StreamRow(NamedTuple):
     """The location of one append to a stream: its record's `offset` and `length` in the body of entry `entry_index`.
 
     The record can hold other appends too. Tens of thousands of rows are created a second, so they stay packed unless
-    their fields are needed; see `rewind_node.storage.stream_blocks`.
+    their fields are needed; see `rewind_node.storage.index.stream_blocks`.
     """
 
     first_version: int

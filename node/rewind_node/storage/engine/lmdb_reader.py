@@ -21,13 +21,13 @@ import lmdb
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import NATIVE
 from rewind_cluster.names import PARTITIONS_MAX
-from rewind_node.storage.disk_reserve import DiskReserve
-from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError, disk_failure
-from rewind_node.storage.journal import FILE_MODE, JournalState
-from rewind_node.storage.layout import seal, unseal
-from rewind_node.storage.lmdb_pages import holds_all_pages
-from rewind_node.storage.page_cache import PageCache, Pages
-from rewind_node.storage.tables import TABLE_END, Pair
+from rewind_node.storage.base.disk_reserve import DiskReserve
+from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError, disk_failure
+from rewind_node.storage.base.layout import seal, unseal
+from rewind_node.storage.base.page_cache import PageCache, Pages
+from rewind_node.storage.base.tables import TABLE_END, Pair
+from rewind_node.storage.engine.journal import FILE_MODE, JournalState
+from rewind_node.storage.engine.lmdb_pages import holds_all_pages
 
 TABLES_MAX = PARTITIONS_MAX + 17  # One log per partition and for partition 0, and up to 16 shared tables.
 # The errors that mean corruption. Three of them are not obvious:

@@ -5,7 +5,7 @@ one segment per context, sorted by stream. Segments are merged when there are ma
 Log-Structured Merge-Tree", O'Neil and others, 1996). With one LMDB key per row, almost every row would dirty a page of
 its own, more so as the database grows. Here a row is written a few times, but always together with its neighbours.
 
-`rewind_node.storage.segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
+`rewind_node.storage.index.segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
 partition is loaded, and deleted in slices, like the inputs of a merge. Later segments hold later versions of a stream,
 so the newest segment that contains a stream has its latest version.
 
@@ -21,14 +21,14 @@ from operator import attrgetter
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.damaged_keys import delete_index_range
-from rewind_node.storage.layout import StreamRow
-from rewind_node.storage.page_cache import Lookup
-from rewind_node.storage.segment_catalogue import Catalogue
-from rewind_node.storage.segments import Blocks, Merge, Prune, Segment, SegmentWriter
-from rewind_node.storage.stream_blocks import LOWEST_STREAM, Block, row_key, suspects
-from rewind_node.storage.tables import Tables, are_cached
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.damaged_keys import delete_index_range
+from rewind_node.storage.base.layout import StreamRow
+from rewind_node.storage.base.page_cache import Lookup
+from rewind_node.storage.base.tables import Tables, are_cached
+from rewind_node.storage.index.segment_catalogue import Catalogue
+from rewind_node.storage.index.segments import Blocks, Merge, Prune, Segment, SegmentWriter
+from rewind_node.storage.index.stream_blocks import LOWEST_STREAM, Block, row_key, suspects
 
 # So many segments of one level are merged. A row is then rewritten once for each power of eight, and looking up a new
 # stream checks the filters of about four segments per level.

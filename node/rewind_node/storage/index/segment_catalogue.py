@@ -13,9 +13,9 @@ from struct import Struct
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import layout
-from rewind_node.storage.segments import Segment
-from rewind_node.storage.tables import Pair, Tables
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.tables import Pair, Tables
+from rewind_node.storage.index.segments import Segment
 
 _SUMMARY = Struct(">QII")  # The applied index, the segment count, and the XOR of their rows' checksums.
 

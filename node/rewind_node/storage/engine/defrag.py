@@ -19,16 +19,18 @@ import lmdb
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.util.formatting import format_bytes
-from rewind_node.storage.disk_reserve import DiskReserve
-from rewind_node.storage.errors import (
+from rewind_node.storage.base.disk_reserve import DiskReserve
+from rewind_node.storage.base.errors import (
     AppendOrderError,
     CorruptKeyError,
     DefragmentationError,
     NoRoomError,
     StorageFailedError,
 )
-from rewind_node.storage.journal import FILE_MODE, JOURNAL_FILE, NO_JOURNAL
-from rewind_node.storage.lmdb_reader import (
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.tables import TABLE_END, KeyRange, Pair, TableRange, Tables, TablesReader
+from rewind_node.storage.engine.journal import FILE_MODE, JOURNAL_FILE, NO_JOURNAL
+from rewind_node.storage.engine.lmdb_reader import (
     DATA_FILE,
     JOURNAL_KEY,
     JOURNAL_TABLE,
@@ -37,9 +39,7 @@ from rewind_node.storage.lmdb_reader import (
     open_environment,
     pack_journal_state,
 )
-from rewind_node.storage.lmdb_writer import Change, LmdbWriter
-from rewind_node.storage.page_cache import WAITING
-from rewind_node.storage.tables import TABLE_END, KeyRange, Pair, TableRange, Tables, TablesReader
+from rewind_node.storage.engine.lmdb_writer import Change, LmdbWriter
 
 DRAFT_SUFFIX = ".defrag"  # The new file is in the folder `shard-0.defrag`, beside `shard-0`.
 INNER_DRAFT = "defrag"  # If `shard-0` is on another file system than its parent, it is in this folder of `shard-0`.

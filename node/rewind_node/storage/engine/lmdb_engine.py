@@ -27,10 +27,12 @@ from typing import Any
 import lmdb
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.defrag import FileDefragmentation
-from rewind_node.storage.errors import StorageError, StorageFailedError, disk_failure
-from rewind_node.storage.file_pages import FilePages
-from rewind_node.storage.journal import (
+from rewind_node.storage.base.errors import StorageError, StorageFailedError, disk_failure
+from rewind_node.storage.base.page_cache import PageCache
+from rewind_node.storage.base.tables import Pair, TableRange
+from rewind_node.storage.engine.defrag import FileDefragmentation
+from rewind_node.storage.engine.file_pages import FilePages
+from rewind_node.storage.engine.journal import (
     FILE_MODE,
     JOURNAL_BYTES,
     JOURNAL_FILE,
@@ -39,8 +41,8 @@ from rewind_node.storage.journal import (
     Journal,
     sync_directory,
 )
-from rewind_node.storage.lmdb_pages import NO_PAGE, NUMBER, PAGE_HEADER_BYTES, TABLE_ROOT
-from rewind_node.storage.lmdb_reader import (
+from rewind_node.storage.engine.lmdb_pages import NO_PAGE, NUMBER, PAGE_HEADER_BYTES, TABLE_ROOT
+from rewind_node.storage.engine.lmdb_reader import (
     DATA_FILE,
     JOURNAL_KEY,
     JOURNAL_TABLE,
@@ -50,9 +52,7 @@ from rewind_node.storage.lmdb_reader import (
     open_environment,
     pack_journal_state,
 )
-from rewind_node.storage.lmdb_writer import Change, LmdbWriter, pack_changes
-from rewind_node.storage.page_cache import PageCache
-from rewind_node.storage.tables import Pair, TableRange
+from rewind_node.storage.engine.lmdb_writer import Change, LmdbWriter, pack_changes
 
 MAP_BYTES = 1 << 30  # This costs only address space. A node with less data than half of it never remaps.
 # LMDB commits when deletions have freed more pages. One page of its free list holds 509, and other changes free some.

@@ -28,15 +28,16 @@ from rewind_cluster.columns import ID_BYTES, starts, unpack_events
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind, read_first_index
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body, unpack_marking, unpack_run
-from rewind_node.storage import dropping, layout
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD, DataDirectoryLock, check_database, read_format
-from rewind_node.storage.errors import StorageFailedError
-from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
-from rewind_node.storage.log_end import log_end
-from rewind_node.storage.log_pieces import reassemble
-from rewind_node.storage.offline_reader import open_offline
-from rewind_node.storage.stream_blocks import Block
-from rewind_node.storage.subprocess_isolation import run_isolated
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LmdbReader
+from rewind_node.storage.index.stream_blocks import Block
+from rewind_node.storage.log import dropping
+from rewind_node.storage.log.log_end import log_end
+from rewind_node.storage.log.log_pieces import reassemble
+from rewind_node.storage.offline.offline_reader import open_offline
+from rewind_node.storage.offline.subprocess_isolation import run_isolated
 
 Line = dict[str, Any]
 

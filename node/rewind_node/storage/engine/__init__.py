@@ -1,0 +1,1 @@
+"""The engines that implement the tables: LMDB with its journal, and memory."""

@@ -1,0 +1,1 @@
+"""The store: the partitions' logs and states, on any engine."""

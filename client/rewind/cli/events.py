@@ -15,8 +15,8 @@ from rewind.blocking.store import Store
 from rewind.blocking.subscription import Subscription
 from rewind.cli.options import Options, pass_options, print_json, types_option
 from rewind.cli.output import event_fields, format_data, format_metadata, format_time
-from rewind.cli.surviving_replicas import surviving_replicas
 from rewind.cli.terminal import print_name
+from rewind.cli.transfer.surviving_replicas import surviving_replicas
 from rewind.core.feed import Now
 from rewind.errors import EventsDeleted, InvalidArgument, RewindError
 from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent

@@ -22,10 +22,8 @@ from rewind.cli.bench import bench
 from rewind.cli.deleting import delete, erase, truncate
 from rewind.cli.deletions import deletions
 from rewind.cli.events import append, context, marks, read, streams, tail
-from rewind.cli.export import export
 from rewind.cli.gateway import gateway
 from rewind.cli.groups import group
-from rewind.cli.import_command import import_events
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
 from rewind.cli.partitions import balance, partition
@@ -33,6 +31,8 @@ from rewind.cli.settings import settings
 from rewind.cli.sql.command import sql
 from rewind.cli.status import status
 from rewind.cli.terminal import escaped_output
+from rewind.cli.transfer.export import export
+from rewind.cli.transfer.import_command import import_events
 from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target

@@ -4,7 +4,8 @@ import pytest
 
 import rewind
 from rewind import ANY, NewEvent
-from rewind.cli import export, program
+from rewind.cli import program
+from rewind.cli.transfer import export
 from rewind_node.testing import MemoryCluster
 
 EVENT = NewEvent("T", b"1")

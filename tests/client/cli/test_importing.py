@@ -11,8 +11,8 @@ import pytest
 
 import rewind
 from rewind import Event, NewEvent
-from rewind.cli.importer import Counts, Importer, Item, Stream, _next_batch
-from rewind.cli.stored_events import StoredEvents
+from rewind.cli.transfer.importer import Counts, Importer, Item, Stream, _next_batch
+from rewind.cli.transfer.stored_events import StoredEvents
 from rewind.formats.lines import export_line
 from rewind_cluster.protocol.client_messages import Code
 
@@ -171,7 +171,7 @@ def test_an_import_goes_on_while_partitions_are_overloaded(take: Any, server: An
 def test_stored_events_are_found_in_any_order(
     store: rewind.Store, server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind.cli.stored_events.KEPT_EVENTS_MAX", 10)
+    monkeypatch.setattr("rewind.cli.transfer.stored_events.KEPT_EVENTS_MAX", 10)
     for number in range(30):
         store.append(f"s{number % 3}", [NewEvent("T", str(number).encode())] * 2)
     places = [(f"s{number}", version) for number in (2, 0, 1) for version in range(1, 21)]

@@ -18,9 +18,9 @@ from real_nodes.keyed_cluster import command
 
 from rewind import EventsDeleted, NewEvent
 from rewind.app import Codec, Commands
-from rewind.cli.importer import Importer
 from rewind.cli.moving import sequencer
 from rewind.cli.moving.sources import formats
+from rewind.cli.transfer.importer import Importer
 
 CLEAN = 'stream,type,note\n007,Geprüft,"one\ntwo"\n007,Paid,\n'
 SAVED = {

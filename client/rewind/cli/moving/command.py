@@ -13,7 +13,6 @@ import click
 from rewind.aio.store import AsyncStore
 from rewind.blocking.store import INTERRUPT_PATIENCE_S
 from rewind.cli.bench import ExtraMissingError
-from rewind.cli.importer import Importer
 from rewind.cli.moving.move import Move
 from rewind.cli.moving.plan import Plan
 from rewind.cli.moving.selection import select
@@ -23,6 +22,7 @@ from rewind.cli.moving.sources.sqlite import SQLite
 from rewind.cli.moving.survey import RefusalError
 from rewind.cli.options import Options, print_json
 from rewind.cli.sql.extra import EXTRA_MODULES
+from rewind.cli.transfer.importer import Importer
 from rewind.errors import ContextNotFound, InvalidArgument
 from rewind.events import Context
 from rewind_cluster.util.extras import missing_extra

@@ -9,7 +9,6 @@ from typing import TypeVar
 
 from rewind.advice import NOTHING_SENT
 from rewind.aio.store import AsyncStore
-from rewind.cli.importer import GIVE_UP_S, Importer
 from rewind.cli.moving.passes import Passes
 from rewind.cli.moving.plan import Plan
 from rewind.cli.moving.proof import Proof
@@ -19,6 +18,7 @@ from rewind.cli.moving.sequencer import GAPS_STREAM, Sequencer, Sized
 from rewind.cli.moving.sources.source import Source, SourceLostError
 from rewind.cli.moving.survey import FAULTS_SHOWN, refuse
 from rewind.cli.progress import showing_progress
+from rewind.cli.transfer.importer import GIVE_UP_S, Importer
 from rewind.errors import InvalidArgument, RewindError
 from rewind.formats.json_objects import BadLineError
 

@@ -12,7 +12,7 @@ import msgpack
 from xxhash import xxh3_64_intdigest
 
 from rewind.aio.store import AsyncStore
-from rewind.cli.importer import GIVE_UP_S
+from rewind.cli.transfer.importer import GIVE_UP_S
 from rewind.events import NewEvent
 from rewind.formats.line_parsing import Line
 from rewind_cluster.tags import split_tags

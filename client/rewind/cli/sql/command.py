@@ -6,9 +6,9 @@ from datetime import datetime
 
 import click
 
-from rewind.cli.export import parse_until
 from rewind.cli.options import Options, pass_options, types_option
 from rewind.cli.sql.extra import import_sql_module
+from rewind.cli.transfer.export import parse_until
 from rewind.errors import InvalidArgument
 from rewind.formats.start_positions import parse_after
 

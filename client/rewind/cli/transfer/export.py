@@ -15,8 +15,8 @@ from rewind.arguments import Consistency
 from rewind.blocking.store import Store
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.sql.extra import import_sql_module
-from rewind.cli.surviving_replicas import SurvivingReplicas, surviving_replicas
 from rewind.cli.terminal import json_writer
+from rewind.cli.transfer.surviving_replicas import SurvivingReplicas, surviving_replicas
 from rewind.core.base.rows import Filter
 from rewind.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from rewind.events import Event

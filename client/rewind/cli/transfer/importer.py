@@ -21,7 +21,7 @@ from functools import partial
 from itertools import groupby
 
 from rewind.aio.store import AsyncStore
-from rewind.cli.stored_events import StoredEvents
+from rewind.cli.transfer.stored_events import StoredEvents
 from rewind.errors import DeadlineExceeded, EventsDeleted, OutcomeUnknown, RewindError, StaleMark, WrongExpectedVersion
 from rewind.events import ANY, NewEvent
 from rewind.formats.input_files import read_text

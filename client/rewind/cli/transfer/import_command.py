@@ -17,11 +17,11 @@ import click
 
 from rewind.advice import RUN_AGAIN, message_for, problem_in
 from rewind.blocking.store import INTERRUPT_PATIENCE_S
-from rewind.cli.importer import Counts, Importer
 from rewind.cli.moving.plan import PRESETS, Plan
 from rewind.cli.moving.sources.formats import is_table
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.progress import showing_progress
+from rewind.cli.transfer.importer import Counts, Importer
 from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.formats.input_files import READ_BYTES
 from rewind.formats.json_objects import BadLineError

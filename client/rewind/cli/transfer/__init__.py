@@ -1,0 +1,1 @@
+"""`rewind import` and `rewind export`."""

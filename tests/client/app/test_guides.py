@@ -12,7 +12,7 @@ import pytest
 
 from rewind import app
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.slow

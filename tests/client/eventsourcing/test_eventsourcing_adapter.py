@@ -268,7 +268,7 @@ print(application.save(Aggregate())[0].notification.id)
 
 @pytest.mark.slow
 def test_the_program_of_the_guide_prints_what_it_says(env: dict[str, str]) -> None:
-    guide = (Path(__file__).parents[2] / "docs/develop/eventsourcing.md").read_text("utf-8")
+    guide = (Path(__file__).parents[3] / "docs/develop/eventsourcing.md").read_text("utf-8")
     source = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
 
     assert output_of(source, env) == source.rpartition("# ")[2]
@@ -276,7 +276,7 @@ def test_the_program_of_the_guide_prints_what_it_says(env: dict[str, str]) -> No
 
 @pytest.mark.slow
 def test_the_fixture_of_the_guide_gives_each_test_an_empty_store(tmp_path: Path) -> None:
-    guide = (Path(__file__).parents[2] / "docs/develop/eventsourcing.md").read_text("utf-8")
+    guide = (Path(__file__).parents[3] / "docs/develop/eventsourcing.md").read_text("utf-8")
     fixtures = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[1]
     tests = """
 from eventsourcing.application import Application

@@ -99,6 +99,14 @@ nav:
       - reference/import-export.md
       - reference/configuration.md
       - reference/glossary.md
-      - Benchmark results: source/deploy/benchmarks/RESULTS.md
       - Changelog: source/CHANGELOG.md
+  - Performance:
+      - performance/index.md
+      - performance/other-stores.md
+      - performance/scale-out.md
+      - performance/partitions.md
+      - performance/large-store.md
+      - performance/gateway.md
+      - performance/backup.md
+      - performance/moving.md
   - internals.md

@@ -1,4 +1,4 @@
-"""The comparison of `deploy/benchmarks` with Rewind alone: the other stores need packages that are not everywhere."""
+"""The comparison of `tests/benchmarks` with Rewind alone: the other stores need packages that are not everywhere."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from real_nodes.cluster import eventually
 
 pytestmark = pytest.mark.processes
 
-PROGRAM = Path(__file__).parents[3] / "deploy" / "benchmarks" / "compare.py"
+PROGRAM = Path(__file__).parents[3] / "tests" / "benchmarks" / "compare.py"
 QUICK = ["--stores", "rewind", "--seconds", "0.3", "--warm-up", "0.1", "--events", "500"]
 WAIT_MAX_S = 200.0
 

@@ -1,4 +1,4 @@
-"""The programs of `deploy/benchmarks` that measure Rewind alone, each for a moment."""
+"""The programs of `tests/benchmarks` that measure Rewind alone, each for a moment."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.processes
 
-FOLDER = Path(__file__).parents[3] / "deploy" / "benchmarks"
+FOLDER = Path(__file__).parents[3] / "tests" / "benchmarks"
 WAIT_MAX_S = 200.0
 SCALING = ["--seconds", "0.3", "--idle-seconds", "0.2", "--rate", "50", "--partitions", "1,2", "--under-way", "600"]
 

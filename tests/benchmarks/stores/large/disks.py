@@ -68,7 +68,7 @@ def _delayed(image: Path, file: Path, delay_s: float) -> Iterator[Path]:
         if ctypes.CDLL(None, use_errno=True).mount(b"slow-disk", bytes(file), b"fuse", 0, options):
             raise OSError(ctypes.get_errno(), f"cannot mount FUSE: {os.strerror(ctypes.get_errno())}")
         command = [sys.executable, "-P", __file__, str(image), str(delay_s)]
-        server = subprocess.Popen(command, stdin=device, start_new_session=True)  # noqa: S603 - this file
+        server = subprocess.Popen(command, stdin=device, start_new_session=True)
     try:
         yield file
     finally:
@@ -79,7 +79,7 @@ def _delayed(image: Path, file: Path, delay_s: float) -> Iterator[Path]:
 
 def _run(*command: object) -> str:
     words = list(map(str, command))
-    result = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603 - the system's programs
+    result = subprocess.run(words, capture_output=True, text=True, check=False)
     if result.returncode:
         raise OSError(f"{' '.join(words)} has failed, and it needs root: {result.stderr.strip()}")
     return result.stdout.strip()

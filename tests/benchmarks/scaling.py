@@ -1,6 +1,6 @@
 """Measures three nodes with more and more partitions, on this machine.
 
-    python deploy/benchmarks/scaling.py [--partitions 1,3,16,64] [--under-way 4096] [--output PAGE]
+    python tests/benchmarks/scaling.py [--partitions 1,3,16,64] [--under-way 4096] [--output PAGE]
 
 Each number of partitions has a fresh cluster in each round, in another order each time.
 """

@@ -76,8 +76,7 @@ def test_only_the_marked_tables_of_a_page_are_replaced(tmp_path: Path) -> None:
 
 
 def test_a_table_is_replaced_in_the_page_of_its_topic(tmp_path: Path) -> None:
-    page, topic = tmp_path / "RESULTS.md", tmp_path / "results" / "topic.md"
-    topic.parent.mkdir()
+    page, topic = tmp_path / "RESULTS.md", tmp_path / "topic.md"
     topic.write_text("<!-- table: a/x -->\nold\n<!-- end -->\n")
 
     publish("a", {"x": "new \\1"}, [], page)
@@ -86,12 +85,12 @@ def test_a_table_is_replaced_in_the_page_of_its_topic(tmp_path: Path) -> None:
 
 
 def test_the_published_pages_have_each_table_of_the_comparison_once_and_are_all_listed() -> None:
-    folder = Path(compare.__file__).parent
-    first, topics = (folder / "RESULTS.md").read_text("utf-8"), list(folder.glob("results/*.md"))
+    folder = Path(compare.__file__).parents[2] / "docs/performance"
+    first, topics = (folder / "index.md").read_text("utf-8"), set(folder.glob("*.md")) - {folder / "index.md"}
     text = first + "".join(topic.read_text("utf-8") for topic in topics)
 
     assert {text.count(f"<!-- table: compare/{name} -->") for name in tables_of(results(rewind=[figures(1.0)]))} == {1}
-    assert [topic.name for topic in topics if f"(results/{topic.name})" not in first] == []
+    assert [topic.name for topic in topics if f"({topic.name})" not in first] == []
 
 
 def test_numbers_of_partitions_are_compared_within_a_round() -> None:

@@ -66,7 +66,7 @@ def test_a_server_that_does_not_end_is_killed(tmp_path: Path, monkeypatch: pytes
 
 @pytest.mark.slow
 def test_servers_end_with_the_comparison_even_if_it_is_killed(tmp_path: Path) -> None:
-    folder = str(Path(__file__).parents[2] / "deploy" / "benchmarks")
+    folder = str(Path(__file__).parents[2] / "tests" / "benchmarks")
     words = [sys.executable, "-c", PARENT, folder, str(tmp_path / "log")]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None

@@ -1,6 +1,6 @@
 """Measures `rewind import` from PostgreSQL against that of the same events as JSON lines, and the cut-over's pause.
 
-    python deploy/benchmarks/moving.py [--rows 1000000]
+    python tests/benchmarks/moving.py [--rows 1000000]
 
 The table has the shape of Message DB's, with ten rows in each stream. Each import is one run into three new nodes.
 """

@@ -1,6 +1,6 @@
 """Measures Rewind beside other stores, and beside another installation of itself, on this machine.
 
-    python deploy/benchmarks/compare.py [--stores nats,…] [--workloads command,…] [--baseline PYTHON] [--output PAGE]
+    python tests/benchmarks/compare.py [--stores nats,…] [--workloads command,…] [--baseline PYTHON] [--output PAGE]
 
 In each round every store is started in a temporary directory, measured and stopped, in another order each time. Turns
 are short, because the speed of a shared machine drifts, and a ratio is always of two figures of the same round.

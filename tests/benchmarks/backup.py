@@ -1,6 +1,6 @@
 """Measures backup, verification, restore, recovery, a switch to standbys, and what a full backup costs the appends.
 
-    python deploy/benchmarks/backup.py [--megabytes 1000] [--split 4] [--json]
+    python tests/benchmarks/backup.py [--megabytes 1000] [--split 4] [--json]
 
 Three nodes are started in a temporary directory (`TMPDIR`), and filled with events of 256 bytes in batches of 100.
 Their data compresses to about half. The backup is encrypted and goes to the same disk. Each command runs as a process
@@ -80,7 +80,7 @@ def run_command(*words: object) -> Finished:
     began_s, cpu_s, memory_bytes = time.monotonic(), 0.0, 0
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as log:
         command = dying_with_this_process([str(word) for word in words])
-        with subprocess.Popen(command, stdout=output, stderr=log) as process:  # noqa: S603 - our own programs
+        with subprocess.Popen(command, stdout=output, stderr=log) as process:
             while process.poll() is None:
                 with suppress(psutil.Error):
                     cpu_s = max(cpu_s, cpu_seconds([psutil.Process(process.pid)]))
@@ -96,7 +96,7 @@ def run_command(*words: object) -> Finished:
 
 def fill(servers: str, data_bytes: int) -> None:
     """Append so many bytes of event data."""
-    source = random.Random(1)  # noqa: S311 - no secret
+    source = random.Random(1)
     pending = deque[Any]()
     with rewind.connect(servers, timeout=TIMEOUT_S) as store:
         for number in range(-(-data_bytes // (BATCH * EVENT_BYTES))):
@@ -149,7 +149,7 @@ def switch(old: LocalCluster, seconds: float, split: int) -> Figures:
             processes = []
             for words in ((*backup, "--every", "1s"), *((*restore, "--follow") for restore in restores)):
                 command = dying_with_this_process([str(word) for word in words])
-                process = subprocess.Popen(command, stdout=subprocess.DEVNULL)  # noqa: S603 - our own programs
+                process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
                 stack.callback(stack.enter_context(process).terminate)
                 processes.append(process)
             asyncio.run(appends_during(old.servers, "old", partial(asyncio.sleep, seconds)))

@@ -1,6 +1,6 @@
 """Measures the CPU time that `rewind gateway` takes for a call, beside that of the Python client for the same call.
 
-    python deploy/benchmarks/gateway_cost.py [--events 200000] [--rounds 3]
+    python tests/benchmarks/gateway_cost.py [--events 200000] [--rounds 3]
 
 Three nodes with four partitions and a gateway are started in a temporary directory (`TMPDIR`). Events have 256 bytes of
 JSON. Reads and subscriptions are in one order on both sides. The figures are medians of the rounds, and include the
@@ -221,7 +221,7 @@ def gateway_of(servers: str, python: str = sys.executable) -> Iterator[tuple[str
     """Run a gateway, and yield its URL and its process."""
     options = ("--servers", servers, "--credentials", "", "--timeout", str(TIMEOUT_S))
     command = dying_with_this_process([python, "-m", "rewind", *options, "gateway", "--listen", "127.0.0.1:0"])
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603 - It is our own program.
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             if not (url := process.stdout.readline().strip()):

@@ -1,6 +1,6 @@
 """Measures how appends scale with the number of nodes, on one machine.
 
-    python deploy/benchmarks/scale_out.py [--nodes 6,9,12] [--series proportional,fixed] [--output PAGE]
+    python tests/benchmarks/scale_out.py [--nodes 6,9,12] [--series proportional,fixed] [--output PAGE]
 
 Every node has the same CPU quota, so that more nodes are more CPUs, as more machines would be. Clients have none.
 The control of twelve nodes is four independent clusters of three, which crowd the machine's cores, caches and disk

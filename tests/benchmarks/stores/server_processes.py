@@ -31,7 +31,7 @@ class Processes:
     ) -> None:
         """Start a program, as `user` if that is given and this is root; `stop` is how it is asked to end."""
         with log.open("ab") as output:
-            process = subprocess.Popen(  # noqa: S603 - servers that were looked up by name
+            process = subprocess.Popen(
                 _dying_with_us(command, user),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -87,19 +87,19 @@ def program(name: str, *folders: str) -> str | None:
 
 def output_of(*command: str) -> str:
     """Return what a program prints, on one line."""
-    result = subprocess.run(command, capture_output=True, text=True, check=True)  # noqa: S603 - the same
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
     return " ".join(result.stdout.split())
 
 
 def succeeds(*command: str) -> bool:
     """Run a program and return whether it ended with exit code 0."""
-    return subprocess.run(command, check=False, capture_output=True).returncode == 0  # noqa: S603 - the same
+    return subprocess.run(command, check=False, capture_output=True).returncode == 0
 
 
 def run(command: Sequence[str], log: Path, user: str | None = None) -> None:
     """Run a program to completion; raise with the end of its log if it fails."""
     with log.open("ab") as output:
-        result = subprocess.run(  # noqa: S603 - the same
+        result = subprocess.run(
             _dying_with_us(command, user), stdout=output, stderr=output, check=False, cwd=log.parent
         )
     if result.returncode:

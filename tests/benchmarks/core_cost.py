@@ -126,7 +126,7 @@ class Cluster:
     """Three nodes and a client. `enter` is called with "nodes" or "client" before that side runs."""
 
     def __init__(self, stores: Iterable[Store], partitions: int) -> None:
-        self.random = Random(1)  # noqa: S311 - every run is to be the same
+        self.random = Random(1)
         self.hosts = {name: Host(self, name, store, partitions) for name, store in zip(NAMES, stores, strict=True)}
         self.to_client: list[tuple[str, Frames]] = []
         self.enter: Callable[[str], object] = str

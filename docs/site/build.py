@@ -1,6 +1,6 @@
 """The site's build: it gathers the manual and all that it links to in `build/docs`, and runs Zensical there.
 
-The pages link to design pages and source files by relative paths, so that they work in the repository. A site can only
+The pages link to source files by relative paths, so that they work in the repository. A site can only
 link to its own files, so those are copied below `source/`. A broken link or anchor fails the build.
 """
 
@@ -81,7 +81,7 @@ def gather(pages: Path) -> None:
         text, targets = as_page(file)
         found |= targets
         # Design pages and source files would crowd the guides out of the search results.
-        header = "" if file.is_relative_to(MANUAL) else NOT_SEARCHED
+        header = "" if file.is_relative_to(MANUAL) and file.parent.name != "internals" else NOT_SEARCHED
         copy.write_text(header + text.replace("<!-- commands -->", commands), "utf-8")
 
 

@@ -109,4 +109,29 @@ nav:
       - performance/gateway.md
       - performance/backup.md
       - performance/moving.md
-  - internals.md
+  - Internals:
+      - internals/index.md
+      - internals/node.md
+      - internals/compaction.md
+      - internals/lineage.md
+      - internals/page-cache.md
+      - internals/partitions.md
+      - internals/repair.md
+      - internals/split.md
+      - internals/storage.md
+      - internals/supervision.md
+      - internals/tags.md
+      - internals/timestamps.md
+      - internals/cluster.md
+      - internals/backup-format.md
+      - internals/client-protocol.md
+      - internals/log.md
+      - internals/peer-protocol.md
+      - internals/placement.md
+      - internals/protocol.md
+      - internals/raft.md
+      - internals/terms.md
+      - internals/client.md
+      - internals/backup-runs.md
+      - internals/bench.md
+      - internals/consumers.md

@@ -1,4 +1,4 @@
-"""The files that `node/README.md` has a reader open, to follow an append, are there and say what they own."""
+"""The files that `docs/internals/node.md` has a reader open, to follow an append, are there and say what they own."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_each_step_of_an_append_is_where_the_manual_says() -> None:
-    manual = (ROOT / "node" / "README.md").read_text("utf-8")
+    manual = (ROOT / "docs/internals/node.md").read_text("utf-8")
     steps = re.findall(r"^\| \d+ \| `([a-z_/]+\.py)` \| `(\w+)` \|", manual, re.MULTILINE)
 
     modules = {path: ast.parse((ROOT / path).read_text("utf-8")) for path, _ in steps}

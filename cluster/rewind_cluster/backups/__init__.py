@@ -1,1 +1,1 @@
-"""Backup files, their chains, and the repositories that hold them. `cluster/BACKUP_FORMAT.md` specifies the format."""
+"""Backup files, their chains, and the repositories that hold them. `docs/internals/backup-format.md` specifies the format."""

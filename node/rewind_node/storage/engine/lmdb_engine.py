@@ -4,7 +4,7 @@ A commit writes the changes since the previous one to the journal (a write-ahead
 open. LMDB writes its pages once for many commits, when the journal is full. Changes that only the journal has are
 replayed at the next open, and whenever LMDB has lost its transaction.
 
-Rules, each with what it prevents (node/STORAGE.md, "Rules for LMDB"):
+Rules, each with what it prevents (docs/internals/storage.md, "Rules for LMDB"):
 
 * `sync` and `metasync` on, `writemap` off: anything else loses commits in a power cut, or turns a full disk into
   SIGBUS.

@@ -1,1 +1,1 @@
-"""Backup files, their chains, and the repositories that hold them. `docs/internals/backup-format.md` specifies the format."""
+"""Backup files, their chains, and the repositories that hold them. `docs/internals/backup-format.md` has the format."""

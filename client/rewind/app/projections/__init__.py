@@ -1,4 +1,4 @@
-"""`Projection` and `AsyncProjection`: signatures and reference. `rewind.app.projections.projection_worker` has the logic."""
+"""`Projection` and `AsyncProjection`: signatures and reference. `projection_worker` has the logic."""
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

@@ -164,7 +164,7 @@ class Runner(ABC):
                         logging.INFO if isinstance(error, Closed) else logging.ERROR, "%r ends: %s", self.name, text
                     )
                     raise
-                log.error("%r will try again in %.1f s: %s", self.name, pause_s, text)  # noqa: TRY400 - see `describe`
+                log.error("%r will try again in %.1f s: %s", self.name, pause_s, text)
                 await self._pause(pause_s)
 
     def _is_permanent(self, error: Exception) -> bool:

@@ -2,9 +2,9 @@
 
 A *row* points from a range of a stream's versions to the record in the log that holds them. Rows accumulate in a
 *fresh* table in memory as entries are applied, like an LSM tree's memtable. A checkpoint *freezes* that table and
-writes its rows to the store in key order, one slice per turn, see `rewind_node.storage.index.segment_tree`. A crash loses
-only rows that the log can rebuild: the checkpoint's applied index is written with its last row, and later entries are
-applied again.
+writes its rows to the store in key order, one slice per turn, see `rewind_node.storage.index.segment_tree`. A crash
+loses only rows that the log can rebuild: the checkpoint's applied index is written with its last row, and later entries
+are applied again.
 
 Rows are packed at once, in their stored format. Most runs create streams with one event each, so all their rows are the
 same bytes. An append therefore costs almost nothing here, and a checkpoint moves many rows with one call.

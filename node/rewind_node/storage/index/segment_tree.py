@@ -5,7 +5,7 @@ one segment per context, sorted by stream. Segments are merged when there are ma
 Log-Structured Merge-Tree", O'Neil and others, 1996). With one LMDB key per row, almost every row would dirty a page of
 its own, more so as the database grows. Here a row is written a few times, but always together with its neighbours.
 
-`rewind_node.storage.index.segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
+`segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
 partition is loaded, and deleted in slices, like the inputs of a merge. Later segments hold later versions of a stream,
 so the newest segment that contains a stream has its latest version.
 

@@ -117,6 +117,13 @@ def minified(data: bytes) -> tuple[bytes | None, bool]:
     return text, False
 
 
+def within_stack(text: bytes) -> bytes:
+    """Return JSON, or raise `RecursionError` about where msgspec does on Python 3.11. Newer ones go far deeper."""
+    if len(text) > 2 * IMPORTED_NESTING_MAX and _is_deeper(text, IMPORTED_NESTING_MAX):
+        raise RecursionError
+    return text
+
+
 def compact(value: object) -> bytes:
     """Return a JSON value's compact encoding, or raise `ValueError`."""
     return _encode(value).encode()

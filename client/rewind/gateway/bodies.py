@@ -33,7 +33,7 @@ T = TypeVar("T")
 def parse_body(body: bytes | bytearray, kind: type[T]) -> T:
     """Return the struct in a body, which is valid UTF-8. Raises `InvalidArgument`."""
     try:
-        return msgspec.json.decode(body, type=kind)
+        return msgspec.json.decode(json_values.within_stack(body), type=kind)
     except msgspec.DecodeError as error:
         # Such data is not stored, because many JSON parsers would then fail on each page that contains it.
         if half := LONE_SURROGATE.search(body.replace(rb"\\", b"  ")):  # An escaped backslash begins no escape.

@@ -16,7 +16,7 @@ from rewind.arguments import bounded, check_prefix, check_stream, check_types, w
 from rewind.blocking.store import Store
 from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import TOMBSTONE_TYPES, Event
-from rewind.formats.json_values import within_stack
+from rewind.formats.json_values import is_too_deep
 from rewind.formats.metadata import json_metadata
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.deletion.erasure import ERASED_ID
@@ -263,8 +263,8 @@ def _tags_array(tags: Sequence[Collection[str]]) -> Array:
 
 def _json_text(data: bytes) -> str | None:
     try:
-        _validate_json(within_stack(data))
-        return data.decode()
+        _validate_json(data)
+        return None if is_too_deep(data) else data.decode()
     except (ValueError, RecursionError):
         return None
 

@@ -117,11 +117,9 @@ def minified(data: bytes) -> tuple[bytes | None, bool]:
     return text, False
 
 
-def within_stack(text: bytes) -> bytes:
-    """Return JSON, or raise `RecursionError` about where msgspec does on Python 3.11. Newer ones go far deeper."""
-    if len(text) > 2 * IMPORTED_NESTING_MAX and _is_deeper(text, IMPORTED_NESTING_MAX):
-        raise RecursionError
-    return text
+def is_too_deep(data: bytes) -> bool:
+    """Return whether an event's data nests deeper than msgspec reads on Python 3.11. On newer ones it goes on."""
+    return 2 * IMPORTED_NESTING_MAX < len(data) <= DATA_BYTES_MAX and _is_deeper(data, IMPORTED_NESTING_MAX)
 
 
 def compact(value: object) -> bytes:

@@ -33,7 +33,7 @@ T = TypeVar("T")
 def parse_body(body: bytes | bytearray, kind: type[T]) -> T:
     """Return the struct in a body, which is valid UTF-8. Raises `InvalidArgument`."""
     try:
-        return msgspec.json.decode(json_values.within_stack(body), type=kind)
+        return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
         # Such data is not stored, because many JSON parsers would then fail on each page that contains it.
         if half := LONE_SURROGATE.search(body.replace(rb"\\", b"  ")):  # An escaped backslash begins no escape.
@@ -89,6 +89,8 @@ class EventBody(Struct, forbid_unknown_fields=True, gc=False):
         if bool(len(self.data)) == (self.data_base64 is not None):
             raise InvalidArgument(f"event {self.id} needs either data or data_base64, and not both")
         data = msgspec.json.format(self.data, indent=-1) if self.data_base64 is None else self.data_base64
+        if self.data_base64 is None and json_values.is_too_deep(data):
+            raise InvalidArgument("the body is nested too deeply")
         metadata = _object("metadata", self.metadata)
         # Packing at once frees the parsed objects before the next event is parsed. The client sends these bytes as is.
         packed = PackedMetadata(pack_metadata(metadata)) if metadata else None

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from rewind.events import TOMBSTONE_TYPES, AppendResult, Event, time_of
-from rewind.formats.json_values import within_stack
+from rewind.formats.json_values import is_too_deep
 from rewind.formats.metadata import json_metadata
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.tags import split_tags
@@ -70,7 +70,7 @@ def event_json(event: Event, *, base64: bool) -> bytes:
 def _json_data(data: bytes) -> Raw | UnsetType:
     try:
         data.decode()  # msgspec does not check that the strings which it copies are UTF-8.
-        return Raw(_minify(within_stack(data), indent=-1))
+        return UNSET if is_too_deep(data) else Raw(_minify(data, indent=-1))
     except (ValueError, RecursionError):
         return UNSET
 

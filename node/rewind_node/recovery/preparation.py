@@ -1,8 +1,8 @@
 """Preparation of a stopped node's store for a recovery. It writes the row `prepared`, and changes no log.
 
 That row marks the logs as those from which a new cluster is to be bootstrapped (`rewind_node.storage.log.prepared`).
-When the node starts, it describes them to the other seeds in a *log report*. It may then enter only the cluster that was
-bootstrapped from a report with the same ID.
+When the node starts, it describes them to the other seeds in a *log report*. It may then enter only the cluster that
+was bootstrapped from a report with the same ID.
 """
 
 from collections.abc import Callable

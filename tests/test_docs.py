@@ -1,6 +1,7 @@
-"""Every relative link in the project's Markdown files leads to a file that exists, and to a heading that it has."""
+"""The relative links in the project's Markdown files resolve, and the generated list of commands is current."""
 
 import re
+import runpy
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
@@ -58,6 +59,14 @@ def test_every_relative_link_and_anchor_resolves() -> None:
 
     assert len(found) > 100
     assert not broken, "\n".join(broken)
+
+
+def test_the_list_of_commands_is_current() -> None:
+    program = runpy.run_path(str(ROOT / "docs/site/commands.py"))
+
+    committed, current = program["PAGE"].read_text("utf-8"), program["page_text"]()
+
+    assert committed.splitlines() == current.splitlines(), "run `python docs/site/commands.py`"
 
 
 def test_missing_files_and_headings_are_found(tmp_path: Path) -> None:

@@ -89,9 +89,10 @@ async def issue_receipts(orders: AsyncCommands[Order, OrderEvent], group: AsyncG
     """Issue a receipt for each payment. A delivery may come twice, so the command has the ID of its cause."""
     async for delivery in group:
         cause = delivery.event
+        metadata = {"causation_id": f"{cause.stream}:{cause.version}"}
         try:
             if not cause.erased:
-                await orders.execute(cause.stream, issue_receipt, id=cause.id, metadata={"causation_id": str(cause.id)})
+                await orders.execute(cause.stream, issue_receipt, id=cause.id, metadata=metadata)
         except rewind.RewindError:
             delivery.nack(retry_after=5.0)
         else:

@@ -9,13 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-
-import click
-
-from rewind.cli import cli
-from rewind_node.cli import command_line
 
 HERE = Path(__file__).resolve().parent
 MANUAL = HERE.parent
@@ -25,7 +19,6 @@ IMAGES = {".png", ".svg"}
 # Code is matched too, so that a call such as `handlers[name](event)` is not taken for a link.
 CODE_OR_LINK = re.compile(r"(`+).+?\1|(?<=\]\()(?P<path>[^):#\s]+)(?=[#)])", re.DOTALL)
 NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
-HELP_COLUMNS = 88
 
 
 def site_path(file: Path) -> str:
@@ -34,17 +27,6 @@ def site_path(file: Path) -> str:
         return file.relative_to(MANUAL).as_posix()
     path = f"source/{file.relative_to(ROOT).as_posix()}"
     return path if file.suffix in {".md", *IMAGES} else f"{path}.md"
-
-
-def help_sections(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
-    """Yield the `--help` of a command and of all commands below it, as Markdown."""
-    context = click.Context(command, parent, name, terminal_width=HELP_COLUMNS)
-    yield f"### {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n\n"
-    if isinstance(command, click.Group):
-        for child_name in command.list_commands(context):
-            child = command.get_command(context, child_name)
-            if child and not child.hidden:
-                yield from help_sections(child, child_name, context)
 
 
 def as_page(file: Path) -> tuple[str, set[Path]]:
@@ -68,7 +50,6 @@ def as_page(file: Path) -> tuple[str, set[Path]]:
 
 def gather(pages: Path) -> None:
     """Write the manual, and every file that its links reach, into a folder."""
-    commands = "".join([*help_sections(cli, "rewind"), *help_sections(command_line, "rewind-node")])
     found, written = set(MANUAL.rglob("*.md")), set[Path]()
     while left := found - written:
         file = min(left)
@@ -82,7 +63,7 @@ def gather(pages: Path) -> None:
         found |= targets
         # Design pages and source files would crowd the guides out of the search results.
         header = "" if file.is_relative_to(MANUAL) and file.parent.name != "internals" else NOT_SEARCHED
-        copy.write_text(header + text.replace("<!-- commands -->", commands), "utf-8")
+        copy.write_text(header + text, "utf-8")
 
 
 def main() -> int:

@@ -51,9 +51,11 @@ nav:
       - reference/comparison.md
   - Develop:
       - develop/append-and-read.md
+      - develop/connecting.md
       - develop/events.md
       - develop/commands.md
       - develop/projections.md
+      - develop/django-and-sqlalchemy.md
       - develop/timers.md
       - develop/reactors.md
       - develop/subscriptions.md
@@ -62,7 +64,6 @@ nav:
       - develop/tags.md
       - develop/idempotency.md
       - develop/deletion.md
-      - develop/copies.md
       - develop/sql.md
       - develop/testing.md
       - develop/recipes.md
@@ -71,7 +72,6 @@ nav:
       - develop/http-groups.md
       - develop/push.md
       - develop/eventsourcing.md
-      - develop/guarantees.md
   - Operate:
       - operate/install.md
       - operate/kubernetes.md
@@ -95,7 +95,11 @@ nav:
       - operate/runbook.md
   - Reference:
       - reference/api.md
+      - reference/guarantees.md
+      - reference/deleted-events.md
+      - reference/edge-cases.md
       - reference/command-line.md
+      - reference/all-commands.md
       - reference/import-export.md
       - reference/configuration.md
       - reference/glossary.md

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid5
 
@@ -13,8 +14,15 @@ import rewind
 from rewind import NewEvent
 from rewind_node.testing import MemoryCluster
 
-PAGES = ("append-and-read", "deletion", "order", "recipes")
-GUIDE = "".join((Path(__file__).parents[2] / f"docs/develop/{page}.md").read_text("utf-8") for page in PAGES)
+PAGES = (
+    "develop/append-and-read",
+    "develop/connecting",
+    "develop/deletion",
+    "develop/order",
+    "develop/recipes",
+    "reference/deleted-events",
+)
+GUIDE = "".join((Path(__file__).parents[2] / f"docs/{page}.md").read_text("utf-8") for page in PAGES)
 
 
 @pytest.fixture
@@ -47,7 +55,7 @@ def test_the_recipe_for_correlation_names_the_cause(names: dict[str, Any]) -> No
     run("Correlation and causation IDs", names)
 
     [invoice] = names["store"].read("invoices-2")
-    assert invoice.metadata == {"correlation_id": "request-81", "causation_id": str(names["cause"].id)}
+    assert invoice.metadata == {"correlation_id": "request-81", "causation_id": "order-2:1"}
 
 
 def test_the_past_and_the_subscription_after_it_fit_together(names: dict[str, Any]) -> None:
@@ -79,3 +87,14 @@ def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> 
     run("Retention for click data", names)
 
     assert (names["people"], names["balance"], names["clicks"].group_status("statistics").lag) == ({}, 100, 0)
+
+
+def test_a_paused_read_continues_only_if_its_last_event_is_still_in_place(names: dict[str, Any]) -> None:
+    run("Retention for click data", names)
+    run("Streams that begin again", names)
+    last = next(names["clicks"].read("session-1"))
+    other = SimpleNamespace(stream=last.stream, version=last.version, position=last.position - 1)
+
+    run("Streams that begin again", names | {"last": last}, block=1)
+    with pytest.raises(LookupError, match="has expired"):
+        run("Streams that begin again", names | {"last": other}, block=1)

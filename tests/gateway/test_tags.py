@@ -13,7 +13,7 @@ from gateways.running import Caller, fitting, new
 
 import rewind
 
-GUIDE = Path(__file__).parents[2] / "docs" / "develop" / "tags.md"
+DOCS = Path(__file__).parents[2] / "docs"
 WRITERS = 8
 
 
@@ -252,12 +252,13 @@ def test_random_concurrent_conditions_are_decided_as_the_final_log_says(make_cal
             assert matches[: len(seen) + 1] == [*seen, answer.json["position"]]
 
 
-def examples(language):
-    return re.findall(rf'^```{language} title="\w+"\n(.*?)^```', GUIDE.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+def examples(page, title=r"\w+"):
+    return re.findall(rf'^```\w+ title="{title}"\n(.*?)^```', (DOCS / page).read_text("utf-8"), re.DOTALL | re.MULTILINE)
 
 
 def test_the_guides_program_prints_what_its_comments_say(memory, capsys):
-    program = "\n".join(examples("python")).replace("127.0.0.1:7070", memory.url)
+    erasure, guard = examples("reference/deleted-events.md", "(?:erasure|tombstones)")
+    program = "\n".join([*examples("develop/tags.md"), erasure, guard]).replace("127.0.0.1:7070", memory.url)
 
     exec(program, {})  # noqa: S102 - the guide's own code
 
@@ -267,7 +268,7 @@ def test_the_guides_program_prints_what_its_comments_say(memory, capsys):
 
 
 def test_the_guides_request_takes_a_name_once(caller):
-    body = fitting("Append", json.loads(*examples("json")))
+    body = fitting("Append", json.loads(*examples("develop/http.md", "append")))
 
     first = caller.post("/v1/append", body)
     body["events"][0]["id"] = str(uuid4())

@@ -19,12 +19,14 @@ ROOT = Path(__file__).parents[3]
 def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     pages = [(ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in ("commands", "projections", "timers")]
     blocks = re.findall(r"```python.*?\n(.*?)```", "".join(pages), re.DOTALL)
+    deleted = (ROOT / "docs/reference/deleted-events.md").read_text("utf-8")
+    blocks.append(re.search(r'title="projection"\n(.*?)```', deleted, re.DOTALL)[1])
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("REWIND_SERVERS", url)
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 7
+        assert len(list(store.streams())) == 6
 
 
 def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):

@@ -40,7 +40,8 @@ def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_pat
 def test_the_expressions_in_the_text_work(store, run, query, tmp_path):
     store.append("a", [NewEvent("T", b'{"owner":"Ada","amount":12345678901234567.89}'), NewEvent("T", b"NaN")])
     run("export", "--parquet", tmp_path)
-    text, copy = PAGE.read_text(encoding="utf-8"), f"{tmp_path}/*/*.parquet"
+    text = PAGE.read_text("utf-8") + (PAGE.parents[1] / "reference/edge-cases.md").read_text("utf-8")
+    copy = f"{tmp_path}/*/*.parquet"
     exact, where, owners = (re.search(f"`({start}.*?)`", text)[1] for start in ("json_transform", "where ", r"frame\["))
 
     assert query(f"from '{copy}' select {exact}::varchar as a order by version")[0]["a"][:20] == "12345678901234567.89"

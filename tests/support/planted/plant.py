@@ -47,7 +47,7 @@ class Returns:
 
 @dataclass(frozen=True, slots=True)
 class Plant:
-    """One bug. `promise`: which promise of docs/develop/guarantees.md it breaks; 0 for cluster stability.
+    """One bug. `promise`: which promise of docs/reference/guarantees.md it breaks; 0 for cluster stability.
 
     `profiles`: those of `simulator.profiles` whose seeds are likely to show it. `in_groups` limits them to seeds with
     consumer groups, `of_identity` to those with cloned disks and address changes, `elastic` to those whose clusters

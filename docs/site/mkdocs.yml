@@ -75,6 +75,7 @@ nav:
   - Operate:
       - operate/install.md
       - operate/kubernetes.md
+      - operate/manifests.md
       - operate/sizing.md
       - operate/load-testing.md
       - operate/security.md
@@ -90,6 +91,7 @@ nav:
       - operate/s3.md
       - operate/restore.md
       - operate/standby.md
+      - operate/more-partitions.md
       - operate/moving.md
       - operate/recovery.md
       - operate/runbook.md

@@ -1,6 +1,7 @@
 """Rewind and PostgreSQL on a store of ten times a server's memory, on this machine's disk and on a slow one.
 
-It needs root, because it limits memory with cgroups and mounts disk images. results/large-store.md has the method.
+It needs root, because it limits memory with cgroups and mounts disk images.
+docs/performance/large-store.md has the method.
 """
 
 import os

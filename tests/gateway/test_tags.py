@@ -253,7 +253,8 @@ def test_random_concurrent_conditions_are_decided_as_the_final_log_says(make_cal
 
 
 def examples(page, title=r"\w+"):
-    return re.findall(rf'^```\w+ title="{title}"\n(.*?)^```', (DOCS / page).read_text("utf-8"), re.DOTALL | re.MULTILINE)
+    text = (DOCS / page).read_text("utf-8")
+    return re.findall(rf'^```\w+ title="{title}"\n(.*?)^```', text, re.DOTALL | re.MULTILINE)
 
 
 def test_the_guides_program_prints_what_its_comments_say(memory, capsys):

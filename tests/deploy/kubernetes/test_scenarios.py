@@ -411,11 +411,11 @@ def test_10_the_manifests_upgrade_those_of_the_last_release_scale_in_and_enlarge
     cluster("up", "4")
     kube.run("kubectl scale statefulset/rewind --replicas 4")
     until(lambda: len(kube.well()["nodes"]) == 4, "the fourth node has joined")
-    kube.run(*block("install.md", "scale in"))
+    kube.run(*block("manifests.md", "scale in"))
     cluster("off", "machine-4")
     kube.run(*manual("forget"), MACHINE="machine-4")
     edit(kube, "rewind.yaml", "storage: 100Gi", "storage: 200Gi")
-    kube.run(*block("install.md", "enlarge"))
+    kube.run(*block("manifests.md", "enlarge"))
 
     assert list(kube.claim_sizes().values()) == ["200Gi"] * 3
     assert (len(kube.well()["nodes"]), kube.containers()) == (3, containers)
@@ -451,7 +451,8 @@ def test_10_the_manifests_are_followed_through_a_recovery_and_two_restores_and_t
             choice = back_up(kube)
             if loses_volumes:
                 check_pods_wait_without_volumes(kube)
-            follow([line for title in ("clear", "restore", "finish") for line in block("restore.md", title)], **choice)
+            titles = "clear", "restore", "finish"
+            follow([line for title in titles for line in block("manifests.md", title)], **choice)
         status = kube.status()
         assert (status["origin"]["source_cluster"], bool(status["backup"])) == (choice["ID"], True)
 

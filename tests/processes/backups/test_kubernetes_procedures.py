@@ -1,4 +1,4 @@
-"""The procedures for Kubernetes as they are written: in `docs/operate/restore.md`, and at the tops of the manifests."""
+"""The procedures for Kubernetes as they are written: in the manual, and at the tops of the manifests."""
 
 import json
 import os
@@ -18,9 +18,9 @@ from rewind_node.storage.log.prepared import read_prepared
 pytestmark = pytest.mark.processes
 
 
-def block(name: str) -> list[str]:
-    """Return the commands of a block of the page, without those that only set a variable to an example."""
-    return [line for line in commands.block("restore.md", name) if not re.fullmatch(r"[A-Z]+=\S+", line)]
+def block(name: str, page: str = "manifests.md") -> list[str]:
+    """Return the commands of a block of a page, without those that only set a variable to an example."""
+    return [line for line in commands.block(page, name) if not re.fullmatch(r"[A-Z]+=\S+", line)]
 
 
 def header(file: str) -> list[list[str]]:
@@ -76,10 +76,10 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
     kubernetes.lose_everything()
 
     kubernetes.variables["URL"] = s3
-    listed = kubernetes.shell(["; ".join(block("list"))])
+    listed = kubernetes.shell(["; ".join(block("list", "restore.md"))])
     (choice,) = re.findall(r"--cluster (\w+) --until (\S+)", listed)
     kubernetes.variables |= dict(zip(("ID", "TIME"), choice, strict=True))
-    assert "ok, restorable" in kubernetes.shell(["; ".join(["set -a; . ~/s3.env", *block("verify")])])
+    assert "ok, restorable" in kubernetes.shell(["; ".join(["set -a; . ~/s3.env", *block("verify", "restore.md")])])
     *secrets, state = block("secrets")
     kubernetes.shell([*secrets, *header("rewind.yaml")[0][2:4], state])  # the pods start on empty volumes
     rewind(kubernetes, "append too-early --type Said --data 2")

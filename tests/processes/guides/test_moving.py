@@ -1,4 +1,4 @@
-"""The commands of `docs/operate/standby.md` that move all events to another cluster, run exactly as written."""
+"""The commands of `docs/operate/more-partitions.md` that move all events to another cluster, run as written."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from rewind_node.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 
-GUIDE = Path(__file__).parents[3] / "docs/operate/standby.md"
+GUIDE = Path(__file__).parents[3] / "docs/operate/more-partitions.md"
 CUSTOMERS = ["customer-1", "customer-2", "customer-3"]
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from rewind.gateway.metrics import RESPONSES, SECONDS
 from rewind_node.admin.prometheus import SnapshotCollector
 from rewind_node.base.metrics import DEFINITIONS, Metrics
 from rewind_node.config.options import resolve
@@ -36,8 +37,9 @@ def test_the_sample_serves_three_machines_that_differ_in_its_first_two_lines(sam
         assert (options.advertise, options.http_advertise) == (f"{name}:7070", f"{name}:7072")
 
 
-def test_alerts_and_the_guide_name_only_metrics_that_nodes_have() -> None:
+def test_alerts_and_the_guide_name_only_metrics_that_exist() -> None:
     defined = {metric.name for metric in SnapshotCollector(lambda: (SNAPSHOT, 0.0)).collect()} | DEFINITIONS.keys()
+    defined |= {RESPONSES, SECONDS}
     named = re.findall(r"\brewind_[a-z_]+\b(?!\*)", (DEPLOY / "monitoring/alerts.yml").read_text("utf-8"))
     named += re.findall(r"`(rewind_[a-z_]+)[`{]", (DEPLOY.parent / "docs/operate/monitoring.md").read_text("utf-8"))
 

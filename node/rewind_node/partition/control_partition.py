@@ -117,6 +117,7 @@ class ControlPartition(Replica):
             self._outbox.fail(client, message.request, Code.NOT_READY, reason)
 
         read = PendingRead(0, message.deadline_us, lambda: not self.map.lacks_context_records, serve, fail)
+        read.client = client
         if not self.add_read(read, fresh=True):
             self._outbox.fail(client, message.request, Code.OVERLOADED, "too many reads are waiting")
 

@@ -10,6 +10,7 @@ reason most turns are shorter still: `rewind_node.core.steady` calls `put_entrie
 """
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import ParamSpec
 
@@ -64,7 +65,7 @@ class PendingRead(msgspec.Struct, eq=False):
     is_sequential: bool = False
     writes: bool = False
     from_memory: Callable[[], bool] | None = None  # a short form of `try_serve`, which needs no attempt
-    client: Client | None = None  # None for cuts, which serve several clients, and in partition 0
+    client: Client | None = None  # None for cuts, which serve several clients, and for an operator's changes
     abandoned_us: int = FOREVER_US  # After this its caller no longer waits, which some do beyond `deadline_us`.
 
     def try_serve(self) -> bool:
@@ -83,7 +84,7 @@ class Replica(ABC):
     # With these in its dictionary too, a subclass would have over 30 attributes. That slows all lookups in CPython.
     __slots__ = (
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_due_reads",
-        "_has_new_round", "_has_transferred", "_must_commit", "_reads", "_state_changed",
+        "_has_new_round", "_has_transferred", "_must_commit", "_read_counts", "_reads", "_state_changed",
         "_stored_applied", "applied", "awaiting_sync", "compacted", "damage", "freed_bytes", "last_transfer",
         "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "reads_left", "senders", "store",
     )  # fmt: skip
@@ -108,6 +109,7 @@ class Replica(ABC):
         self._state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
+        self._read_counts: Counter[Client | None] | None = None  # counted once a turn, and only in a long queue
         self.reads_left = False  # more reads are ready, and will be served in the next turn
         self._has_due_reads = False  # a queued read may be past its read-index round, or need none
         self._has_new_round = False  # a read-index round has succeeded in this turn
@@ -525,9 +527,13 @@ class Replica(ABC):
         """Queue a read; a fresh one waits for a read-index round that starts after it. False if the queue is full.
 
         Congested clients get only half of the queue, because their reads wait for long and would keep all others out.
+        No client gets more places than it leaves free.
         """
-        if len(self._reads) >= (READS_MAX // 2 if is_congested else READS_MAX):
-            return False
+        if len(self._reads) >= READS_MAX // 2:
+            counts = self._read_counts = self._read_counts or Counter(each.client for each in self._reads)
+            if is_congested or counts[read.client] >= READS_MAX - len(self._reads):
+                return False
+            counts[read.client] += 1
         if fresh:
             read.round = self.raft.read()
         else:
@@ -565,7 +571,7 @@ class Replica(ABC):
             # Quarantining again fails the reads that were queued after the corruption was found.
             self.quarantine(self.damage)
             return False
-        reads, self._reads = self._reads, []
+        reads, self._reads, self._read_counts = self._reads, [], None
         for number, read in enumerate(reads):
             if self.answers_full:
                 self._reads += reads[number:]

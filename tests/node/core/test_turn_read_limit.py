@@ -118,3 +118,18 @@ def test_attempts_that_wait_for_the_disk_count_against_the_limit(client, monkeyp
 
     assert client.cluster.until(lambda: leader.engine.cache.wait_count) == 1
     client.cluster.until(lambda: len(answered(client)) == 5)
+
+
+def test_one_client_cannot_fill_the_queue_of_reads(client, monkeypatch):
+    other = client.cluster.client("other")
+    other.hello(client.cluster.leader(1))
+    monkeypatch.setattr("rewind_node.partition.replica.READS_MAX", 10)
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 0)
+    for each in (client, client, other):
+        send_reads(each, *["uncached"] * 10)
+        client.cluster.turns(3)
+
+    monkeypatch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", 1)
+    client.cluster.turns(20)
+
+    assert (len(answered(client)), len(answered(other))) == (5, 3)

@@ -21,7 +21,7 @@ from rewind.calls.group_admin import PARKED_PAGE
 from rewind.cli.options import Options, context_option, pass_options, print_json, types_option
 from rewind.cli.output import escape_text, event_fields, format_time, result_console, result_table
 from rewind.cli.terminal import log_to_stderr
-from rewind.errors import AccessDenied, InvalidArgument
+from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind.formats.start_positions import AFTER_FORMS, parse_after
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
@@ -115,11 +115,7 @@ def show(options: Options, name: str) -> None:
 
 def _oldest_unsettled(store: Store, state: GroupStatus) -> dict[int, dict[str, Any]]:
     """Return the fields of each lagging partition's oldest unsettled event, the oldest first."""
-    try:
-        events = store._oldest_unsettled(state)  # noqa: SLF001 - It exists for this command.
-    except AccessDenied as error:
-        click.echo(f"rewind: the oldest unsettled events are not shown: {escape_text(str(error))}", err=True)
-        return {}
+    events = store._oldest_unsettled(state)  # noqa: SLF001 - It exists for this command.
     found: dict[int, dict[str, Any]] = {}
     for partition, event in events.items():
         row = state.partitions[partition]

@@ -233,3 +233,17 @@ def test_a_user_who_may_only_append_is_denied_a_cut(secure):
             next(store.read_all(ordered=True))
         with pytest.raises(rewind.AccessDenied, match="--read orders"):
             next(store.subscribe(ordered=True))
+
+
+def test_only_a_user_who_may_read_is_shown_a_group_and_its_oldest_event(secure):
+    secure.admin("--context", "orders", "append", "secret-1", "--type", "Paid", "--data", "2")
+    secure.admin("--context", "orders", "group", "reset", "stuck", "--to", "start")
+    reader, writer = (secure.user(f"may-{verb}", f"--{verb}", "orders") for verb in ("read", "append"))
+
+    shown, denied = (
+        command("--credentials", file, "group", "show", "stuck", "--context", "orders") for file in (reader, writer)
+    )
+
+    assert (shown.code, "oldest unsettled in partition" in shown.out) == (0, True)
+    assert (denied.code, denied.out) == (1, "")
+    assert "rewind user grant may-append --read orders" in denied.err

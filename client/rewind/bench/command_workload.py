@@ -31,11 +31,9 @@ class Streams(Protocol):
 
     async def read_after(self, stream: str, version: int) -> list[int]:
         """Read a stream's events above a version, and return their versions."""
-        ...
 
     async def append_after(self, stream: str, version: int, data: bytes) -> int:
         """Append an event if the stream is at this version, and return the new version."""
-        ...
 
 
 class RewindStreams:

@@ -27,7 +27,6 @@ class OwnedEngine(Protocol):
     @property
     def is_open(self) -> bool:
         """Whether the engine accepts calls in this process."""
-        ...
 
     def forget(self) -> None:
         """Close once no write is in flight, without waiting for that. Called when an unclosed store is collected."""

@@ -32,11 +32,9 @@ class HttpChannel(Protocol):
 
     def receive(self) -> list[bytes]:
         """Return the messages received since the last call."""
-        ...
 
     def send(self, packed: bytes) -> None:
         """Send a message."""
-        ...
 
 
 class LookupScheduler:

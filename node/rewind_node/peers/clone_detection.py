@@ -62,12 +62,10 @@ class ProcessAge(Protocol):
     @property
     def nonce(self) -> bytes:
         """The random bytes that the process generated at its start."""
-        ...
 
     @property
     def member_us(self) -> int | None:
         """How long the process has been a member: 0 if it is not one, None for a node of 0.1.0."""
-        ...
 
 
 def is_older(one: ProcessAge, other: ProcessAge) -> bool:
@@ -95,19 +93,15 @@ class Handshakes(Protocol):
 
     def hello(self, link: Link) -> None:
         """Send a hello to a link's address."""
-        ...
 
     def hello_again(self) -> None:
         """Send a new hello to every connected node."""
-        ...
 
     def handle_hello(self, route: bytes, message: PeerHello) -> None:
         """Admit or refuse a node that has dialled this one."""
-        ...
 
     def refuse(self, route: bytes, refusal: PeerRefused) -> None:
         """Send a refusal to a node that has dialled this one."""
-        ...
 
 
 class CloneDetector:

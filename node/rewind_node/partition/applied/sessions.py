@@ -34,12 +34,10 @@ class SequenceRange(Protocol):
     @property
     def first_sequence(self) -> int:
         """The first number."""
-        ...
 
     @property
     def last_sequence(self) -> int:
         """The last number."""
-        ...
 
 
 R = TypeVar("R", bound=SequenceRange)

@@ -37,53 +37,42 @@ class TablesReader(Protocol):
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
-        ...
 
     def getter(self, table: str) -> AbstractContextManager[Callable[[bytes], bytes | None]]:
         """Return a block with a faster `get` for one table. The block must not write or commit."""
-        ...
 
     def floor(self, table: str, key: bytes) -> Pair | None:
         """Return the pair with the greatest key at or below `key`, or None."""
-        ...
 
     def last(self, table: str) -> Pair | None:
         """Return the table's last pair, or None if it is empty."""
-        ...
 
     def count(self, table: str) -> int:
         """Return a table's stored row count, without reading its rows."""
-        ...
 
     def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order.
 
         The caller must finish or drop the iterator before the next write or commit.
         """
-        ...
 
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
         """Return the values of the first `count` pairs from `start` on. It is faster per pair than `scan`."""
-        ...
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start.
 
         They come in stored order. That is key order, except that a corrupt key keeps its old position.
         """
-        ...
 
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs on each side of the position where a search for `key` ends."""
-        ...
 
     def tables(self) -> list[str]:
         """Return the tables' names, sorted."""
-        ...
 
     def close(self) -> None:
         """Close the files. Uncommitted writes are lost."""
-        ...
 
 
 class Defragmentation(Protocol):
@@ -94,15 +83,12 @@ class Defragmentation(Protocol):
 
     def work(self) -> bool:
         """Do one slice, and return whether `switch` may follow."""
-        ...
 
     def switch(self, table: str, items: Sequence[Pair]) -> None:
         """Replace the storage with the copy, and write `items`, atomically and durably. A commit must precede this."""
-        ...
 
     def abandon(self) -> None:
         """Delete the copy."""
-        ...
 
 
 class Tables(TablesReader, Protocol):
@@ -113,57 +99,45 @@ class Tables(TablesReader, Protocol):
     @property
     def dirty(self) -> bool:
         """Whether anything was written since the last commit."""
-        ...
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
         """Write pairs, replacing existing values."""
-        ...
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
         """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
-        ...
 
     def delete(self, table: str, keys: Iterable[bytes]) -> None:
         """Delete keys, ignoring missing ones."""
-        ...
 
     def delete_range(self, table: str, start: bytes, stop: bytes, count_max: int | None = None) -> int:
         """Delete the pairs with `start <= key < stop`, the first `count_max` of them, and return how many."""
-        ...
 
     def delete_run(self, table: str, after: bytes, count: int) -> int:
         """Delete the pairs that `run` returns, by cursor position rather than by key, and return how many."""
-        ...
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
         """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
-        ...
 
     def atomically(self) -> AbstractContextManager[None]:
         """Return a block whose writes are all undone if it raises `DamagedError`. It must not commit.
 
         A node outlives corruption, so it would otherwise commit the writes that came before the error.
         """
-        ...
 
     def create_table(self, name: str) -> None:
         """Create a table unless it exists."""
-        ...
 
     def commit(self) -> None:
         """Atomically make all writes since the last commit durable. It costs nothing if there were none."""
-        ...
 
     def commit_without_journal(self) -> None:
         """Commit to the database file itself, so that another version, which reads only that, sees the changes."""
-        ...
 
     def defragment(self, omitted: Sequence[TableRange] = ()) -> Defragmentation:
         """Begin a defragmentation, or raise `DefragmentationError`. An earlier one must have ended.
 
         The rows in `omitted` are not read, and are gone after the switch. Nothing may be written there meanwhile.
         """
-        ...
 
 
 def are_cached(engine: Tables, owner: Hashable, ranges: Sequence[TableRange], count: int) -> bool:

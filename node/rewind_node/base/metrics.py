@@ -9,9 +9,11 @@ groups (`context/group`) is limited. Every reason is exposed from the start as 0
 a series that appears only with its first event.
 """
 
+# ruff: noqa: RUF009 - `_metric` returns a field, not a shared default.
 from bisect import bisect_left
 from collections import defaultdict, deque
 from dataclasses import dataclass, field, fields
+from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -73,166 +75,99 @@ class Definition:
     known: tuple[str, ...] = ()
 
 
-def _counter(name: str, text: str, label: str = "", known: tuple[str, ...] = ()) -> dict[str, Definition]:
-    return {"definition": Definition("counter", PREFIX + name, text, label, known)}
+def _metric(kind: str, name: str, text: str, label: str = "", known: tuple[str, ...] = (), **default: Any) -> Any:
+    """Return a field of `Metrics`. Unless it is given a default, it starts at 0, for each value of its label."""
+    default = default or {"default_factory": partial(defaultdict, int) if label else int}
+    return field(**default, metadata={"definition": Definition(kind, PREFIX + name, text, label, known)})
 
 
-def _gauge(name: str, text: str, label: str = "") -> dict[str, Definition]:
-    return {"definition": Definition("gauge", PREFIX + name, text, label)}
-
-
-def _histogram(name: str, text: str) -> dict[str, Definition]:
-    return {"definition": Definition("histogram", PREFIX + name, text)}
-
-
-def _zeros() -> dict[str, int]:
-    return defaultdict(int)
+_counter = partial(_metric, "counter")
+_gauge = partial(_metric, "gauge")
+_histogram = partial(_metric, "histogram", default_factory=Histogram)
 
 
 @dataclass(slots=True)
 class Metrics:
     """One node's metrics. Counters start at 0 with the process."""
 
-    events_appended: int = field(
-        default=0,
-        metadata=_counter("events_appended_total", "Events that this node took as leader and that are committed."),
+    events_appended: int = _counter(
+        "events_appended_total", "Events that this node took as leader and that are committed."
     )
-    partition_events: dict[int, int] = field(
-        default_factory=lambda: defaultdict(int),
-        metadata=_counter("partition_events_total", "Events that this node committed as leader.", "partition"),
+    partition_events: dict[int, int] = _counter(
+        "partition_events_total", "Events that this node committed as leader.", "partition"
     )
-    steady_events: int = field(
-        default=0,
-        metadata=_counter("steady_events_total", "Events that this node logged as leader in the steady state."),
+    steady_events: int = _counter("steady_events_total", "Events that this node logged as leader in the steady state.")
+    append_requests: int = _counter("append_requests_total", "Appends received from clients, retries included.")
+    refusals: dict[str, int] = _counter("refusals_total", "Requests of clients that were refused.", "reason", REFUSALS)
+    handshakes_refused: dict[str, int] = _counter(
+        "handshakes_refused_total", "Clients and peers refused during the handshake.", "reason", HANDSHAKES_REFUSED
     )
-    append_requests: int = field(
-        default=0, metadata=_counter("append_requests_total", "Appends received from clients, retries included.")
+    commits: int = _counter("store_commits_total", "Store transactions, each with an fsync.")
+    commit_seconds: Histogram = _histogram(
+        "store_commit_seconds", "Time of a store transaction's commit, fsync included."
     )
-    refusals: dict[str, int] = field(
-        default_factory=_zeros,
-        metadata=_counter("refusals_total", "Requests of clients that were refused.", "reason", REFUSALS),
+    append_seconds: Histogram = _histogram(
+        "append_seconds", "Time from a leader's receiving an append to its acknowledgement."
     )
-    handshakes_refused: dict[str, int] = field(
-        default_factory=_zeros,
-        metadata=_counter(
-            "handshakes_refused_total", "Clients and peers refused during the handshake.", "reason", HANDSHAKES_REFUSED
-        ),
+    read_seconds: Histogram = _histogram(
+        "read_seconds", "Time from receiving a request for a page of events to its reply."
     )
-    commits: int = field(default=0, metadata=_counter("store_commits_total", "Store transactions, each with an fsync."))
-    commit_seconds: Histogram = field(
-        default_factory=Histogram,
-        metadata=_histogram("store_commit_seconds", "Time of a store transaction's commit, fsync included."),
+    turn_seconds: Histogram = _histogram(
+        "turn_seconds", "Time of one iteration of the loop, without the wait for messages."
     )
-    append_seconds: Histogram = field(
-        default_factory=Histogram,
-        metadata=_histogram("append_seconds", "Time from a leader's receiving an append to its acknowledgement."),
+    major_faults: int = _counter("major_faults_total", "Page faults in which the loop itself has waited for the disk.")
+    disk_waiters: int = _gauge("disk_waiters", "Requests and background tasks that wait for pages from the disk.")
+    disk_waits: int = _counter("disk_waits_total", "Times that work was put aside until the disk had read a page.")
+    disk_wait_s: float = _counter(
+        "disk_wait_seconds_total", "Time that work has waited for reads from the disk, added up.", default=0.0
     )
-    read_seconds: Histogram = field(
-        default_factory=Histogram,
-        metadata=_histogram("read_seconds", "Time from receiving a request for a page of events to its reply."),
+    avoids_leading: int = _gauge("avoids_leading", "1 while this node's disk is much slower than the others, else 0.")
+    leader_changes: int = _counter("leader_changes_total", "Times that this node saw a partition get another leader.")
+    elections_started: int = _counter("elections_started_total", "Times that this node campaigned for a partition.")
+    peer_disconnects: int = _counter("peer_disconnects_total", "Connections to other nodes that dropped.")
+    events_pushed: int = _counter("events_pushed_total", "Events sent to subscriptions by this node.")
+    cuts: int = _counter("cuts_total", "Requests for resolved timestamps that this node accepted.")
+    stream_cache_reads: dict[str, int] = _counter(
+        "stream_cache_reads_total", "Reads that asked the stream cache.", "result", ("hit", "miss")
     )
-    turn_seconds: Histogram = field(
-        default_factory=Histogram,
-        metadata=_histogram("turn_seconds", "Time of one iteration of the loop, without the wait for messages."),
+    subscriptions: int = _gauge("subscriptions", "Partitions of subscriptions served by this node.")
+    group_lag_events: dict[str, int] = _gauge(
+        "group_lag_events", "Events that a consumer group has not settled, in partitions led here.", "group"
     )
-    major_faults: int = field(
-        default=0,
-        metadata=_counter("major_faults_total", "Page faults in which the loop itself has waited for the disk."),
+    group_parked_events: dict[str, int] = _gauge(
+        "group_parked_events", "Events that a consumer group has parked, in partitions led here.", "group"
     )
-    disk_waiters: int = field(
-        default=0, metadata=_gauge("disk_waiters", "Requests and background tasks that wait for pages from the disk.")
+    group_partitions_idle: dict[str, int] = _gauge(
+        "group_partitions_idle", "Partitions led here that no live member of the group has claimed.", "group"
     )
-    disk_waits: int = field(
-        default=0,
-        metadata=_counter("disk_waits_total", "Times that work was put aside until the disk had read a page."),
-    )
-    disk_wait_s: float = field(
-        default=0.0,
-        metadata=_counter("disk_wait_seconds_total", "Time that work has waited for reads from the disk, added up."),
-    )
-    avoids_leading: int = field(
-        default=0, metadata=_gauge("avoids_leading", "1 while this node's disk is much slower than the others, else 0.")
-    )
-    leader_changes: int = field(
-        default=0, metadata=_counter("leader_changes_total", "Times that this node saw a partition get another leader.")
-    )
-    elections_started: int = field(
-        default=0, metadata=_counter("elections_started_total", "Times that this node campaigned for a partition.")
-    )
-    peer_disconnects: int = field(
-        default=0, metadata=_counter("peer_disconnects_total", "Connections to other nodes that dropped.")
-    )
-    events_pushed: int = field(
-        default=0, metadata=_counter("events_pushed_total", "Events sent to subscriptions by this node.")
-    )
-    cuts: int = field(
-        default=0, metadata=_counter("cuts_total", "Requests for resolved timestamps that this node accepted.")
-    )
-    stream_cache_reads: dict[str, int] = field(
-        default_factory=_zeros,
-        metadata=_counter("stream_cache_reads_total", "Reads that asked the stream cache.", "result", ("hit", "miss")),
-    )
-    subscriptions: int = field(
-        default=0, metadata=_gauge("subscriptions", "Partitions of subscriptions served by this node.")
-    )
-    group_lag_events: dict[str, int] = field(
-        default_factory=_zeros,
-        metadata=_gauge(
-            "group_lag_events", "Events that a consumer group has not settled, in partitions led here.", "group"
-        ),
-    )
-    group_parked_events: dict[str, int] = field(
-        default_factory=_zeros,
-        metadata=_gauge(
-            "group_parked_events", "Events that a consumer group has parked, in partitions led here.", "group"
-        ),
-    )
-    group_partitions_idle: dict[str, int] = field(
-        default_factory=_zeros,
-        metadata=_gauge(
-            "group_partitions_idle",
-            "Partitions led here that no live member of the group has claimed.",
-            "group",
-        ),
-    )
-    clients_connected: int = field(default=0, metadata=_gauge("clients_connected", "Clients that are connected."))
-    partitions_led: int = field(
-        default=0, metadata=_gauge("partitions_led", "Partitions led by this node, partition 0 included.")
-    )
-    storage_free_bytes: int = field(
-        default=0, metadata=_gauge("storage_free_bytes", "Free space on the file system that holds the data.")
-    )
-    store_bytes: int = field(default=0, metadata=_gauge("store_bytes", "Size of the store on disk."))
-    uncommitted_tail_bytes: int = field(
-        default=0, metadata=_gauge("uncommitted_tail_bytes", "Entries in logs led here that await a majority.")
-    )
-    warnings: dict[str, int] = field(
+    clients_connected: int = _gauge("clients_connected", "Clients that are connected.")
+    partitions_led: int = _gauge("partitions_led", "Partitions led by this node, partition 0 included.")
+    storage_free_bytes: int = _gauge("storage_free_bytes", "Free space on the file system that holds the data.")
+    store_bytes: int = _gauge("store_bytes", "Size of the store on disk.")
+    uncommitted_tail_bytes: int = _gauge("uncommitted_tail_bytes", "Entries in logs led here that await a majority.")
+    warnings: dict[str, int] = _gauge(
+        "warnings",
+        "Warnings of this node about itself, as `rewind status` shows them.",
+        "topic",
         default_factory=lambda: dict.fromkeys(("certificate", "clock", "restart"), 0),
-        metadata=_gauge("warnings", "Warnings of this node about itself, as `rewind status` shows them.", "topic"),
     )
-    certificate_expiry: dict[str, int] = field(
-        default_factory=dict,
-        metadata=_gauge("certificate_expiry_timestamp_seconds", "When the TLS certificate expires.", "listener"),
+    certificate_expiry: dict[str, int] = _gauge(
+        "certificate_expiry_timestamp_seconds", "When the TLS certificate expires.", "listener", default_factory=dict
     )
-    timestamps_ahead: int = field(
-        default=0, metadata=_gauge("timestamps_ahead_seconds", "How far event timestamps are ahead of the clock.")
+    timestamps_ahead: int = _gauge("timestamps_ahead_seconds", "How far event timestamps are ahead of the clock.")
+    backup_age: int | None = _gauge(
+        "backup_age_seconds", "Age of the newest recovery point; absent without one.", default=None
     )
-    backup_age: int | None = field(
-        default=None, metadata=_gauge("backup_age_seconds", "Age of the newest recovery point; absent without one.")
+    backup_max_age: int | None = _gauge(
+        "backup_max_age_seconds", "The setting backup-max-age; absent unless it is set.", default=None
     )
-    backup_max_age: int | None = field(
-        default=None, metadata=_gauge("backup_max_age_seconds", "The setting backup-max-age; absent unless it is set.")
-    )
-    deletion_waiting: int = field(
-        default=0, metadata=_gauge("deletion_waiting_seconds", "Age of the oldest deletion whose data is not gone.")
-    )
-    native: int = field(
+    deletion_waiting: int = _gauge("deletion_waiting_seconds", "Age of the oldest deletion whose data is not gone.")
+    native: int = _gauge(
+        "native_module",
+        "1 where this node runs with its native module, 0 in pure Python.",
         default=int(fast.NATIVE is not None),
-        metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),
     )
-    log_lines_lost: int = field(
-        default=0, metadata=_counter("log_lines_lost_total", "Lines of this node's log that were dropped.")
-    )
+    log_lines_lost: int = _counter("log_lines_lost_total", "Lines of this node's log that were dropped.")
 
     def snapshot(self) -> dict[str, dict[str, Any]]:
         """Return all metrics for the admin process: counters, gauges and histograms, each by name."""

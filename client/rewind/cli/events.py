@@ -13,7 +13,7 @@ from rewind.arguments import Consistency
 from rewind.blocking.readers import ContextReader
 from rewind.blocking.store import Store
 from rewind.blocking.subscription import Subscription
-from rewind.cli.options import Options, pass_options, print_json, types_option
+from rewind.cli.options import Options, consistency_option, pass_options, print_json, types_option
 from rewind.cli.output import event_fields, format_data, format_metadata, format_time
 from rewind.cli.terminal import print_name
 from rewind.cli.transfer.surviving_replicas import surviving_replicas
@@ -124,13 +124,7 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
 )
 @click.option("--limit", type=click.IntRange(min=0), metavar="N", help="N events at most.")
 @click.option("--reverse", is_flag=True, help="Newest first.")
-@click.option(
-    "--consistency",
-    type=click.Choice(["linearizable", "any"]),
-    default="linearizable",
-    show_default=True,
-    help="Where to read: at the leader, or at any replica, which may lag.",
-)
+@consistency_option(help="Where to read: at the leader, or at any replica, which may lag.")
 @click.option("--at-least", metavar="TOKEN", help="Wait until this token's position is reached.")
 @pass_options
 def read(
@@ -199,13 +193,7 @@ def create_context(options: Options, name: str, ordered: bool) -> None:
 
 
 @context.command("list")
-@click.option(
-    "--consistency",
-    type=click.Choice(["linearizable", "any"]),
-    default="linearizable",
-    show_default=True,
-    help="Where to read: at the leader, or at whichever nodes are reachable, which may lag.",
-)
+@consistency_option(help="Where to read: at the leader, or at whichever nodes are reachable, which may lag.")
 @pass_options
 def list_contexts(options: Options, consistency: Consistency) -> None:
     """List the cluster's contexts."""

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import click
@@ -66,6 +66,9 @@ types_option = click.option(
 )
 
 
+consistency_option = partial(
+    click.option, "--consistency", type=click.Choice(["linearizable", "any"]), default="linearizable", show_default=True
+)
 missing_ok_option = click.option("--missing-ok", is_flag=True, help="Succeed also if there is none of that name.")
 
 

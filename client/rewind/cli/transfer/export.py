@@ -13,7 +13,7 @@ import click
 from rewind import arguments
 from rewind.arguments import Consistency
 from rewind.blocking.store import Store
-from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.options import Options, consistency_option, pass_options, print_json
 from rewind.cli.sql.extra import import_sql_module
 from rewind.cli.terminal import json_writer
 from rewind.cli.transfer.surviving_replicas import SurvivingReplicas, surviving_replicas
@@ -45,12 +45,8 @@ TIMESTAMP_DIGITS = range(18, 21)  # A timestamp since 1971 has so many digits; a
     metavar="TIME",
     help="The events up to a time like 2025-03-01T12:00 (UTC), or up to an event's timestamp; without marks.",
 )
-@click.option(
-    "--consistency",
-    type=click.Choice(["linearizable", "any"]),
-    default="linearizable",
-    show_default=True,
-    help="Where to read: at the leaders, or at whichever replicas are reachable, which may lack the newest events.",
+@consistency_option(
+    help="Where to read: at the leaders, or at whichever replicas are reachable, which may lack the newest events."
 )
 @click.option("--parquet", metavar="DIR", help="Instead, bring a Parquet copy of the whole context in DIR up to date.")
 @pass_options

@@ -175,7 +175,7 @@ def command(options: Options, /, **given: Any) -> int:
 @pass_options
 def read(options: Options, /, **given: Any) -> int:
     """Catch up: read a context from its start into Python objects."""
-    # This load appends the missing events. Only its event size, batch size, streams and writers are used.
+    # This load appends the missing events. Its clients and its length are set when their number is known.
     fill = _load(given | {"in_flight": given["writers"], "seconds": 1.0, "expected": "any"})
     plan = ReadPlan(given["clients"], given["events"], given["decode"], fill, given["ordered"])
     # The speed depends on how the events were appended, so those of other loads must not be among them.

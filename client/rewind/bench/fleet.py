@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from types import TracebackType
 from typing import Any, Self
 
 from rewind.bench.tasks import Task, TaskResult, task_line
@@ -114,10 +113,8 @@ class Fleet:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.end(EXIT_TIMEOUT_S if error is None else 0.0)
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.end(EXIT_TIMEOUT_S if kind is None else 0.0)
 
     def do(
         self, tasks: Sequence[Task], on_interval: Callable[[list[Interval]], None] | None = None

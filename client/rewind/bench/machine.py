@@ -6,6 +6,7 @@ Memory is measured as RssAnon. Mapped files, above all LMDB's pages, do not coun
 import os
 import time
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import psutil
@@ -58,11 +59,11 @@ class MachineLoad:
 
 def sample_machine_load(measured: Collection[psutil.Process], sample_s: float = SAMPLE_S) -> MachineLoad:
     """Sample the CPU usage of all processes, except this one, the `measured` ones, and their children."""
-    before = _cpu_by_process()
+    before = _cpu_by_process(psutil.process_iter())
     time.sleep(sample_s)
     ours = {process.pid for root in (psutil.Process(), *measured) for process in (root, *_children(root))}
     busy: list[Busy] = []
-    for process, used_s in _cpu_by_process().items():
+    for process, used_s in _cpu_by_process(psutil.process_iter()).items():
         percent = 100 * (used_s - before.get(process, 0.0)) / sample_s
         if percent > 0 and process.pid not in ours:
             busy.append(Busy(process.pid, _name(process), percent))
@@ -82,14 +83,12 @@ def _children(process: psutil.Process) -> list[psutil.Process]:
         return []
 
 
-def _cpu_by_process() -> dict[psutil.Process, float]:
+def _cpu_by_process(processes: Iterable[psutil.Process]) -> dict[psutil.Process, float]:
     found: dict[psutil.Process, float] = {}
-    for process in psutil.process_iter():
-        try:
+    for process in processes:
+        with suppress(psutil.Error):  # The process has exited, or access is denied.
             times = process.cpu_times()
-        except psutil.Error:
-            continue  # The process has exited, or access is denied.
-        found[process] = times.user + times.system
+            found[process] = times.user + times.system
     return found
 
 
@@ -110,11 +109,4 @@ def anonymous_bytes(pid: int | None = None) -> int:
 
 def cpu_seconds(processes: Iterable[psutil.Process]) -> float:
     """Return the CPU time that processes have used, leaving out those that have exited."""
-    used_s = 0.0
-    for process in processes:
-        try:
-            times = process.cpu_times()
-        except psutil.Error:
-            continue
-        used_s += times.user + times.system
-    return used_s
+    return sum(_cpu_by_process(processes).values(), 0.0)

@@ -19,6 +19,7 @@ from rewind.bench.timeline import Timeline
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
 from rewind.errors import RewindError
+from rewind.tokens import parse_token
 from rewind_cluster.util.open_files import raise_open_files_limit
 
 STATUS_TIMEOUT_S = 3.0  # A run goes on without the leaders' names if the cluster does not give them.
@@ -194,17 +195,7 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
     if missing <= 0:
         return
     bench.say(f"appending {missing:,} events to be read")
-    load = LoadPlan(
-        clients=1,
-        in_flight=plan.fill.in_flight,
-        seconds=0.0,
-        events=missing,
-        rate=None,
-        event_bytes=plan.fill.event_bytes,
-        events_per_append=plan.fill.events_per_append,
-        expected="any",
-        streams=plan.fill.streams,
-    )
+    load = replace(plan.fill, clients=1, seconds=0.0, events=missing)
     with Fleet(bench.target.client().line(), 1) as fleet:
         (outcome,) = fleet.do([AppendTask(load.pace(0, next_start_s()), load.events_of(new_tag("read")))])
     if outcome.failures:
@@ -214,8 +205,7 @@ def _fill(bench: Bench, plan: ReadPlan) -> None:
 def count_events(store: Store) -> int:
     """Return the sum of the newest positions: the number of events, unless deletions or a split have left holes."""
     with store.subscribe(after=NOW) as subscription:
-        pairs = subscription.checkpoint.rpartition("/")[2]  # A checkpoint is CLUSTER/CONTEXT/PARTITION:POSITION,…
-    return sum(int(pair.partition(":")[2]) for pair in pairs.split(",") if pair)
+        return sum(parse_token("checkpoint", subscription.checkpoint)[1].values())
 
 
 def subscribe(bench: Bench, plan: SubscribePlan) -> None:

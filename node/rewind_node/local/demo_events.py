@@ -1,6 +1,6 @@
 """Realistic events for the demo: interleaved bank accounts and orders of a small bookshop.
 
-The same seed gives the same events. Times are part of the events, in order over all streams.
+They are the same each time. Times are part of the events, in order over all streams.
 """
 
 import json
@@ -31,16 +31,16 @@ BOOKS = (
 TimedEvent = tuple[datetime, str, str, dict[str, Any]]  # when, stream, type, data
 
 
-def write_events(path: Path, seed: int = SEED) -> int:
+def write_events(path: Path) -> int:
     """Write the `event_lines` to a file; return how many."""
-    lines = event_lines(seed)
+    lines = event_lines()
     path.write_text("".join(lines), encoding="utf-8")
     return len(lines)
 
 
-def event_lines(seed: int = SEED) -> list[str]:
+def event_lines() -> list[str]:
     """Return about 20,000 events of 1,500 streams as JSON lines."""
-    random = Random(seed)  # noqa: S311 - these are not secrets
+    random = Random(SEED)  # noqa: S311 - these are not secrets
     events = [timed for number in range(ACCOUNTS) for timed in _account(number, random)]
     events += [timed for number in range(ORDERS) for timed in _order(number, random)]
     # The sort is stable and the times of one stream ascend, so that each stream keeps its order.

@@ -175,10 +175,6 @@ class LocalCluster:
         node.process.kill()
         node.process.wait()
 
-    def stop_node(self, node: LocalNode) -> int:
-        """Stop a node with SIGTERM, kill it if it does not exit in time, and return its exit code."""
-        return node.stop()
-
     def stop(self) -> None:
         """Stop all nodes with SIGTERM, and kill those that do not exit in time."""
         running = [node.process for node in self.nodes if node.process]

@@ -118,7 +118,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
         subprocess.run([*rewind_command, "--servers", cluster.servers, "--timeout", "60", *words], check=True)
 
     def restart(node, version):
-        cluster.stop_node(node)
+        node.stop()
         program[:] = version
         cluster.start_node(node)
         cluster.wait_serving()
@@ -149,7 +149,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     assert command("--servers", cluster.servers, "--timeout", 60, "backup", "run", repository).code == 0
     assert stored(restored(make_cluster(nodes=1, name="from continued backup"), repository)) == stored(cluster)
 
-    cluster.stop_node(first)
+    first.stop()
     program[:] = old
     cluster.start_node(first)
     if old_level < feature_levels.PROGRAM:

@@ -61,7 +61,7 @@ def test_no_condition_goes_unchecked_and_no_tag_unindexed(make_cluster):
         eventually(lambda: outcomes[outcome] >= wanted or (writer.done() and writer.result()), f"more of {outcome}")
 
     def restart(node, version):
-        cluster.stop_node(node)
+        node.stop()
         program[:] = version
         cluster.start_node(node)
 

@@ -57,7 +57,7 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         kept = append(running, "Kept", 10)
         stored = sorted(running.read_all())
         cluster.wait_synced()
-        cluster.stop_node(n1)
+        n1.stop()
         saw_lost = append(running, "Lost", 10)
         assert command("--servers", cluster.servers, "--credentials", cluster.key, "user", "remove", "former").code == 0
         for node in (n2, n3):
@@ -101,7 +101,7 @@ def test_a_backup_that_is_newer_than_the_survivor_is_restored_on_an_empty_node(m
     cluster = make_cluster(partitions=2).serve()
     n1, n2, n3 = cluster.nodes
     old_id = cluster.status()["cluster_id"]
-    cluster.stop_node(n1)
+    n1.stop()
     with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
         checkpoint = append(store, "Missed by n1", 10)
     (repository := tmp_path / "repository").mkdir()

@@ -315,14 +315,14 @@ def _chain_fields(summary: Summary) -> dict[str, Any]:
         "source_cluster": header and header.source_cluster,
         "chain": chain.name,
         "partitions": header and header.partitions,
-        "since": _time(header.since_us or None) if header else None,
+        "since": _time(header.since_us) if header else None,
         "until": _time(chain.until_us),
         "events": header and header.events,
         "files": len(chain.sizes),
         "stored_bytes": chain.stored_bytes,
         "key_id": header and header.key_id,
         "ok": summary.ok,
-        "gone_before": _time(header.gone_before_us or None) if header else None,
+        "gone_before": _time(header.gone_before_us) if header else None,
     }
 
 

@@ -6,7 +6,6 @@ The plan goes to stdout. Progress goes to stderr: live on a terminal, otherwise 
 import math
 import time
 from collections.abc import Callable
-from functools import wraps
 from typing import Any
 
 import click
@@ -30,15 +29,9 @@ Until = Callable[[Status], bool]  # It raises `RewindError` if the operation was
 
 def operation(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--dry-run`, `--wait` and `--timeout` to a command, and pass it the `Options` first."""
-
-    @click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
-    @wait_options("Show progress until it is done. Ctrl-C stops only the waiting.")
-    @pass_options
-    @wraps(command)
-    def with_options(*args: Any, **kwargs: Any) -> Any:
-        return command(*args, **kwargs)
-
-    return with_options
+    dry_run = click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
+    wait = wait_options("Show progress until it is done. Ctrl-C stops only the waiting.")
+    return dry_run(wait(pass_options(command)))
 
 
 def operate(options: Options, request: Operation, until: Until, *, dry_run: bool, wait_s: float | None) -> int:

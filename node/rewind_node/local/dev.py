@@ -9,8 +9,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -33,7 +32,8 @@ SERVERS_SHOWN_MAX = 3  # a client discovers the others
 def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: int, has_gateway: bool = False) -> int:
     """Run until Ctrl-C, SIGTERM, or until every node has exited by itself; return the exit code."""
     # The output is treated as a log: nodes must keep running and be restarted even if nobody reads it.
-    with stream_to(sys.stdout, 1) as output, interrupt_on_termination(), _directory(data_dir) as directory:
+    with stream_to(sys.stdout, 1) as output, interrupt_on_termination(), ExitStack() as temporary:
+        directory = data_dir or Path(temporary.enter_context(TemporaryDirectory(prefix="rewind-dev-")))
         console = Console(file=output, highlight=False, emoji=False)
         try:
             cluster = LocalCluster(directory, nodes=nodes, partitions=partitions, port_base=port_base)
@@ -51,15 +51,6 @@ def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: in
         except KeyboardInterrupt:
             console.print("Stopped.")
             return 0
-
-
-@contextmanager
-def _directory(given: Path | None) -> Iterator[Path]:
-    if given is not None:
-        yield given
-        return
-    with TemporaryDirectory(prefix="rewind-dev-") as temporary:
-        yield Path(temporary)
 
 
 def _print_welcome(cluster: LocalCluster, gateway: LocalGateway | None, directory: Path, console: Console) -> None:

@@ -10,6 +10,7 @@ import json
 import shlex
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -64,11 +65,8 @@ def recover(options: NodeOptions, arguments: Arguments) -> None:
     check_owner(options.data_dir)
     if (arguments.cluster is None or arguments.undo) and not (options.data_dir / SHARD).is_dir():
         raise UsageError(NO_CLUSTER.format(options.data_dir))
-    directory = DataDirectory.open(options.data_dir)
-    try:
+    with closing(DataDirectory.open(options.data_dir)) as directory:
         document, lines = _run(directory.store, options, arguments, recovery)
-    finally:
-        directory.close()
     click.echo(json.dumps(document) if arguments.as_json else escape_lines("\n".join(lines)))
     if arguments.as_json and MAY_BE_UNDONE in lines:
         click.echo(MAY_BE_UNDONE, err=True)

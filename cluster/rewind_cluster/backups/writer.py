@@ -108,7 +108,10 @@ class ChainWriter:
         compressed = self._compressor.compress(data)
         first, stored_bytes = entries[0], len(compressed) + TAG_BYTES
         indexes = first.first_index, entries[-1].index
-        block = Block(partition, *indexes, first.timestamp, len(data), 0, stored_bytes, count_deletions(entries))
+        deletions = count_deletions(entries)
+        block = Block(
+            partition, *indexes, first.timestamp, len(data), offset=0, stored_bytes=stored_bytes, deletions=deletions
+        )
         self._blocks.append((block, compressed))
         self._blocks_bytes += stored_bytes
         self.events += sum(map(count_events, entries))

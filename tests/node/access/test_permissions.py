@@ -137,14 +137,23 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
     admin, host, user = keyed.admin, keyed.host, keyed.user("reader", "read default")
     missing, _ = user.ask(host, FindContext, "salaries", user.deadline_us)
     number = admin.ask(host, CreateContext, "salaries", False, admin.deadline_us)[0].number
-    admin.ask(host, ClaimGroup, 1, number, "payroll", b"m" * MEMBER_BYTES, 0, 3, admin.deadline_us)
+    admin.ask(
+        host,
+        ClaimGroup,
+        partition=1,
+        context=number,
+        group="payroll",
+        member=b"m" * MEMBER_BYTES,
+        start=0,
+        max_attempts=3,
+    )
     keyed.cluster.until(lambda: "salaries" in str(admin.ask(host, GetStatus)))
 
     existing, _ = user.ask(host, FindContext, "salaries", user.deadline_us)
     reported = [
         user.ask(host, ListContexts, user.deadline_us),
         user.ask(host, GetStatus),
-        user.ask(host, GetVersion, 1, number, "a", True, 0, user.deadline_us),
+        user.ask(host, GetVersion, partition=1, context=number, stream="a", fresh=True, at_least=0),
     ]
 
     assert (existing.code, existing.text) == (missing.code, missing.text)
@@ -155,8 +164,8 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
 def test_a_cut_of_whole_logs_needs_more_than_permissions_in_contexts(keyed):
     user, archiver = keyed.user("reader", "read *,administer default"), keyed.user("archiver", "backup")
 
-    denied, _ = user.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, user.deadline_us)
-    allowed, _ = archiver.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, archiver.deadline_us)
+    denied, _ = user.ask(keyed.host, Cut, context=WHOLE_LOG, partitions=[0, 1], clock=0)
+    allowed, _ = archiver.ask(keyed.host, Cut, context=WHOLE_LOG, partitions=[0, 1], clock=0)
 
     assert denied.code == Code.ACCESS_DENIED
     assert isinstance(allowed, CutIs)

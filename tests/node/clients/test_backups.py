@@ -76,7 +76,9 @@ def test_an_uncommitted_entry_is_never_served(cluster, client, named):
     cluster.until(lambda: raft.log.last_index > committed)
 
     served, _ = read_log(client, leader, committed, 1000)
-    beyond, _ = client.ask(leader, ReadLog, 1, committed + 1, 1000, cluster.now_us + 300_000)
+    beyond, _ = client.ask(
+        leader, ReadLog, partition=1, first=committed + 1, last=1000, deadline_us=cluster.now_us + 300_000
+    )
 
     assert served.last == committed
     assert beyond.code == Code.NOT_READY
@@ -195,7 +197,7 @@ def test_backup_max_age_needs_attention_without_a_backup_and_with_an_old_one(clu
     host = cluster.leader(CONTROL)
     cluster.until(lambda: status(host.state)["well"])
 
-    client.ask(host, Operate, "set", {"name": "backup-max-age", "value": "2s"}, False, client.deadline_us)
+    client.ask(host, Operate, verb="set", arguments={"name": "backup-max-age", "value": "2s"}, dry_run=False)
     without = status(host.state)["attention"]
     note(client, host, cluster.now_us)
     fresh = status(host.state)["attention"]
@@ -220,7 +222,7 @@ def test_backups_and_their_setting_wait_until_all_nodes_are_upgraded(make_cluste
     responses = [
         read_log(client, host, 1, 1),
         client.ask(host, NoteBackup, 1),
-        client.ask(host, Operate, "set", {"name": "backup-max-age", "value": "1h"}, False, client.deadline_us),
+        client.ask(host, Operate, verb="set", arguments={"name": "backup-max-age", "value": "1h"}, dry_run=False),
     ]
 
     assert {response.text for response, _ in responses} == {"n3 cannot do this yet: upgrade first"}
@@ -242,7 +244,7 @@ def backup_lines(cluster, key):
 )
 def test_a_problem_is_in_every_status_until_a_later_recovery_point(cluster, client, problem, max_age, key):
     host = cluster.leader(CONTROL)
-    client.ask(host, Operate, "set", {"name": "backup-max-age", "value": max_age}, False, client.deadline_us)
+    client.ask(host, Operate, verb="set", arguments={"name": "backup-max-age", "value": max_age}, dry_run=False)
     found_us = cluster.now_us
 
     client.ask(host, NoteBackup, 0, problem, found_us << COUNTER_BITS)

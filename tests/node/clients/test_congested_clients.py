@@ -63,7 +63,7 @@ def test_a_read_of_events_waits_and_is_answered_in_the_turn_after_the_congestion
 ):
     slow.send(leader, reads(partition, slow.deadline_us)[answer])
 
-    version, _ = slow.ask(leader, GetVersion, partition, 1, STREAM, True, 0, slow.deadline_us)
+    version, _ = slow.ask(leader, GetVersion, partition=partition, context=1, stream=STREAM, fresh=True, at_least=0)
     cluster.turns(20)
 
     assert version.version == 1
@@ -84,7 +84,7 @@ def test_its_waiting_reads_leave_room_for_those_of_others(cluster, partition, le
     other = cluster.client("other")
     other.hello(leader)
 
-    answer, _ = other.ask(leader, GetVersion, partition, 1, STREAM, True, 0, other.deadline_us)
+    answer, _ = other.ask(leader, GetVersion, partition=partition, context=1, stream=STREAM, fresh=True, at_least=0)
 
     assert type(answer) is VersionIs
 

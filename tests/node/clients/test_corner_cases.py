@@ -61,7 +61,9 @@ def test_a_listing_from_no_possible_name_is_refused(cluster, prefix, after):
     leader = cluster.leader(1)
     client.hello(leader)
 
-    answer, _ = client.ask(leader, ListStreams, 1, 1, prefix, after, 10, True, 0, client.deadline_us)
+    answer, _ = client.ask(
+        leader, ListStreams, partition=1, context=1, prefix=prefix, after=after, count_max=10, fresh=True, at_least=0
+    )
 
     assert (type(answer), answer.code) in {(Failed, Code.INVALID), (Failed, Code.TOO_LARGE)}
 

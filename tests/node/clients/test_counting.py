@@ -76,7 +76,9 @@ def test_refused_reads_are_counted_by_reason(cluster):
     leader = cluster.leader(partition)
     client.hello(leader)
 
-    answer, _ = client.ask(leader, GetVersion, partition, 1, "order-1", True, 99, client.deadline_us)
+    answer, _ = client.ask(
+        leader, GetVersion, partition=partition, context=1, stream="order-1", fresh=True, at_least=99
+    )
 
     assert answer.code == Code.BEYOND_HEAD
     assert refused(cluster) == {"beyond_head": 1}

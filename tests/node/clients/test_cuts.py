@@ -271,7 +271,9 @@ def test_an_unknown_context_a_deleted_one_and_a_late_request_are_refused(cluster
 
     assert ask(client, host, context=number).code == Code.CONTEXT_NOT_FOUND
     assert ask(client, host, context=number + 1).code == Code.CONTEXT_LAGGING
-    assert client.ask(host, Cut, DEFAULT, [1], NOW, 0)[0].code == Code.DEADLINE_PAST
+    assert (
+        client.ask(host, Cut, context=DEFAULT, partitions=[1], clock=NOW, deadline_us=0)[0].code == Code.DEADLINE_PAST
+    )
 
 
 def test_requests_beyond_the_limit_are_refused_until_others_are_answered(cluster, monkeypatch):

@@ -30,7 +30,7 @@ def test_a_new_context_is_not_announced(client):
 
 
 def test_a_retention_is_announced_by_all(client):
-    client.ask(client.cluster.leader(CONTROL), SetRetention, "default", 0, 1000, client.deadline_us)
+    client.ask(client.cluster.leader(CONTROL), SetRetention, name="default", max_age_us=0, max_events=1000)
 
     assert len(announcers(client)) == 6
 

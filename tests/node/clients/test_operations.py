@@ -84,7 +84,9 @@ def test_a_command_whose_deadline_passes_during_the_forecast_fails_and_changes_n
     client = four.client()
     client.hello(leader)
 
-    answer, _ = client.ask(leader, Operate, "node remove", {"node": "n4"}, False, four.now_us + 1_500)
+    answer, _ = client.ask(
+        leader, Operate, verb="node remove", arguments={"node": "n4"}, dry_run=False, deadline_us=four.now_us + 1_500
+    )
 
     assert isinstance(answer, Failed)
     assert (answer.code, answer.text[-19:]) == (Code.DEADLINE_PAST, "nothing was changed")

@@ -296,7 +296,7 @@ def test_a_client_that_vanishes_while_it_is_served_costs_no_turn(cluster, partit
     leader.receive_queue.append(lambda node: node.client_protocol.disconnected(reader.route(leader)))
 
     cluster.turns(3)
-    answer, _ = writer.ask(leader, GetVersion, partition, 1, STREAM, True, 0, writer.deadline_us)
+    answer, _ = writer.ask(leader, GetVersion, partition=partition, context=1, stream=STREAM, fresh=True, at_least=0)
 
     assert isinstance(answer, VersionIs)
     assert len(leader.core.subscriptions) == 0

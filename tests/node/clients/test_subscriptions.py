@@ -361,7 +361,7 @@ def test_reads_and_appends_go_on_beside_a_thousand_subscriptions(cluster, partit
         subscribers += [Subscriber(client, number).subscribe(leader, partition) for number in range(200)]
 
     write(writer, named, names(5, 10))
-    answer, _ = writer.ask(leader, GetVersion, partition, 1, STREAM, True, 0, writer.deadline_us)
+    answer, _ = writer.ask(leader, GetVersion, partition=partition, context=1, stream=STREAM, fresh=True, at_least=0)
     for subscriber in subscribers:
         subscriber.follow(10)
 

@@ -269,7 +269,17 @@ def read_stream(client, leader, *, reverse):
     while more:
         after = COUNT - len(positions) if reverse else len(positions)
         answer, frames = client.ask(
-            leader, ReadStream, 1, 1, LONG, after, 1000, 1 << 20, reverse, True, 0, client.deadline_us
+            leader,
+            ReadStream,
+            partition=1,
+            context=1,
+            stream=LONG,
+            after=after,
+            count_max=1000,
+            bytes_max=1 << 20,
+            reverse=reverse,
+            fresh=True,
+            at_least=0,
         )
         positions += [row.position for row in unpack_chunk(frames[0])]
         more = answer.more
@@ -321,7 +331,17 @@ def test_a_short_stream_that_is_partly_cached_comes_in_one_reply(writer, leader)
     eviction = Eviction(leader, layout.log_table(1))  # The first lookup blocks, and so brings the first event.
 
     answer, _ = writer.client.ask(
-        leader, ReadStream, 1, 1, LONG, 0, 1000, 1 << 20, False, True, 0, writer.client.deadline_us
+        leader,
+        ReadStream,
+        partition=1,
+        context=1,
+        stream=LONG,
+        after=0,
+        count_max=1000,
+        bytes_max=1 << 20,
+        reverse=False,
+        fresh=True,
+        at_least=0,
     )
 
     assert (answer.version, answer.more) == (COUNT, False)
@@ -333,7 +353,20 @@ def test_a_read_returns_what_it_has_if_the_rest_does_not_come_before_its_deadlin
     Eviction(leader, layout.log_table(1)).request = lambda _: None
     deadline_us = cluster.now_us + 100_000
 
-    answer, _ = writer.client.ask(leader, ReadStream, 1, 1, LONG, 0, 1000, 1 << 20, False, True, 0, deadline_us)
+    answer, _ = writer.client.ask(
+        leader,
+        ReadStream,
+        partition=1,
+        context=1,
+        stream=LONG,
+        after=0,
+        count_max=1000,
+        bytes_max=1 << 20,
+        reverse=False,
+        fresh=True,
+        at_least=0,
+        deadline_us=deadline_us,
+    )
 
     assert (answer.version, answer.more) == (COUNT, True)
 
@@ -356,7 +389,17 @@ def test_a_read_awaits_no_index_segments_that_it_does_not_need(cluster, writer, 
 
     eviction.missing = watched
     writer.client.ask(
-        leader, ReadStream, 1, 1, LONG, after, count_max, 1 << 20, False, True, 0, writer.client.deadline_us
+        leader,
+        ReadStream,
+        partition=1,
+        context=1,
+        stream=LONG,
+        after=after,
+        count_max=count_max,
+        bytes_max=1 << 20,
+        reverse=False,
+        fresh=True,
+        at_least=0,
     )
 
     assert (len(segments), eviction.requests > 0) == (0 if after else 1, True)
@@ -373,7 +416,9 @@ def test_a_read_by_tag_does_not_reply_for_a_single_cached_match(writer, leader):
 
 @pytest.mark.slow
 def test_uncached_streams_are_listed(writer, leader, eviction):
-    answer, _ = writer.client.ask(leader, ListStreams, 1, 1, "", None, 1000, True, 0, writer.client.deadline_us)
+    answer, _ = writer.client.ask(
+        leader, ListStreams, partition=1, context=1, prefix="", after=None, count_max=1000, fresh=True, at_least=0
+    )
 
     assert answer.names == [*STREAMS, LONG]
     assert_fetched(eviction)
@@ -384,7 +429,20 @@ def test_uncached_streams_are_listed(writer, leader, eviction):
 def test_a_read_that_waits_for_the_disk_fails_at_its_deadline(cluster, writer, leader):
     began_us = cluster.now_us
 
-    answer, _ = writer.client.ask(leader, ReadStream, 1, 1, LONG, 0, 1000, 1 << 20, False, True, 0, began_us + 50_000)
+    answer, _ = writer.client.ask(
+        leader,
+        ReadStream,
+        partition=1,
+        context=1,
+        stream=LONG,
+        after=0,
+        count_max=1000,
+        bytes_max=1 << 20,
+        reverse=False,
+        fresh=True,
+        at_least=0,
+        deadline_us=began_us + 50_000,
+    )
 
     assert (answer.code, cluster.now_us - began_us < 200_000) == (Code.NOT_READY, True)
 

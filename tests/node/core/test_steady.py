@@ -158,7 +158,7 @@ def test_appends_stay_steady_while_older_events_expire(start, named, monkeypatch
     cluster = start()
     client, leader = cluster.client(), cluster.leader(1)
     client.hello(cluster.leader(0))
-    client.ask(cluster.leader(0), SetRetention, "default", 0, 1, client.deadline_us)
+    client.ask(cluster.leader(0), SetRetention, name="default", max_age_us=0, max_events=1)
     deletions = leader.state.replicas[1].index.deletions
 
     for position in range(1, 4):
@@ -339,7 +339,7 @@ def test_a_heartbeat_reply_waits_for_the_sync_only_while_syncs_are_short(start, 
     batches = record_batches(cluster)
 
     send_append(client, named("event"))
-    client.ask(leader, GetVersion, 1, 1, STREAM, True, 0, client.deadline_us)
+    client.ask(leader, GetVersion, partition=1, context=1, stream=STREAM, fresh=True, at_least=0)
 
     replies = [batch for _, to, batch, _ in batches if to is leader]
     counts = [(len(envelopes_of(each, HeartbeatReply)), len(envelopes_of(each, AppendReply))) for each in replies]

@@ -200,7 +200,7 @@ def test_retention_searches_uncached_entries(lab, monkeypatch):
     eviction.faults = 1  # This opens the gate.
 
     lab.client.hello(controller := lab.cluster.leader(0))
-    lab.client.ask(controller, SetRetention, "default", 6_000_000, 0, lab.client.deadline_us)
+    lab.client.ask(controller, SetRetention, name="default", max_age_us=6_000_000, max_events=0)
     lab.cluster.until(lambda: deletions.watermark(CONTEXT).position)
 
     assert (deletions.watermark(CONTEXT).position, eviction.faults) == (len(STREAMS), 1)

@@ -283,7 +283,7 @@ def test_every_node_shows_the_commits_and_refusals_of_the_last_minute(well):
 def change_setting(cluster, leader, name, value):
     client = cluster.client()
     client.hello(leader)
-    return client.ask(leader, Operate, "set", {"name": name, "value": value}, False, client.deadline_us)[0]
+    return client.ask(leader, Operate, verb="set", arguments={"name": name, "value": value}, dry_run=False)[0]
 
 
 def test_timestamps_that_are_ahead_for_months_can_be_accepted(make_cluster):

@@ -118,9 +118,20 @@ def test_an_empty_context_has_nothing_to_read_and_position_0(cluster, client, pa
     leader = cluster.await_leader(partition)
 
     answer, frames = client.ask(
-        leader, ReadAll, partition, 1, None, 10, 1000, None, "", True, True, 0, client.deadline_us
+        leader,
+        ReadAll,
+        partition=partition,
+        context=1,
+        after=None,
+        count_max=10,
+        bytes_max=1000,
+        types=None,
+        prefix="",
+        reverse=True,
+        fresh=True,
+        at_least=0,
     )
-    position, _ = client.ask(leader, GetPosition, partition, 1, True, 0, client.deadline_us)
+    position, _ = client.ask(leader, GetPosition, partition=partition, context=1, fresh=True, at_least=0)
 
     assert answer == AllIs(answer.request, 0, 0, 0, False, answer.clock)
     assert frames == [b"\x90"]
@@ -154,9 +165,11 @@ def test_positions_are_served_fresh_by_the_leader_and_by_any_replica_that_has_ca
     follower = next(host for host in cluster.hosts if host is not leader)
     client.hello(follower)
 
-    fresh, _ = client.ask(leader, GetPosition, partition, 1, True, 0, client.deadline_us)
-    refused, _ = client.ask(follower, GetPosition, partition, 1, True, 0, client.deadline_us)
-    caught_up, _ = client.ask(follower, GetPosition, partition, 1, False, len(expected), client.deadline_us)
+    fresh, _ = client.ask(leader, GetPosition, partition=partition, context=1, fresh=True, at_least=0)
+    refused, _ = client.ask(follower, GetPosition, partition=partition, context=1, fresh=True, at_least=0)
+    caught_up, _ = client.ask(
+        follower, GetPosition, partition=partition, context=1, fresh=False, at_least=len(expected)
+    )
 
     assert fresh.position == caught_up.position == len(expected)
     assert refused.code == Code.NOT_LEADER
@@ -177,7 +190,18 @@ def test_invalid_filters_are_refused(cluster, client, partition, types, prefix, 
     leader = cluster.await_leader(partition)
 
     answer, _ = client.ask(
-        leader, ReadAll, partition, 1, None, 10, 1000, types, prefix, False, True, 0, client.deadline_us
+        leader,
+        ReadAll,
+        partition=partition,
+        context=1,
+        after=None,
+        count_max=10,
+        bytes_max=1000,
+        types=types,
+        prefix=prefix,
+        reverse=False,
+        fresh=True,
+        at_least=0,
     )
 
     assert isinstance(answer, Failed)

@@ -265,7 +265,7 @@ def test_corruption_found_while_a_read_waits_fails_the_read_and_not_the_node(clu
     host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
     flip(host, "positions", next(key for key, _ in host.engine.scan("positions", b"", b"\xff" * 20)))
 
-    answer, _ = client.ask(host, GetVersion, partition, 1, "order-1", False, 1, client.deadline_us)
+    answer, _ = client.ask(host, GetVersion, partition=partition, context=1, stream="order-1", fresh=False, at_least=1)
 
     assert isinstance(answer, Failed)
     assert partition in host.state.repairs

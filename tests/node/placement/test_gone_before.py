@@ -309,9 +309,9 @@ def test_a_cut_has_the_oldest_deletion_that_is_not_gone_and_the_index_of_the_map
     script.erase("secret-a")
     leader, client = script.cluster.await_leader(1), script.client
 
-    (waiting,) = client.ask(leader, Cut, DELETIONS, [1], 0, client.deadline_us)[0].rows
+    (waiting,) = client.ask(leader, Cut, context=DELETIONS, partitions=[1], clock=0)[0].rows
     script.until_gone()
-    (gone,) = client.ask(leader, Cut, DELETIONS, [1], 0, client.deadline_us)[0].rows
+    (gone,) = client.ask(leader, Cut, context=DELETIONS, partitions=[1], clock=0)[0].rows
 
     assert (waiting.position, waiting.waiting.since) == (leader.state.map.index, script.deleted["secret-a"])
     assert gone.waiting is None

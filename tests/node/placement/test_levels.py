@@ -157,7 +157,7 @@ def operate(cluster, verb, **arguments):
     """Ask for something as an operator does, and return the answer."""
     client, leader = cluster.client(f"operator-{cluster.now_us}"), cluster.await_leader(CONTROL)
     client.hello(leader)
-    return client.ask(leader, Operate, verb, arguments, False, client.deadline_us)[0]
+    return client.ask(leader, Operate, verb=verb, arguments=arguments, dry_run=False)[0]
 
 
 def hold_level(cluster, value):

@@ -294,7 +294,9 @@ def test_events_of_a_context_whose_creation_was_lost_appear_as_recovered_and_not
 
     client.hello(n1)
     versions = [
-        client.ask(n1, GetVersion, partition, context, "invoice", True, 0, client.deadline_us)[0].version
+        client.ask(n1, GetVersion, partition=partition, context=context, stream="invoice", fresh=True, at_least=0)[
+            0
+        ].version
         for context in (number, new)
     ]
     assert versions == [2, 0]

@@ -87,7 +87,9 @@ def test_expiry_does_not_move_the_checkpoint_limit_into_the_new_clusters_events(
     def checkpoint_limit():
         client = site.client()
         client.hello(leader)
-        return client.ask(leader, FindTime, 1, 1, 0, True, 0, client.deadline_us, site.old_id)[0].after
+        return client.ask(
+            leader, FindTime, partition=1, context=1, timestamp=0, fresh=True, at_least=0, ancestor=site.old_id
+        )[0].after
 
     assert checkpoint_limit() == 2
 

@@ -395,11 +395,13 @@ class TestClient:
         """A deadline ten seconds ahead."""
         return self.cluster.now_us + 10_000_000
 
-    def ask(self, host: Host, kind: type[Any], *fields: Any) -> tuple[Any, list[bytes]]:
-        """Send a request of `kind` with its number and these fields, and wait for the answer."""
+    def ask(self, host: Host, kind: type[Any], *fields: Any, **named: Any) -> tuple[Any, list[bytes]]:
+        """Send a request of `kind` and wait for the answer. Among `named` fields, the deadline has a default."""
+        if named:
+            named.setdefault("deadline_us", self.deadline_us)
         self.requests += 1
         number = self.requests
-        self.send(host, kind(number, *fields))
+        self.send(host, kind(number, *fields, **named))
         return self.await_message(lambda message: getattr(message, "request", None) == number)
 
     # Appends.
@@ -491,6 +493,8 @@ class TestClient:
         partition = self.cluster.partition_of(stream)
         host = host or self.cluster.await_leader(partition)
         self.hello(host)
-        answer, _ = self.ask(host, GetVersion, partition, DEFAULT, stream, True, 0, self.deadline_us)
+        answer, _ = self.ask(
+            host, GetVersion, partition=partition, context=DEFAULT, stream=stream, fresh=True, at_least=0
+        )
         assert not isinstance(answer, Failed), answer
         return int(answer.version)

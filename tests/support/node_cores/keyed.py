@@ -29,7 +29,7 @@ class Keyed:
     def ask(self, verb, **arguments):
         leader = self.cluster.await_leader(0)
         self.admin.hello(leader)
-        return self.admin.ask(leader, Operate, verb, arguments, False, self.admin.deadline_us)[0]
+        return self.admin.ask(leader, Operate, verb=verb, arguments=arguments, dry_run=False)[0]
 
     def operate(self, verb, **arguments):
         answer = self.ask(verb, **arguments)

@@ -112,7 +112,9 @@ class Lab:
     def version(self, host: Any, stream: str) -> int | Code:
         """Return a stream's version as a host has it, or the code of its refusal."""
         self.client.hello(host)
-        answer, _ = self.client.ask(host, GetVersion, PARTITION, CONTEXT, stream, False, 0, self.client.deadline_us)
+        answer, _ = self.client.ask(
+            host, GetVersion, partition=PARTITION, context=CONTEXT, stream=stream, fresh=False, at_least=0
+        )
         return Code(answer.code) if isinstance(answer, Failed) else answer.version
 
     def restart(self, host: Any, change: Callable[[Message], Message] = lambda message: message) -> None:

@@ -61,7 +61,7 @@ def line_of(row: Row, selection: Selection) -> Line:
     if tags and metadata:
         check_beside_tags(metadata, tags)
     stream, kind = _convert(names["stream"], check_stream, stream), _convert(names["type"], check_type, kind)
-    return Line(stream, kind, data, packed, tags, event_id or (data, packed), None)
+    return Line(stream, kind, data, packed, tags, id=event_id or (data, packed), version=None)
 
 
 def _convert(column: str, convert: Callable[[Any], T], value: Any) -> T:

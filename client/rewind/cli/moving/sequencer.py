@@ -69,7 +69,7 @@ class Sequencer:
             yield f"stream {stream!r} lacks version {self._proof.version(stream) + 1}"
 
     def _fill(self, stream: str, data: bytes, count: int) -> Iterator[Sized]:
-        filler = Line(stream, Tombstone.TRUNCATED.value, data, _FILLER_METADATA, (), (data, None), None)
+        filler = Line(stream, Tombstone.TRUNCATED.value, data, _FILLER_METADATA, tags=(), id=(data, None), version=None)
         self.fillers += count
         for _ in range(count):
             yield stream, self._proof.expect(filler), _size(filler)

@@ -433,7 +433,9 @@ def get_marks(
     return Request(
         f"asking for {'all marks' if name is None else f'mark {name!r}'} (partition {partition})",
         timeout_us,
-        lambda number, deadline_us: GetMarks(number, partition, origin.context, name, fresh, 0, deadline_us),
+        lambda number, deadline_us: GetMarks(
+            number, partition, origin.context, name, fresh, at_least=0, deadline_us=deadline_us
+        ),
         MarksAre,
         accept,
         level=feature_levels.MARKS,

@@ -156,7 +156,7 @@ class SessionTable:
         """Apply a record that opens a session, and evict the least recently used beyond `SESSIONS_MAX`."""
         session = self._sessions[index] = self._changed[index] = Session()
         # A session's number is the index of this entry. An empty run stands for it in the store until it has appends.
-        session.add(SessionRun(index, 0, 0, index, 0, session.low, []))
+        session.add(SessionRun(index, first_sequence=0, count=0, index=index, offset=0, low=session.low, answer=[]))
         session.unstored = 1
         while len(self._sessions) > SESSIONS_MAX:
             evicted, evicted_session = self._sessions.popitem(last=False)

@@ -35,10 +35,8 @@ from rewind.app import (
     Timer,
     Timers,
     UndecodableEvent,
-    cache,
-    folding,
-    stream_commands,
 )
+from rewind.app.commands import cache, folding, stream_commands
 from rewind_node.core import retention
 
 PAIR = ["{k}a", "{k}b"]

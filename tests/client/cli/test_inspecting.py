@@ -103,6 +103,7 @@ def test_a_group_shows_which_event_waits_and_for_how_long(run, store):
     assert "position 2, deleted or expired" in run("group show mailer")[1]
 
 
+@pytest.mark.slow  # The help of `bench` needs matplotlib.
 def test_no_summary_of_a_command_is_cut_off():
     groups = [
         command_line,

@@ -59,3 +59,7 @@ def test_a_planted_bug_is_found(name, monkeypatch):
 
 def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
     assert run(draw_plan(SEEDS[0])).findings == ()
+
+
+def test_the_end_of_another_fault_does_not_heal_a_degraded_disk():
+    assert run(draw_plan(801_222)).findings == ()

@@ -53,6 +53,7 @@ class FaultyEngine(RememberingEngine):
         super().__init__()
         self.free_bytes = SPACE_BYTES
         self.slowness = 1
+        self.slowness_min = 1  # of a degraded disk, which the end of another fault does not heal
         self.stuck_until_us = 0
         self.failing = False  # the next commits fail
         self.flips: list[Flip] = []
@@ -81,7 +82,8 @@ class FaultyEngine(RememberingEngine):
             return
         watch = self._watch
         begin_us = watch.now_us
-        watch.now_us = max(begin_us + self._random.randint(*COMMIT_US) * self.slowness, self.stuck_until_us)
+        slowness = max(self.slowness, self.slowness_min)
+        watch.now_us = max(begin_us + self._random.randint(*COMMIT_US) * slowness, self.stuck_until_us)
         if self.free_bytes < 0:
             self._roll_back()
             raise StorageFullError("the simulated disk is full")

@@ -134,7 +134,7 @@ def heal_all(world: World) -> None:
         host.spare()
         host.read_us = 0
         engine = host.engine
-        engine.slowness, engine.stuck_until_us, engine.failing = 1, 0, False
+        engine.slowness, engine.slowness_min, engine.stuck_until_us, engine.failing = 1, 1, 0, False
         engine.give_space()
         host.start()
     if sum(host.clock.jump_us < 0 for host in world.hosts) > 1:

@@ -84,7 +84,7 @@ class ExtraClient(ClientMachine):
 
 def degrade_disk(it: ActiveFault) -> None:
     """Make a host's commits slow, but not so slow that an election would replace it."""
-    it.host.engine.slowness = it.random.randint(*DISK_SLOWNESS)
+    it.host.engine.slowness_min = it.random.randint(*DISK_SLOWNESS)
 
 
 def slow_link(it: ActiveFault) -> None:

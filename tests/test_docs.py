@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+import pytest
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 
@@ -61,6 +62,7 @@ def test_every_relative_link_and_anchor_resolves() -> None:
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow  # The help of `bench` needs matplotlib.
 def test_the_list_of_commands_is_current() -> None:
     program = runpy.run_path(str(ROOT / "docs/site/commands.py"))
 

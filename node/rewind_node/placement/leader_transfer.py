@@ -37,6 +37,7 @@ from rewind_node.placement.reporting import unheard_nodes
 from rewind_node.state import State
 
 STEADY_US = 60_000_000  # a node that is connected and caught up for this long counts as stable
+RETRY_US = 5_000_000  # after a failed transfer from a slow disk, which has stopped appends for an election timeout
 INTERVAL_US = 1_000_000  # the minimum time between a node's transfers; each stalls its partition for about 10 ms
 
 
@@ -107,6 +108,7 @@ class LeaderBalancer:
         self._balanced = False
         self._eligible_since_us: dict[tuple[int, str], int] = {}  # since when a node could lead, by partition and node
         self._commits: dict[int, int] = {}  # the commit index of each led partition an interval ago
+        self._retry_us: dict[int, int] = {}  # when `_transfer_all` may try a partition again
         self._next_us = 0
 
     def work(self) -> None:
@@ -181,7 +183,8 @@ class LeaderBalancer:
             target = choose_transfer_target(state, replica.raft, number)
             if target is not None and not any(_drawbacks(state, replica.raft, target)):
                 node = state.node_of(replica, target)
-                if node in self._eligible_nodes(replica):
+                if node in self._eligible_nodes(replica) and state.now_us >= self._retry_us.get(replica.partition, 0):
+                    self._retry_us[replica.partition] = state.now_us + RETRY_US
                     self._transfer(replica, node)
 
     def _preferred_controller(self) -> str:

@@ -1,11 +1,14 @@
 """A node with a much slower disk than the others avoids leading. Only the simulator's commits take time."""
 
+from itertools import pairwise
+
 import pytest
 from node_cores.small_world import SmallWorld
 
 from rewind_cluster.control_records import NodeState, PlacementChange, StateChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Failed, LogIs, ReadLog
+from rewind_cluster.raft.elections import Elector
 from rewind_node.health.status import status
 from rewind_node.placement import leader_transfer
 
@@ -108,6 +111,21 @@ def test_no_leadership_is_handed_to_a_node_behind_a_slow_link(world):
     write(world, 8)
 
     assert (True, 1) not in handovers
+
+
+def test_a_failed_transfer_is_not_repeated_at_once(world, monkeypatch):
+    monkeypatch.setattr(Elector, "_may_campaign", lambda _: False)
+    attempts_us = []
+
+    def record(_, event, facts):
+        if "handing over" in event and facts["partition"] == 1:
+            attempts_us.append(world.now_us)
+
+    world.listeners.append(record)
+    slow_down(world, world.leads(1))
+    write(world, 10)
+
+    assert min(later - earlier for earlier, later in pairwise(attempts_us)) > 4 * SECOND_US
 
 
 def test_a_pinned_leader_hands_over_too(world):

@@ -39,8 +39,8 @@ HANDSHAKES_REFUSED = (
     "version",
 )
 
-# The buckets double, so 17 of them span five orders of magnitude: from an idle turn to a hanging disk.
-SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(17))
+# The buckets double, so 18 of them reach from an idle turn to 13 s, which is beyond a client's default timeout.
+SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(18))
 
 # `Activity` covers a sliding window of this many steps of this length: one minute.
 ACTIVITY_STEP_US = 10_000_000

@@ -20,7 +20,7 @@ HELP_COLUMNS = 88
 
 def help_sections(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
     """Yield the `--help` of a command and of all commands below it, as Markdown."""
-    context = click.Context(command, parent, name, terminal_width=HELP_COLUMNS)
+    context = click.Context(command, parent, name, **{**command.context_settings, "terminal_width": HELP_COLUMNS})
     yield f"## {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
     if isinstance(command, click.Group):
         for child_name in command.list_commands(context):

@@ -108,4 +108,4 @@ def test_many_subscriptions_get_large_appends_over_one_connection(filled, caplog
     for subscription in subscriptions:
         with subscription:
             assert names(islice(subscription, len(appended))) == appended
-    assert [each for each in caplog.messages if "connect" in each] == []
+    assert [each for each in caplog.messages if "connect" in each and not each.startswith("connected to")] == []

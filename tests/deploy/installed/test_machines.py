@@ -41,6 +41,7 @@ CONSUMER = """
 import rewind
 with rewind.connect("rewind://b.example:7070?credentials=/root/cluster.key", timeout=60) as store:
     store.append("order-1", rewind.NewEvent("Placed", b"{}"), expected=rewind.ANY)
+    list(store.read("order-1"))
     with store.group("mailer") as group:
         next(iter(group)).park("no address")
 """

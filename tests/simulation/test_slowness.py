@@ -63,3 +63,12 @@ def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
 
 def test_the_end_of_another_fault_does_not_heal_a_degraded_disk():
     assert run(draw_plan(801_222)).findings == ()
+
+
+def test_a_corrupt_replica_is_repaired_although_a_slow_link_prevents_an_election():
+    plan = draw_plan(800_143)
+    faults = sorted(
+        [*plan.faults, Fault(1_292_320, "flip-record", (1,), 23_419, 3_726_092_368)], key=lambda each: each.at_us
+    )
+
+    assert run(replace(plan, faults=tuple(faults))).findings == ()

@@ -1,4 +1,4 @@
-"""In-place repair of a corrupt replica from its leader.
+"""In-place repair of a corrupt replica from its leader, for which a follower stands in while there is none.
 
 A replica under repair takes no part in its group: it neither votes, campaigns, acknowledges nor serves, as if its node
 were down. The repair verifies each log entry from the first, by itself and by the chain of digests, and replaces

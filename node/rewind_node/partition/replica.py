@@ -20,7 +20,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
-from rewind_cluster.raft.messages import Envelope, ReplicaId
+from rewind_cluster.raft.messages import NOBODY, Envelope, ReplicaId
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.steady import SteadyRaft
@@ -503,6 +503,12 @@ class Replica(ABC):
         reads, self._reads = self._reads, []
         for read in reads:
             read.fail(reason)
+
+    def serves_repair(self, first: int) -> bool:
+        """Return whether to send entries. Without a leader a follower does, as the election may need that replica."""
+        raft = self.raft
+        is_sound = self.is_complete and self.applied >= raft.log.horizon and not raft.quarantined
+        return self.leading or (raft.leader == NOBODY and is_sound and first <= self.applied)
 
     def committed_entries(self, first: int, last: int) -> list[bytes]:
         """Return committed entries for another replica's repair, as many as are cached and fit into one message."""

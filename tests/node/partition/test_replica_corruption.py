@@ -303,6 +303,22 @@ def test_a_leader_that_finds_its_log_corrupt_while_serving_a_repair_keeps_runnin
     assert partition in leader.state.repairs
 
 
+def test_a_follower_serves_the_repair_that_an_election_needs(cluster, restarted):
+    client, partition = restarted
+    leader = cluster.leader(partition)
+    victim = next(host for host in cluster.hosts if host is not leader)
+    flip(victim, f"log:{partition}", (2).to_bytes(8))
+
+    leader.crash()
+    victim.state.touch(victim.state.replicas[partition]).quarantine("entry 2 fails its checksum")
+    cluster.until(lambda: partition in victim.state.repairs)
+    elected = cluster.await_leader(partition)
+    version, _ = client.ask(elected, GetVersion, partition, 1, "order-1", True, 0, client.deadline_us)
+
+    assert partition not in victim.state.repairs
+    assert version.version == 1
+
+
 def forbid(monkeypatch, victim, partition, method):
     """Make a host find a corrupt page whenever it calls a method of its store for a partition."""
     sound = getattr(Store, method)

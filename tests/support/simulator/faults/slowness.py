@@ -41,9 +41,13 @@ def slow_shape(shape: Shape) -> Shape:
 def draw_slow_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     """Return one or two kinds of slowness, and up to three ordinary faults that leave all replicas able to lead."""
     ordinary = [fault for fault in ordinary if fault.kind != "flip-state"]
-    return random.sample(ordinary, min(len(ordinary), random.randint(0, 3))) + [
+    ordinary = random.sample(ordinary, min(len(ordinary), random.randint(0, 3)))
+    mix = random.choice(MIXES)
+    if LINK in mix:  # Some repairs need a leader, which cannot be elected over that link.
+        ordinary = [fault for fault in ordinary if fault.kind != "flip-record"]
+    return ordinary + [
         Fault(random.randint(*BEGIN_US), kind, (random.randrange(shape.nodes),), 0, random.getrandbits(32))
-        for kind in random.choice(MIXES)
+        for kind in mix
     ]
 
 

@@ -42,6 +42,7 @@ metadata:
     app.kubernetes.io/name: rewind-gateway
 spec:
   replicas: 2
+  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
   selector:
     matchLabels: {app.kubernetes.io/name: rewind-gateway}
   template:

@@ -8,7 +8,8 @@ image:
   repository: registry.example/rewind
   # The default is the chart's appVersion.
   tag: ""
-  # Rewind's version in the image. Set it if a tag of your own hides an older version, or looks like one, as 0.3.0 does.
+  # Rewind's version in the image. Set it if a digest or a tag of your own hides 0.5.0 or older, or if your tag looks
+  # like such a version.
   version: ""
   # Takes precedence over the tag.
   digest: ""

@@ -51,7 +51,7 @@ class Installed:
         sources = ("volumeName", "dataSource", "dataSourceRef", "selector")
         return (
             self.has_data
-            and self.state.get("bootstrap") == "auto"
+            and (self.state.get("bootstrap") == "auto" or self.preparation()[1:2] == ["restore"])
             and all(
                 claim["status"].get("phase") == "Pending" and not any(map(claim["spec"].get, sources))
                 for claim in self.claims.values()
@@ -153,7 +153,7 @@ def _check_key(job: Job, installed: Installed) -> None:
 
 
 def _check_unused_claims(job: Job, installed: Installed) -> None:
-    """Refuse the corrections of a first installation that need new claims, and say how to start over."""
+    """Refuse the corrections of a first installation or a restore that need new claims, and say how to start over."""
     release, claims = job.release, installed.claims.values()
     classes = {claim["spec"].get("storageClassName", "") for claim in claims}
     is_changed = {
@@ -165,11 +165,15 @@ def _check_unused_claims(job: Job, installed: Installed) -> None:
     }
     if values := ", ".join(value for value, changed in is_changed.items() if changed):
         names, where = " ".join(claim["metadata"]["name"] for claim in claims), f"--namespace {release.namespace}"
+        cause = (
+            f"{values}: this change needs new claims. Those of the first attempt got no volume, so they hold no data"
+        )
+        delete = f"`kubectl delete pvc {names} {where}`"
+        if installed.preparation():
+            raise JobError(f"{cause}. Run `kubectl delete statefulset {release.name} {where}` and {delete}, and repeat")
         raise JobError(
-            f"{values}: this change needs new claims. Those of the first attempt never got a volume, so they hold no "
-            f"data. Run `helm uninstall {release.instance} {where}` and `kubectl delete pvc {names} {where}`, and "
-            f"install again. To keep the rest of a parent chart, delete the StatefulSet {release.name} instead of "
-            "uninstalling"
+            f"{cause}. Run `helm uninstall {release.instance} {where}` and {delete}, and install again. To keep the "
+            f"rest of a parent chart, delete the StatefulSet {release.name} instead of uninstalling"
         )
 
 

@@ -139,6 +139,17 @@ def test_the_fields_that_kubernetes_cannot_change_are_those_of_0_4_0():
         ("extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/ca", "there is no volume ca"),
         (f"{BACKUP},backup.extraVolumes[0].name=backup-key", "backup.extraVolumes: the chart"),
         ("extraVolumeMounts[0].name=tmp,extraVolumeMounts[0].mountPath=/var/lib/rewind/", "would hide the nodes' data"),
+        ("backup.extraVolumeMounts[0].name=a,backup.extraVolumeMounts[0].mountPath=/var/lib/rewind", "would hide"),
+        ("backup.extraVolumeMounts[0].name=backup-key,backup.extraVolumeMounts[0].mountPath=/a", "no volume"),
+        ("extraVolumes[0].name=data", "would replace your volume"),
+        ("extraVolumes[0].name=ca.crt", "/extraVolumes/0/name"),
+        ("image.tag=0.5.0,persistence.labels.team=shop", "upgrade the image first"),
+        ("persistence.labels.team=a b", "/persistence/labels/team"),
+        ("resources.limits.memory=1G", "request of 1Gi for memory exceeds the limit of 1G"),
+        ("jobs.resources.limits.cpu=0.01", "jobs.resources: the request of 50m"),
+        ("resources.limits.memory=2GB", "/resources/limits/memory"),
+        ("backup.schedule=daily", "/backup/schedule"),
+        ("backup.keep=two", "/backup/keep"),
         (f"fullnameOverride={'x' * 39}", "at most 38 characters"),
         ("gateway.enabled=true", "gateway.tlsSecret is required"),
         (f"{BACKUP},backup.keySecret=", "backup.keySecret is required"),
@@ -339,6 +350,13 @@ def test_null_in_any_other_value_leaves_it_out_or_is_refused_by_its_name():
             assert not re.search(r"[ ,:]null\b|Seconds: 0|replicas: 0|chedule: *\n", text), path
 
 
+def test_a_limit_may_equal_the_request_in_other_units():
+    objects = rendered("resources.limits.cpu=1000m,resources.limits.memory=1073741824")
+
+    (node,) = pod_templates(objects)["StatefulSet/rewind"]["spec"]["containers"]
+    assert node["resources"]["limits"] == {"cpu": "1000m", "memory": 2**30}
+
+
 def test_backups_verifications_and_restores_get_the_extra_volumes_and_their_jobs_the_labels():
     objects = rendered(*EVERYTHING, RESTORE)
     cron_jobs = "CronJob/rewind-backup", "CronJob/rewind-backup-verify"
@@ -353,7 +371,7 @@ def test_backups_verifications_and_restores_get_the_extra_volumes_and_their_jobs
 
 @pytest.mark.parametrize(("tag", "unlimited"), [(VERSION, []), ("0.5.0", [["pods"]])])
 def test_the_jobs_may_delete_and_evict_only_by_name_unless_their_code_is_older(tag, unlimited):
-    objects = rendered(*EVERYTHING, f"image.tag={tag}")
+    objects = rendered(*EVERYTHING, f"image.tag={tag},persistence.labels=null")
 
     rules = [rule for each in objects.values() for rule in each.get("rules", ())]
     harmful = [rule for rule in rules if "delete" in rule["verbs"] or "pods/eviction" in rule["resources"]]

@@ -285,6 +285,20 @@ def test_after_an_uninstallation_the_default_class_is_told_from_a_mistyped_one(n
     assert "kubectl delete pvc" in refusal(namespace)
 
 
+def test_a_restore_with_a_mistyped_class_has_a_way_forward(namespace):
+    namespace.fail_to_install()
+    namespace.state["bootstrap"] = "never"
+    pod = namespace.objects["statefulsets", "rewind"]["spec"]["template"]["spec"]
+    pod["initContainers"] = [{"name": "restore", "command": RESTORE}]
+
+    assert "kubectl delete statefulset rewind" in refusal(namespace, storage_class="fast", preparation=RESTORE)
+    for key in [key for key in namespace.objects if key[0] in ("statefulsets", "pods", "persistentvolumeclaims")]:
+        del namespace.objects[key]
+    run(namespace, storage_class="fast", preparation=RESTORE)
+
+    assert namespace.state["storage_class"] == "fast"
+
+
 @pytest.mark.parametrize("sign", ["volumeName", "dataSource", "dataSourceRef", "selector", "phase", "bootstrap"])
 def test_nobody_is_told_to_delete_claims_that_may_have_data(namespace, sign):
     claim = namespace.fail_to_install()

@@ -27,6 +27,18 @@ because users may number their images themselves.
 {{- .Values.jobs.image | default (ternary (include "rewind.image" .) $current (empty (include "rewind.isOldImage" .))) -}}
 {{- end }}
 
+{{/* Not empty if the jobs run the code of 0.5.0. */}}
+{{- define "rewind.hasOldJobs" -}}
+{{- regexFind "(^|:)v?0\\.5\\.0($|[^0-9])" (coalesce .Values.jobs.image .Values.image.version .Values.image.tag (include "rewind.jobsImage" .)) -}}
+{{- end }}
+
+{{/* A quantity such as 512Mi or 250m, as a number. */}}
+{{- define "rewind.quantity" -}}
+{{- $unit := toString . | regexFind "[a-zA-Z]+$" -}}
+{{- $factors := dict "" 1 "n" 1e-9 "u" 1e-6 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 "Ei" 0x1p60 -}}
+{{- mulf (toString . | trimSuffix $unit) (get $factors $unit) -}}
+{{- end }}
+
 {{/*
 The labels of a component's pods. Takes a list: the root, the component, and further labels.
 

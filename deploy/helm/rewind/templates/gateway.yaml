@@ -33,6 +33,10 @@ metadata:
 spec:
   {{- /* Without nodes no gateway becomes ready, and --wait would not return. */}}
   replicas: {{ if int .Values.replicas }}{{ int $own.replicas }}{{ else }}0{{ end }}
+  {{- /* Otherwise a restart needs room for one more pod, and under a full quota the old ones keep revoked credentials. */}}
+  {{- if gt (int $own.replicas) 1 }}
+  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
+  {{- end }}
   selector:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
   template:

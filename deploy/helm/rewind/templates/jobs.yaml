@@ -77,7 +77,7 @@ rules:
   {{- end }}
   {{- if has "gateway" $users }}
   - {apiGroups: [apps], resources: [deployments], resourceNames: [{{ $name }}-gateway], verbs: [get, patch]}
-  {{- if regexMatch "(^|:)v?0\\.5\\.0($|[^0-9])" (coalesce $own.image $.Values.image.version $.Values.image.tag $image) }}
+  {{- if include "rewind.hasOldJobs" $ }}
   # The jobs of 0.5.0 restart the gateways by deleting their pods, whose names are random.
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
   {{- end }}

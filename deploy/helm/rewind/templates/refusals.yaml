@@ -19,9 +19,37 @@
 {{- fail "extraEnv: REWIND_LABEL replaces the chart's labels, so with podAntiAffinity=shared add host=$(MACHINE) to its value" }}
 {{- end }}
 {{- end }}
-{{- range .extraVolumeMounts }}
+{{- /* A restore mounts the backups' volumes in the nodes' pods. */}}
+{{- range $prefix, $mounts := dict "" .extraVolumeMounts "backup." .backup.extraVolumeMounts }}
+{{- range $mounts }}
 {{- if regexMatch "^/var/lib/rewind(/data(/.*)?|/)?$" .mountPath }}
-{{- fail (printf "extraVolumeMounts: a volume at %s would hide the nodes' data" .mountPath) }}
+{{- fail (printf "%sextraVolumeMounts: a volume at %s would hide the nodes' data" $prefix .mountPath) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $backupVolumes := list }}
+{{- range .backup.extraVolumes }}{{ $backupVolumes = append $backupVolumes .name }}{{ end }}
+{{- range .backup.extraVolumeMounts }}
+{{- if not (has .name $backupVolumes) }}
+{{- fail (printf "backup.extraVolumeMounts: there is no volume %s in backup.extraVolumes: add it" .name) }}
+{{- end }}
+{{- end }}
+{{- range .extraVolumes }}
+{{- if eq .name "data" }}
+{{- fail "extraVolumes: the nodes' claim has the name data, and would replace your volume: rename yours" }}
+{{- end }}
+{{- end }}
+{{- if and .persistence.labels (include "rewind.hasOldJobs" $) }}
+{{- fail "persistence.labels: the jobs of 0.5.0 cannot change the labels of claims: upgrade the image first" }}
+{{- end }}
+{{- range $prefix, $part := dict "" . "jobs." .jobs "gateway." .gateway "backup." .backup }}
+{{- range $resource, $limit := ($part.resources).limits }}
+{{- $request := get ($part.resources.requests | default dict) $resource }}
+{{- if and $limit $request (or $part.enabled (has $prefix (list "" "jobs."))) }}
+{{- if gt (include "rewind.quantity" $request | float64) (include "rewind.quantity" $limit | float64) }}
+{{- fail (printf "%sresources: the request of %v for %s exceeds the limit of %v: set both, as one may be the chart's default" $prefix $request $resource $limit) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- if and .restore.cluster .recover.cluster }}

@@ -62,7 +62,6 @@ from rewind_node.core.peer_protocol import HEADER_BYTES_MAX
 
 CODECS = [CLIENT_CODEC, PEER_CODEC]
 KINDS = [(codec, kind) for codec in CODECS for kind in classes_of(codec)]
-ENVELOPE_KINDS = [Vote, VoteReply, AppendReply, Heartbeat, HeartbeatReply, TimeoutNow]
 
 
 def decoded(codec: Codec, frame: bytes) -> Any:

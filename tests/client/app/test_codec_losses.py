@@ -104,7 +104,6 @@ def read(codec, new):
             update={"held": Debit(cents=1)}
         ),
         in_model(Any, Booking(debit=CardDebit(cents=1, card="4"))),
-        in_model(Any, [SecretStr("key")]),
         in_model(Open, Open(mean=math.nan)),
         in_dataclass(Payment, Refund(1)),
         in_dataclass(frozenset[Payment], frozenset({Payment(1), Refund(2)})),
@@ -121,6 +120,13 @@ def read(codec, new):
 )
 def test_a_value_or_class_that_would_be_lost_is_refused(value):
     with pytest.raises(InvalidArgument, match="would be read back with another value or class"):
+        Codec(type(value)).encode(value)
+
+
+def test_a_secret_in_an_untyped_field_is_refused():
+    value = in_model(Any, [SecretStr("key")])
+
+    with pytest.raises(InvalidArgument, match=r"another value|cannot be stored as JSON"):  # by Pydantic's version
         Codec(type(value)).encode(value)
 
 

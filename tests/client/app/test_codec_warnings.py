@@ -64,7 +64,7 @@ def must_be_past(value):
         (dict[int, CAPPED], '{"1":918273}'),
         (set[CAPPED], "[20,20,918273]"),
         (Annotated[str, StringConstraints(to_lower=True)], '"A918273"'),
-        (Annotated[Decimal, AfterValidator(round)], '"918273.5"'),
+        (Annotated[Decimal, AfterValidator(lambda value: round(value, 0))], '"918273.5"'),
         (Annotated[datetime, AfterValidator(lambda at: at.replace(hour=0))], '"2020-01-01T09:00:00.918273Z"'),
         (Annotated[list[int], AfterValidator(sorted)], "[918273,1]"),
         (Annotated[int, BeforeValidator(lambda value: value or 1)], "null"),

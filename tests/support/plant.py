@@ -87,7 +87,7 @@ def _hunt(name: str, *, seeds_max: int, lowest: int, seed: int | None) -> Catch:
 def _hunted(names: Sequence[str], jobs: int, hunt_one: partial[Catch]) -> Iterator[Catch]:
     # A process for each, spawned: no bug is left behind where the next one is hunted.
     with multiprocessing.get_context("spawn").Pool(jobs, maxtasksperchild=1) as pool:
-        yield from pool.imap(hunt_one, names)
+        yield from pool.imap_unordered(hunt_one, names)
 
 
 def _told(catch: Catch) -> str:

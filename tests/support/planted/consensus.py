@@ -217,6 +217,10 @@ PLANTS = (
 NODE_TESTS = "node/core/test_steady.py"
 # These need two events in one turn, or a fault that the simulator does not have.
 SHOWN_BY_TEST = {
+    "read before the first commit": (
+        "cluster/raft/test_reads.py",
+        "test_a_new_leader_serves_no_read_before_a_commit_in_its_own_term",
+    ),
     "steady reply after a newer term": (
         NODE_TESTS,
         "test_a_follower_that_hears_of_a_newer_term_acknowledges_nothing_of_that_turn",

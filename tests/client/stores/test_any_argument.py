@@ -240,7 +240,7 @@ def test_each_awkward_value_works_or_is_refused_in_a_line(subject: Subject, name
 @settings(max_examples=120, derandomize=True, database=None)
 @given(st.sampled_from(sorted(CALLS.keys() - {"connect.credentials"})), st.data())  # no random file is read
 def test_random_values_work_or_are_refused_in_a_line(subject: Subject, name: str, data: st.DataObject) -> None:
-    check(subject, name, data.draw(VALUES.map(Hidden)).value)
+    check(subject, name, data.draw(hidden_values()).value)
 
     assert subject.call("version", "s")
 
@@ -250,6 +250,11 @@ class Hidden:
 
     def __init__(self, value: object) -> None:
         self.value = value
+
+
+@st.composite
+def hidden_values(draw):
+    return Hidden(draw(VALUES))  # With `map`, Hypothesis may print the argument.
 
 
 def test_metadata_is_taken_up_to_the_limit_of_nesting_and_refused_beyond(subject: Subject) -> None:

@@ -2,11 +2,13 @@
 
 import sys
 import time
+from itertools import islice
 from pathlib import Path
 
 import pytest
 from chaos import nodes
-from chaos.nodes import FAILED_STARTS_MAX, ChaosNode, Cluster
+from chaos.faults.disk_faults import withdraw_excuses
+from chaos.nodes import DISK_EXIT_CODES, FAILED_STARTS_MAX, ChaosNode, Cluster
 
 WAIT_MAX_S = 60.0
 POLL_S = 0.01
@@ -47,3 +49,15 @@ def test_any_other_exit_is_a_breakdown(
 
     assert len(cluster.alive) == 1
     assert (cluster.ends, len(cluster.breakdowns)) == ([], FAILED_STARTS_MAX + 1)
+
+
+def test_a_disk_fault_explains_the_exit_of_a_frozen_node_until_it_has_run_again(tmp_path):
+    node = ChaosNode("n1", 1, tmp_path, excuses=set(DISK_EXIT_CODES), stopped=1)
+    waits = withdraw_excuses([node], DISK_EXIT_CODES)
+
+    list(islice(waits, 1000))
+    assert node.excuses == DISK_EXIT_CODES
+
+    node.stopped = 0
+    list(waits)
+    assert not node.excuses

@@ -35,6 +35,17 @@ def _until_down(node: ChaosNode) -> Course:
         yield POLL_S
 
 
+def withdraw_excuses(nodes: list[ChaosNode], excuses: frozenset[int]) -> Course:
+    """Stop accepting these exit codes once the nodes have had time to exit. Time under SIGSTOP does not count."""
+    left_s = EXIT_S
+    while left_s > 0:
+        yield POLL_S
+        if not any(node.stopped for node in nodes):
+            left_s -= POLL_S
+    for node in nodes:
+        node.excuses -= excuses
+
+
 def fill(world: World, random: Random, seconds: float) -> Course:
     """Fill the disks of some nodes with another file, then free the space."""
     nodes = world.pick(random, random.choice((1, 1, 2, len(world.cluster.nodes))))
@@ -53,9 +64,7 @@ def fill_disks(world: World, random: Random, nodes: list[ChaosNode], seconds: fl
     for node in nodes:
         node.disk.free()
     world.note(f"the disks of {names(nodes)} have space again")
-    yield EXIT_S
-    for node in nodes:
-        node.excuses -= DISK_EXIT_CODES
+    yield from withdraw_excuses(nodes, DISK_EXIT_CODES)
 
 
 def _power(world: World, nodes: list[ChaosNode], seconds: float) -> Course:
@@ -128,9 +137,7 @@ def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str,
             tracer.send_signal(SIGTERM)  # strace detaches from the node
         while any(tracer.poll() is None for tracer in tracers):
             yield POLL_S
-    yield EXIT_S
-    for node in running:
-        node.excuses -= excuses
+    yield from withdraw_excuses(running, excuses)
     world.note(f"fdatasync of {names(running)} works again")
 
 

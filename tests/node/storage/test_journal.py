@@ -13,6 +13,7 @@ from rewind_node.storage.engine.journal import (
     HEAD_BYTES,
     NO_JOURNAL,
     PAYLOAD_BYTES_MAX,
+    READ_AHEAD_BYTES,
     SECTOR_BYTES,
     TAGGED_GENERATIONS,
     Journal,
@@ -64,6 +65,22 @@ def test_what_fits_is_written_and_what_does_not_is_left_to_lmdb(tmp_path: Path) 
 
     assert taken == [True] * 5 + [False, True]
     assert journal.read() == [*payloads, b"small"]
+
+
+def test_each_generation_requests_its_pages_before_it_writes_to_them(tmp_path, monkeypatch):
+    requests = []
+    monkeypatch.setattr(os, "posix_fadvise", lambda _file, start, size, _: requests.append(range(start, start + size)))
+    payload, size_bytes = bytes(5000), 4 * READ_AHEAD_BYTES
+    record_bytes = len(packed(payload))
+    journal = begun(tmp_path, size_bytes)
+
+    for _ in range(2):
+        for end in range(record_bytes, size_bytes, record_bytes):
+            assert journal.write(payload)
+            assert any(end in each and end + record_bytes in each for each in requests)
+        assert len(requests) < journal.records / 4
+        requests.clear()
+        journal.begin()
 
 
 def test_a_record_may_end_where_the_file_does(tmp_path: Path) -> None:

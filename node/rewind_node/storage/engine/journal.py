@@ -23,6 +23,7 @@ A record consists of these parts, with sizes in bytes:
 
 import errno
 import os
+from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 from typing import NamedTuple
@@ -39,6 +40,7 @@ JOURNAL_BYTES = 1 << 20
 FILE_MODE = 0o600  # Only the owner may read events.
 
 PAGE_BYTES = 4096
+READ_AHEAD_BYTES = 64 * 1024
 SECTOR_BYTES = 512  # Every disk writes this many bytes atomically.
 HEAD = Struct(">xQIII")
 CHECKSUM = Struct(">I")
@@ -77,6 +79,7 @@ class Journal:
         self._generation = 0  # The generation that was begun last.
         self._generations_left = 0  # The file must be cleared when this reaches 0.
         self._end = 0  # The offset of the next record.
+        self._read_ahead_at = 0  # When `_end` reaches this offset, further pages are requested.
         self.records = len(read_journal(directory, state))
 
     def _set_state(self, state: JournalState) -> None:
@@ -105,7 +108,7 @@ class Journal:
     def begin(self) -> None:
         """Begin the next generation, after LMDB has committed `next_state`."""
         self._set_state(self.next_state)
-        self.records = self._end = 0
+        self.records = self._end = self._read_ahead_at = 0
         if self.in_use:
             self._generation = self._state.generation
             self._generations_left -= 1
@@ -126,7 +129,15 @@ class Journal:
             raise disk_failure(error, self._path) from error
         self._end += len(record)
         self.records += 1
+        if self._end >= self._read_ahead_at:
+            self._read_ahead()
         return True
+
+    def _read_ahead(self) -> None:
+        """Request the next pages. If one was evicted, a write to a part of it would have to wait until it is read."""
+        self._read_ahead_at = self._end + READ_AHEAD_BYTES // 2
+        with suppress(OSError):  # It is only a hint.
+            os.posix_fadvise(self._descriptor, self._end, READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
 
     def read(self) -> list[bytes]:
         """Return the payloads of all records; raise `StorageFailedError` if any has been lost."""

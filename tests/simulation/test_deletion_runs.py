@@ -87,6 +87,7 @@ def test_the_seeds_are_clean_and_exercise_deletions() -> None:
 ONCE_FAILED = {
     "a repair of partition 0 drops a link and adds it again": 2_020_538,
     "a leader answers in the turn in which it finds corruption": 2_100_426,
+    "a leader answers in the turn in which its disk fails": 2_710_240,
     "a recovery loses the deletion of a context in partition 0 only": 2_102_554,
     "partition 0 loses its leader during the last checks": 2_102_831,
     "the entry up to which a log is compacted is corrupt": 2_103_216,

@@ -350,6 +350,8 @@ class Host(Machine):
         except (NodeExit, StorageError) as error:
             self.busy_us = watch.now_us
             world.at(watch.now_us, self._end_at, self.starts, error)
+            for listener in world.failed_turn_listeners:
+                listener(self)
             return
         self.busy_us = watch.now_us = watch.now_us + TURN_US + (self.read_us if node.state.outbox.bytes else 0)
         world.trace(self.number, len(transport.steps_us), len(self.engine.commits) - commits, self.busy_us - begun_us)

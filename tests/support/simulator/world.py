@@ -57,6 +57,7 @@ class World:
         self.old_disks: list[tuple[str, FaultyEngine, int]] = []  # taken out of hosts, with their nodes' names, levels
         self.lost_us: dict[str, int] = {}  # when their disks were taken away, by node ID
         self.turn_listeners: list[Callable[[Host], None]] = []  # called after each turn of a host
+        self.failed_turn_listeners: list[Callable[[Host], None]] = []  # called instead if an error ends the turn
         self.triggered: Counter[str] = Counter()  # faults that waited for a trigger and fired, by kind
         self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
         self.uncompacted = UncompactedLogs()

@@ -26,6 +26,7 @@ class Commits:
         self._replicas: defaultdict[Host, dict[int, Replica]] = defaultdict(dict)
         self._history: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)  # times and ceilings
         world.turn_listeners.append(self._observe)
+        world.failed_turn_listeners.append(self._observe)
 
     def _observe(self, host: Host) -> None:
         # A replica is remembered, because it can commit and answer in the very turn that takes it out of service.

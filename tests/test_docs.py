@@ -1,7 +1,8 @@
 """The relative links in the project's Markdown files resolve, and the generated list of commands is current."""
 
 import re
-import runpy
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
@@ -64,9 +65,11 @@ def test_every_relative_link_and_anchor_resolves() -> None:
 
 @pytest.mark.slow  # The help of `bench` needs matplotlib.
 def test_the_list_of_commands_is_current() -> None:
-    program = runpy.run_path(str(ROOT / "docs/site/commands.py"))
+    # In a new process, because click caches a command's help option, and other tests run commands without their parent.
+    program = [sys.executable, "-B", "-X", "utf8", "-c", "import commands; print(commands.page_text(), end='')"]
 
-    committed, current = program["PAGE"].read_text("utf-8"), program["page_text"]()
+    current = subprocess.check_output(program, cwd=ROOT / "docs/site", encoding="utf-8")
+    committed = (ROOT / "docs/reference/all-commands.md").read_text("utf-8")
 
     assert committed.splitlines() == current.splitlines(), "run `python docs/site/commands.py`"
 

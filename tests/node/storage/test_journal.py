@@ -83,6 +83,17 @@ def test_each_generation_requests_its_pages_before_it_writes_to_them(tmp_path, m
         journal.begin()
 
 
+def test_a_refused_read_ahead_does_not_fail_the_write(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "not permitted")
+
+    monkeypatch.setattr(os, "posix_fadvise", refuse)
+    journal = begun(tmp_path)
+
+    assert journal.write(b"kept")
+    assert journal.read() == [b"kept"]
+
+
 def test_a_record_may_end_where_the_file_does(tmp_path: Path) -> None:
     journal = begun(tmp_path)
 

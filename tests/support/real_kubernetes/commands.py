@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-OLD_VERSION, OLD_RELEASE = "0.5.0", "f33f73d3517e550c7b645794a87d3720ff8c1c7f"
+OLD_VERSION, OLD_RELEASE = "0.6.0", "a8a8362f5a7cd05062bb06af5cb3c84bc4660669"
 
 
 def _lines(text: str) -> list[str]:

@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from rewind.app.base.runtimes import Runtime, now_s
+from rewind.app.commands.command_ids import CommandIndex
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import shown
 
@@ -26,7 +27,7 @@ TRUSTED_S = 1.0
 LEASE_S = 5.0
 IDLE_S = 300.0  # An entry that was not used for this long is dropped, because its events may have been erased.
 ENTRY_BYTES = 1000  # the memory of an entry without its state
-ITEM_BYTES = 250  # the memory of one command ID or timer, or of a timer's metadata
+ITEM_BYTES = 250  # the memory of a timer, or of its metadata
 
 
 class Frozen(Generic[S]):
@@ -59,7 +60,7 @@ class Folded(Generic[S]):
     first_version: int = 0
     position: int = 0  # that of the last event; unlike a version, it is never used again
     token: str | None = None  # that of the last read
-    commands: dict[bytes, range] = field(default_factory=dict)  # the versions that each command ID's key has written
+    commands: CommandIndex = field(default_factory=CommandIndex)
     timers: dict[str, datetime] = field(default_factory=dict)
     timer_metadata: dict[str, dict[str, Any]] = field(default_factory=dict)  # for the events of each timer, if any
     same_state: range = range(0)  # the latest versions between which there are only `$timers` events
@@ -98,8 +99,8 @@ class Folded(Generic[S]):
         """Its estimated memory in bytes; infinite if it must not be used again."""
         if not isinstance(self.result, Frozen):
             return math.inf
-        items = len(self.commands) + len(self.timers) + len(self.timer_metadata)
-        return ENTRY_BYTES + self.result.size + ITEM_BYTES * items + (self.earlier.size if self.earlier else 0)
+        timers = ITEM_BYTES * (len(self.timers) + len(self.timer_metadata))
+        return ENTRY_BYTES + self.result.size + self.commands.size + timers + (self.earlier.size if self.earlier else 0)
 
     @property
     def is_trusted(self) -> bool:
@@ -114,7 +115,11 @@ class _StreamLock:
 
 
 class Cache(Generic[S]):
-    """Entries of at most `capacity` bytes in total. The least recently used one is dropped first."""
+    """Entries of at most `capacity` bytes in total. The least recently used one is dropped first.
+
+    Unless the capacity is 0, the latest entry that is too large by itself is kept besides them. Each of its commands
+    would otherwise fold it again, and need that memory anyway.
+    """
 
     def __init__(self, runtime: Runtime, capacity: int) -> None:
         if type(capacity) is not int or capacity < 0:
@@ -123,6 +128,7 @@ class Cache(Generic[S]):
         self.capacity = capacity
         self._size = 0.0
         self._entries: OrderedDict[str, tuple[Folded[S], float]] = OrderedDict()  # each with its size
+        self._oversized: str | None = None  # the stream of that entry, whose size counts as 0
         self._locks: dict[str, _StreamLock] = {}
         self._mutex = threading.Lock()
 
@@ -165,6 +171,8 @@ class Cache(Generic[S]):
     def _pop(self, stream: str) -> Folded[S]:
         entry, size = self._entries.pop(stream)
         self._size -= size
+        if stream == self._oversized:
+            self._oversized = None
         return entry
 
     def _put(self, entries: dict[str, Folded[S]]) -> None:
@@ -173,8 +181,14 @@ class Cache(Generic[S]):
                 if (size := entry.size) <= self.capacity:
                     self._entries[stream] = entry, size
                     self._size += size
+                elif self.capacity and math.isfinite(size):
+                    if self._oversized is not None:
+                        self._pop(self._oversized)
+                    self._entries[stream], self._oversized = (entry, 0), stream
+            while self._size > self.capacity:
+                self._pop(next(stream for stream in self._entries if stream != self._oversized))
             while self._entries:
                 stream, (oldest, _) = next(iter(self._entries.items()))
-                if self._size <= self.capacity and now_s() < oldest.leased_until_s - LEASE_S + IDLE_S:
+                if now_s() < oldest.leased_until_s - LEASE_S + IDLE_S:
                     break
                 self._pop(stream)

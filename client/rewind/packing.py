@@ -10,7 +10,7 @@ packing the event.
 import math
 import os
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from types import NoneType
 from typing import Any
@@ -157,8 +157,20 @@ def given_events(events: NewEvent | Iterable[NewEvent]) -> NewEvent | tuple[NewE
         return events
     if isinstance(events, Event | str | bytes | Mapping) or not isinstance(events, Iterable):
         raise _not_an_event(events)
-    given = bounded("events", events)
+    given = bounded("events", events if isinstance(events, list | tuple) else _within_size_limit(events))
     return given[0] if len(given) == 1 and isinstance(given[0], NewEvent) else given
+
+
+def _within_size_limit(events: Iterable[NewEvent]) -> Iterator[NewEvent]:
+    """Yield a generator's events, and raise `TooLarge` before they can fill the memory."""
+    size = 0
+    for event in events:
+        if not isinstance(event, NewEvent):
+            raise _not_an_event(event)
+        size += len(_data(event.data)) + len(_metadata(event) or b"")
+        if size > APPEND_BYTES_MAX:
+            raise TooLarge(f"{size} bytes or more are over the limit of {APPEND_BYTES_MAX}; {NOTHING_SENT}")
+        yield event
 
 
 def _checked_tuple(events: NewEvent | Iterable[NewEvent]) -> tuple[NewEvent, ...]:

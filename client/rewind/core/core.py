@@ -149,7 +149,8 @@ class Core:
         if call.result is None:
             call.deadline_us = self._deadline_us = self.wake_us = now_us
         elif isinstance(call, Append) and not call.idempotent:
-            self._writers.by_partition[call.origin.context, call.partition].in_doubt_appends.remember(call, now_us)
+            writer = self._writers.by_partition.get((call.origin.context, call.partition)) or self._writers.begin(call)
+            writer.in_doubt_appends.remember(call, now_us)
 
     @property
     def writing(self) -> bool:

@@ -105,6 +105,18 @@ class Writer:
         """Whether something could be sent if there were a leader."""
         return bool(self._unsent or self.waiting or (self.unsettled and self.target is None) or self._orphans)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has a session, and nothing that needs it."""
+        return self.session is not None and not (self.waiting or self.unsettled or self._orphans or self.session_lost)
+
+    def take_session(self, idle: "Writer") -> int:
+        """Continue the session of an idle writer, and return its number. Nodes tie no session to a context."""
+        assert idle.session is not None
+        self.session, self._next_sequence = idle.session, idle._next_sequence  # noqa: SLF001 - of this class
+        idle.session = idle.target = None
+        return self.session
+
     def session_opened(self, completed: list[Call]) -> None:
         """Handle the result of the request for a session."""
         assert self.opening is not None

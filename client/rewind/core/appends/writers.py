@@ -10,6 +10,7 @@ lost connection or a new leader ends the epoch, and unanswered appends are resen
 The *core* is the client's I/O-free state machine (`rewind.core.core`), which owns the writers.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import count
 from operator import attrgetter
@@ -37,6 +38,9 @@ ROUND_DELAY_US = 80
 ROUND_DELAY_US_MAX = 50_000
 TIMEOUT_US_MIN = 10 * ROUND_DELAY_US_MAX  # an append with a shorter timeout is never delayed for a round
 
+# A client that has written to more contexts passes sessions from idle writers to others. A partition keeps only some
+# thousand sessions, and opening one costs a log entry.
+CONTEXTS_WITH_OWN_SESSIONS = 4
 _TIMEOUT_US = attrgetter("timeout_us")
 
 
@@ -69,6 +73,9 @@ class Writers:
         self._learn_leader = learn_leader
         self._want_map = want_map
         self._by_session: dict[tuple[int, int], Writer] = {}  # keyed by partition and session
+        self._contexts: set[int] = set()  # the first contexts that were written to
+        self._passes_sessions = False
+        self._idle: defaultdict[int, dict[Writer, None]] = defaultdict(dict)  # by partition; some are busy again
         self._opening: dict[Request, Writer] = {}
         self.stalled: dict[Writer, None] = {}  # writers with work that lack a leader or a session, or are backing off
         self._lingering: dict[Writer, int] = {}  # each lingering writer, and when it must send
@@ -82,6 +89,9 @@ class Writers:
 
     def begin(self, append: Append) -> Writer:
         """Return a new writer for the context and partition of an append."""
+        if not self._passes_sessions:
+            self._contexts.add(append.origin.context)
+            self._passes_sessions = len(self._contexts) > CONTEXTS_WITH_OWN_SESSIONS
         writer = self.by_partition[append.origin.context, append.partition] = Writer(
             append.partition, append.origin, self._epochs
         )
@@ -154,12 +164,24 @@ class Writers:
         return target
 
     def _has_session(self, writer: Writer, now_us: int) -> bool:
-        if writer.session is None and writer.opening is None:
+        if writer.session is None and writer.opening is None and not self._take_idle_session(writer):
             request = open_session(writer.partition, writer.origin.context, SESSION_TIMEOUT_US)
             writer.opening = request
             self._opening[request] = writer
             self._submit(request, now_us)
         return writer.session is not None
+
+    def _take_idle_session(self, writer: Writer) -> bool:
+        """Give a writer the session of the one that has been idle for the shortest time, which a node evicts last."""
+        idle = self._idle[writer.partition]
+        while idle:
+            other = idle.popitem()[0]
+            if other.is_idle:
+                self._by_session[writer.partition, writer.take_session(other)] = writer
+                if not other.in_doubt_appends.written:
+                    del self.by_partition[other.origin.context, other.partition]
+                return True
+        return False
 
     def session_opened(self, request: Request, completed: list[Call]) -> bool:
         """Handle a completed request, and return whether it was for a writer's session."""
@@ -186,6 +208,8 @@ class Writers:
             self._rejected(writer, rejection, now_us)
         if writer.waiting or writer.unsettled or writer.session_lost:
             self.dirty[writer] = None
+        elif self._passes_sessions:
+            self._idle[writer.partition][writer] = None
 
     def _rejected(self, writer: Writer, rejection: Rejection, now_us: int) -> None:
         """Retry at once at a newer leader, otherwise after a backoff. Terms only increase, so this cannot loop."""

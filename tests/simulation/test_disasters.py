@@ -22,6 +22,20 @@ def test_every_invariant_holds_across_disasters(seed: int) -> None:
     assert outcome.counts["cluster"]["recovery points"]
 
 
+@pytest.mark.parametrize("seed", [1_000_007, 3_000_017], ids=["crash of a machine", "loss of a machine"])
+def test_a_disaster_run_does_not_draw_the_faults_of_shared_machines(seed: int) -> None:
+    assert not run(draw_plan(seed)).findings
+
+
+@pytest.mark.parametrize("first", [FIRST_SEED, 2_000_001, SPLIT_SEEDS[0], 4_000_001])
+def test_the_faults_of_a_plan_name_only_nodes_that_it_has(first: int) -> None:
+    for plan in map(draw_plan, range(first, first + 40)):
+        nodes = {node for fault in plan.faults if fault.kind.startswith("machine") for node in fault.nodes}
+
+        assert nodes <= set(range(plan.shape.nodes + plan.shape.late_nodes))
+        assert not plan.shape.machines
+
+
 def test_the_seeds_have_every_disaster_and_circumstance() -> None:
     kinds = Counter(fault.kind for seed in range(FIRST_SEED, FIRST_SEED + 50) for fault in draw_plan(seed).faults)
 

@@ -30,6 +30,7 @@ from dataclasses import replace
 from random import Random
 
 from simulator import short_runs
+from simulator.faults import shared_machines
 from simulator.plan import Fault, Operation, Plan, Shape
 from simulator.randomness import source
 
@@ -127,9 +128,12 @@ def backups_before_split(shape: Shape, faults: list[Fault]) -> list[Operation]:
 
 
 def _short_seed(random: Random) -> int:
-    """Return a short seed without an outage, which would take longer than a generation lasts."""
+    """Return a short seed that fits any shape and any generation.
+
+    An outage would take longer than a generation lasts, and shared machines need a number of nodes of their own.
+    """
     seeds = iter(lambda: random.randrange(short_runs.FIRST_SEED, FIRST_SEED), None)
-    return next(seed for seed in seeds if short_runs.theme_of(seed) != "outage")
+    return next(seed for seed in seeds if short_runs.theme_of(seed) != "outage" and seed not in shared_machines.SEEDS)
 
 
 def draw_disaster(random: Random, shape: Shape, kind: str) -> list[Fault]:

@@ -86,10 +86,12 @@ class ClusterMap:
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # The highest context number ever assigned.
         self.deleted_at: dict[int, int] = {}  # The timestamp of each deleted context's deletion, by number.
+        self.deletion_order: list[int] = []  # The deleted contexts, oldest first. Readers keep their place in it.
         # Inherited data partitions have deleted these contexts, and this log has not yet.
         self.half_deleted_contexts = set(bootstrap_record.lineage.deleted_contexts if bootstrap_record.lineage else ())
         # Retention policies by context number. A lifted one is kept, with limits of 0, because events may have expired.
         self.retentions: dict[int, Retention] = {}
+        self.retention_changes: list[Retention] = []  # All policies so far, in order. Readers keep their place in it.
         self._retentions_to_end: set[int] = set()  # These contexts have an inherited policy that does not apply.
         self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # The names of permanently removed nodes, by ID.
@@ -176,14 +178,19 @@ class ClusterMap:
             case SettingChange():
                 self._set(change.name, change.value)
             case ContextDeletion():
-                del self.context_numbers[self.contexts.pop(change.number).name]
-                self.retentions.pop(change.number, None)
-                self.deleted_at[change.number] = self.timestamp
-                self.half_deleted_contexts.discard(change.number)
+                self._delete_context(change.number)
             case Retention():
                 self._apply_retention(index, change)
             case _:
                 self.access.apply(index, self.timestamp, change, self.client_addresses())
+
+    def _delete_context(self, number: int) -> None:
+        del self.context_numbers[self.contexts.pop(number).name]
+        if self.retentions.pop(number, None):
+            self.retention_changes.append(Retention(number))
+        self.deleted_at[number] = self.timestamp
+        self.deletion_order.append(number)
+        self.half_deleted_contexts.discard(number)
 
     def _apply_retention(self, index: int, change: Retention) -> None:
         """Apply a policy. If a restore or recovery has ended the inherited policies, they get no limits."""
@@ -193,6 +200,7 @@ class ClusterMap:
             self._retentions_to_end.add(change.context)
             change = Retention(change.context, 0, 0)
         self.retentions[change.context] = change
+        self.retention_changes.append(change)
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:
@@ -419,6 +427,8 @@ def context_record(cluster_map: ClusterMap, name: str, partition: int | None) ->
     check_context_name(name)
     if len(cluster_map.contexts) >= CONTEXTS_MAX:
         raise InvalidArgumentError(f"there are {CONTEXTS_MAX} contexts already, which is the limit: delete one")
+    if cluster_map.last_context >= CONTEXT_NUMBER_MAX:
+        raise InvalidArgumentError(f"this cluster has created {CONTEXT_NUMBER_MAX} contexts, its limit: reuse one")
     return pack_record(RecordKind.CONTEXT, (cluster_map.last_context + 1, name, partition))
 
 

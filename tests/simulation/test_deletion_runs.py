@@ -159,8 +159,8 @@ MUTATIONS = {
         Change(
             RetentionEnforcer._next_step,
             """
-            - position = 0 if ended is None else min(ended.position, due)
-            + position = replica.index.position(limit.context) if ended and min(ended.position, due) else 0
+            - position = min(ended.position, due)
+            + position = replica.index.position(limit.context) if min(ended.position, due) else 0
             """,
         ),
     ),

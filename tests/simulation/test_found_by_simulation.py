@@ -67,7 +67,7 @@ def test_a_damaged_replica_is_repaired_from_a_leader_that_joined_after_the_boots
 
     table = f"log:{PARTITION}"
     victim.engine.flip(table, victim.engine.rows(table)[2], 8 * 200)
-    victim.node.replicas.damaged._scrub_us = 0
+    victim.node.scrub.due_us = 0
     world.until(lambda: world.traced("damaged", f"host={victim.name}"))
 
     world.until(lambda: world.traced("has been repaired", f"host={victim.name}"))

@@ -326,7 +326,7 @@ def test_a_damaged_entry_is_noticed_when_it_is_read_and_repaired(bootstrapped: A
     assert is_missing(follower, partition)
     assert not may_miss(bootstrapped, others(bootstrapped, follower)[0], partition)
 
-    follower.node.replicas.damaged._scrub_us = 0
+    follower.node.scrub.due_us = 0
     bootstrapped.until(lambda: bootstrapped.traced("damaged", follower.name))
     bootstrapped.until(lambda: bootstrapped.traced("has been repaired", follower.name))
 

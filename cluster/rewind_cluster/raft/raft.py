@@ -41,7 +41,7 @@ from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output, PersistenceToken
 from rewind_cluster.raft.progress import Progress
 
-Handler: TypeAlias = Callable[[ReplicaId, Any], None]
+Handler: TypeAlias = Callable[[Any, ReplicaId, Any], None]
 
 
 _NOTHING = Output()  # The shared output of an idle replica. It must never be changed.
@@ -95,14 +95,15 @@ class Raft(Elector):
         self._leader_heard_us = 0
         self._written_state = hard_state  # The term and vote that the driver was last given to write.
         self._damage: DamagedError | None = None
+        cls = type(self)  # Bound methods would make a reference cycle, which keeps the log in memory.
         self._handlers: dict[type[Any], Handler] = {
-            Vote: self._on_vote,
-            VoteReply: self._on_vote_reply,
-            Append: self._on_append,
-            AppendReply: self._on_append_reply,
-            Heartbeat: self._on_heartbeat,
-            HeartbeatReply: self._on_heartbeat_reply,
-            TimeoutNow: self._on_timeout_now,
+            Vote: cls._on_vote,
+            VoteReply: cls._on_vote_reply,
+            Append: cls._on_append,
+            AppendReply: cls._on_append_reply,
+            Heartbeat: cls._on_heartbeat,
+            HeartbeatReply: cls._on_heartbeat_reply,
+            TimeoutNow: cls._on_timeout_now,
         }
         log.mark_committed(commit)
 
@@ -114,7 +115,7 @@ class Raft(Elector):
         self.has_output = True
         message = envelope.message
         try:
-            self._handlers[type(message)](envelope.sender, message)
+            self._handlers[type(message)](self, envelope.sender, message)
         except DamagedError as error:
             self._fail(error)
 

@@ -48,7 +48,7 @@ PAGE = 50  # Streams or events per response.
 # A page of the largest events takes a lookup for each. A search, or a long run of deleted events, takes more.
 ROUNDS_MAX = 4 * PAGE
 SEARCH_S = 5.0  # No further round begins after this long, so that a busy node answers before the request times out.
-STREAM_ROUNDS_MAX = 8  # Each round passes over thousands of deleted streams, and the node pauses after it.
+STREAM_ROUNDS_MAX = 128  # Each round passes over a thousand deleted streams, and the node pauses after it.
 VERSION_DIGITS_MAX = 18
 DEPTH_MAX = 32  # Metadata is shown to this depth, because msgpack can nest deeper than the JSON encoder.
 EXACT_MAX = 2**53  # Browsers round larger numbers.
@@ -158,6 +158,7 @@ async def _stream_names(partitions: _Partitions, prefix: str, after: str) -> tup
     found: list[tuple[str, int]] = []
     wanted = dict.fromkeys(partitions.numbers, after)
     unfinished: dict[int, str] = {}  # This has the last name that each such partition has examined.
+    deadline_s = time.monotonic() + SEARCH_S
     for _ in range(STREAM_ROUNDS_MAX):
         # Any partition may hold the whole page, so each is asked for a page, and one more name to show if more follow.
         fields = {number: (prefix, start, PAGE + 1, True) for number, start in wanted.items()}
@@ -170,7 +171,7 @@ async def _stream_names(partitions: _Partitions, prefix: str, after: str) -> tup
         certain = sorted(each for each in found if not limit or each[0] <= limit)
         if len(certain) > PAGE:
             return certain[:PAGE], certain[PAGE - 1][0]
-        if not limit:
+        if not limit or time.monotonic() >= deadline_s:
             break
         slowest = min(unfinished, key=unfinished.__getitem__)
         wanted = {slowest: unfinished.pop(slowest)}

@@ -53,7 +53,7 @@ from rewind_node.storage.base.page_cache import WAITING, Waiting
 READ_BYTES_MAX = 128 * 1024
 SEARCH_COST_FACTOR = 4  # A search may examine so many times more, because it unpacks only what matches.
 VERSIONS_BEFORE_06 = tuple(f"0.{minor}." for minor in range(6))
-PAGES_MAX = 16  # A listing passes over at most so many pages of deleted streams, because it must not stall the node.
+PAGES_MAX = 1  # A listing passes over so many full pages of deleted streams, which takes about 10 ms each.
 PREVIEW_BYTES = 160  # A list shows this much of each event's data: one line of a wide screen.
 
 

@@ -115,6 +115,9 @@ class Metrics:
     turn_seconds: Histogram = _histogram(
         "turn_seconds", "Time of one iteration of the loop, without the wait for messages."
     )
+    scrub_ended_s: int = _gauge(
+        "scrub_ended_timestamp_seconds", "When the scrub last finished a pass over all logs, as Unix time; 0 if never."
+    )
     major_faults: int = _counter("major_faults_total", "Page faults in which the loop itself has waited for the disk.")
     disk_waiters: int = _gauge("disk_waiters", "Requests and background tasks that wait for pages from the disk.")
     disk_waits: int = _counter("disk_waits_total", "Times that work was put aside until the disk had read a page.")

@@ -1,9 +1,8 @@
-"""Repair of corrupt replicas, and the background scrub that finds corruption before a reader does.
+"""Repair of corrupt replicas.
 
 A `Repair` checks a replica's log, and names the first index that it needs from other nodes (`wanted`). This module
-fetches those entries, and loads the replica again when the repair is done. The *scrub* reads all logs and verifies
-them. The node calls `work` ten times a second, and each call does only a little of both, so that a corrupt replica
-costs the healthy ones a few milliseconds a second.
+fetches those entries, and loads the replica again when the repair is done. The replica then *rebuilds* its indexes by
+applying its log. The throttle paces both like a copy: at full speed on an idle node, within `copy-share` on a busy one.
 
 An unrepairable replica of partition 0 no longer updates the map, but the node's other replicas keep serving and need to
 know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only.
@@ -13,27 +12,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from rewind_cluster.entry import Entry
-from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries
 from rewind_node.partition.applied.applying import apply_to_map
-from rewind_node.partition.repair import FETCH_ENTRIES, LogCheck, Repair
-from rewind_node.partition.replica import Replica
+from rewind_node.partition.repair import FETCH_ENTRIES, Repair
+from rewind_node.partition.replica import APPLY_BYTES_MAX, Replica
 from rewind_node.state import State
 
 FETCH_REPEAT_US = 500_000
 REPAIRS_MAX = 5  # after this many repairs without `SERVED_US` of service between, another would fail too
 SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
-SCRUB_BYTES = 64 * 1024  # the scrub verifies this much ten times a second: about 50 GB a day
-SCRUB_PAUSE_US = 3600 * 1_000_000  # the pause between two passes over all logs
-
-
-@dataclass(frozen=True, slots=True)
-class Scrub:
-    """The scrub's progress through the log of one replica."""
-
-    replica: Replica
-    check: LogCheck
+REBUILD_SLICE_BYTES = 256 * 1024  # Applying so many bytes of single appends takes about 10 ms.
 
 
 @dataclass(slots=True)
@@ -45,7 +35,7 @@ class RepairHistory:
 
 
 class DamagedReplicas:
-    """A node's corrupt replicas, by partition, and the scrub of the others."""
+    """A node's corrupt replicas, by partition. The node calls `poll`, and the throttle `work`."""
 
     def __init__(self, state: State, load_replica: Callable[[int], None]) -> None:
         self._state = state
@@ -53,9 +43,7 @@ class DamagedReplicas:
         self._fetched_us: dict[int, int] = {}  # when entries were last requested, by partition
         self._given_up: set[int] = set()  # unrepairable replicas that have been logged
         self._histories: dict[int, RepairHistory] = {}
-        self._scrub: Scrub | None = None
-        self._scrubbed: set[int] = set()
-        self._scrub_us = state.now_us + SCRUB_PAUSE_US  # when the next pass over all logs begins
+        self._rebuilding: dict[Replica, int] = {}  # each with the last index of its log when it was repaired
 
     def start_repair(self, partition: int, reason: str) -> None:
         """Start to repair a replica that is already out of service."""
@@ -78,10 +66,31 @@ class DamagedReplicas:
         self._fetched_us.pop(partition, None)
         self._given_up.discard(partition)
 
-    def work(self) -> None:
-        """Do one slice of each repair and of the scrub."""
-        for partition, repair in list(self._state.repairs.items()):
+    @property
+    def is_active(self) -> bool:
+        """Whether a repair or a rebuild is unfinished, even if it waits for another node."""
+        return bool(self._rebuilding) or any(not repair.unrepairable for repair in self._state.repairs.values())
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a slice could be done now."""
+        is_rebuilding = any(replica.applied < replica.raft.commit for replica in self._rebuilding)
+        return is_rebuilding or any(repair.has_work for repair in self._state.repairs.values())
+
+    def work(self, *, wait: bool) -> bool:
+        """Do a slice of one repair and of one rebuild, unless the throttle says `wait`; return whether it did any."""
+        repair = None if wait else next((each for each in self._state.repairs.values() if each.has_work), None)
+        if repair is not None:
             repair.work()
+            if repair.done:
+                self._finish_repair(repair.partition, repair)
+            elif repair.wanted is not None:
+                self._fetch_entries(repair, repair.wanted)
+        return self._rebuild(wait=wait) or repair is not None
+
+    def poll(self) -> None:
+        """Repeat the requests for entries, and log the repairs that have failed; called ten times a second."""
+        for partition, repair in self._state.repairs.items():
             if repair.unrepairable and partition not in self._given_up:
                 self._given_up.add(partition)
                 self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.description)
@@ -89,16 +98,6 @@ class DamagedReplicas:
                 self._fetch_entries(repair, repair.wanted)
             elif repair.unrepairable and partition == CONTROL:
                 self._fetch_entries(repair, self._state.cluster_map.index + 1)
-            if repair.done:
-                self._finish_repair(partition, repair)
-        self._scrub_slice()
-
-    def resume(self) -> None:
-        """Continue the slices that have waited for the disk."""
-        for repair in self._state.repairs.values():
-            repair.resume()
-        if self._scrub is not None and self._scrub.check.is_waiting:
-            self._scrub_slice()
 
     def _fetch_entries(self, repair: Repair, first: int) -> None:
         state = self._state
@@ -117,7 +116,10 @@ class DamagedReplicas:
         if repair is None or message.replica != repair.replica:
             return
         if not repair.unrepairable:
+            wanted = repair.wanted
             repair.received(message.first, frames, message.compacted)
+            if repair.wanted != wanted:
+                self._fetched_us.pop(message.partition, None)  # The next corrupt entry is requested at once.
         elif message.partition == CONTROL:
             self._apply_to_map(message.first, frames)
 
@@ -140,27 +142,21 @@ class DamagedReplicas:
         self._fetched_us.pop(partition, None)
         state.log.warning("a replica has been repaired", partition=partition, entries=repair.repaired)
         self._load_replica(partition)
+        if partition != CONTROL and (replica := state.replicas.get(partition)):
+            self._rebuilding[replica] = replica.raft.log.last_index
 
-    # Scrubbing.
-
-    def _scrub_slice(self) -> None:
-        state = self._state
-        if state.now_us < self._scrub_us:
-            return
-        partition = next((number for number in state.replicas if number not in self._scrubbed), None)
-        if partition is None:
-            self._scrubbed.clear()
-            self._scrub_us = state.now_us + SCRUB_PAUSE_US
-            return
-        replica = state.replicas[partition]
-        # The replica may have left service since the last slice.
-        if self._scrub is None or self._scrub.replica is not replica:
-            self._scrub = Scrub(replica, LogCheck(state.store, partition))
-        try:
-            if self._scrub.check.walk(replica.applied, SCRUB_BYTES):
-                self._scrubbed.add(partition)
-                self._scrub = None
-        except DamagedError as error:
-            self._scrub = None
-            state.touch(replica)
-            replica.quarantine(str(error))
+    def _rebuild(self, *, wait: bool) -> bool:
+        """Set how much the rebuilding replicas may apply in this turn, and return whether one applies anything."""
+        state, is_applying = self._state, False
+        for replica, last_index in list(self._rebuilding.items()):
+            is_in_service = state.replicas.get(replica.partition) is replica
+            # An elected replica must not keep its partition waiting.
+            if not is_in_service or replica.raft.led_term or replica.applied >= last_index:
+                replica.apply_bytes_max = APPLY_BYTES_MAX
+                del self._rebuilding[replica]
+            else:
+                replica.apply_bytes_max = 0 if wait or is_applying else REBUILD_SLICE_BYTES
+            if is_in_service and replica.apply_bytes_max and replica.applied < replica.raft.commit:
+                state.touch(replica)
+                is_applying = True
+        return is_applying

@@ -8,10 +8,15 @@ therefore has a step's head start, and an event expires at most two steps late.
 Expiry cannot be undone, so every doubt pauses it: a map that partition 0's leader has not confirmed lately, or a clock
 that is ahead of the others. For clocks that jump forward, see `retention_clock`. A deleted context does not wait for a
 step: its *final* watermark, which expires all its events, is logged at once.
+
+There may be thousands of policies, so the work is done in slices of limited cost. One runs at each poll, and the
+throttle runs further ones while work is left. A step that begins or ends late expires nothing early.
 """
 
-from dataclasses import dataclass
+from collections import deque
+from heapq import heappop, heappush, heapreplace
 from math import ceil
+from typing import NamedTuple
 
 from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
@@ -31,36 +36,90 @@ STEPS_PER_AGE = 100  # A long `max_age` has longer steps, because each watermark
 POLL_US = 100_000  # The node calls `work` at this interval, so steps are shortened by it in order never to be late.
 CONFIRMATION_US = 2_000_000  # Partition 0's leader reports every second, so this allows for one late report.
 LAG_SHARE = 0.8  # A group is reported when it lags by this share of its context's retention.
+SLICE_LOOKUPS = 256  # A slice makes about so many lookups in the indexes, which take 5 to 10 ms.
+FINAL_WATERMARKS_MAX = 64  # A leader has so many in flight. Each takes every replica as long as two lookups.
+GROUPS_PER_CHECK = 64  # The search for lagging groups goes on to the next leader until it has examined so many.
 
 
-@dataclass(slots=True)
-class _Step:
-    """The current step of one limit in one partition: `position` was due when it began, and expires at `end_us`."""
+class _Step(NamedTuple):
+    """A step of one limit in one partition: `position` was due when it began, and expires at `end_us`."""
 
-    position: int
     end_us: int
+    limit: Retention  # a policy with only one of its limits
+    position: int
+
+
+class _Schedule:
+    """The steps of one leader during one term: one for each limit of each policy. A changed limit begins anew."""
+
+    def __init__(self, replica: DataPartition, cluster_map: ClusterMap) -> None:
+        self.replica = replica
+        self.term = replica.led_term
+        self.steps: list[_Step] = []  # a heap, which may still hold replaced steps
+        self._current: dict[tuple[int, bool], _Step] = {}  # by context, and whether the limit is an age
+        self._changes = cluster_map.retention_changes
+        self._changes_seen = len(self._changes)
+        self._unseen = deque(cluster_map.retentions.values())
+
+    def follow_policies(self, count_max: int) -> int:
+        """Handle up to `count_max` new policies, and return how many. Fewer means that the steps follow the map."""
+        self._unseen += self._changes[self._changes_seen :]
+        self._changes_seen = len(self._changes)
+        count = min(count_max, len(self._unseen))
+        for _ in range(count):
+            context, max_age_us, max_events = self._unseen.popleft()
+            self._set_limit((context, False), Retention(context, max_events=max_events))
+            self._set_limit((context, True), Retention(context, max_age_us))
+        return count
+
+    def _set_limit(self, key: tuple[int, bool], limit: Retention) -> None:
+        if not (limit.max_age_us or limit.max_events):
+            self._current.pop(key, None)
+        elif key not in self._current or self._current[key].limit != limit:
+            self._current[key] = _Step(0, limit, 0)  # It has ended, and expires nothing.
+            heappush(self.steps, self._current[key])
+
+    def first_ended(self, now_us: int) -> _Step | None:
+        """Return the step that has ended first, if any has."""
+        while self.steps and self.steps[0].end_us <= now_us:
+            step = self.steps[0]
+            if self._current.get(_key_of(step)) is step:
+                return step
+            heappop(self.steps)
+        return None
+
+    def replace_first(self, step: _Step) -> None:
+        """Replace the step that `first_ended` has returned with the next one of its limit."""
+        self._current[_key_of(step)] = step
+        heapreplace(self.steps, step)
+
+
+def _key_of(step: _Step) -> tuple[int, bool]:
+    return step.limit.context, step.limit.max_age_us > 0
 
 
 class RetentionEnforcer:
-    """The enforcement of retention in the partitions that this node leads."""
+    """The enforcement of retention in the partitions that this node leads.
+
+    `has_work` means that the last slice has left work that could be done at once.
+    """
 
     def __init__(self, state: State) -> None:
+        self.has_work = False
         self._state = state
-        # A key is a partition and a policy with only one of its limits. So a changed policy begins a new step.
-        self._steps: dict[tuple[int, Retention], _Step] = {}
-        # The situation is the map's index, and the partitions that this node leads with their terms.
-        # The steps are advanced again when it changes, or at `_next_us`, when the first of them ends.
-        self._situation: object = None
-        self._next_us = 0
+        self._schedules: dict[int, _Schedule] = {}  # by partition
+        self._lookups_left = 0  # in this slice
+        self._last_served = 0  # The next slice begins after this partition.
         self._is_waiting = False  # A step cannot begin or end until the disk has delivered a page.
-        self._lagging: set[tuple[int, int, str]] = set()  # The groups that are reported: partition, context and name.
+        self._lagging: dict[int, set[tuple[int, str]]] = {}  # the reported groups by partition, least recent first
+        self._limits_age = 0, False  # so many changes of policies are seen, and whether a policy then limited the age
         # The times of the last call of `work`, and of the first call after the process was last suspended.
         self._worked_us = self._awake_us = state.now_us
         self._clock = RetentionClock(state.store, state.now_us, state.wall_us)
-        self._check_us = 0  # Deleted contexts and warnings are next checked at this time.
+        self._check_us = 0  # Warnings are next checked at this time.
 
     def work(self) -> None:
-        """Log the watermarks that are due; to be called every `POLL_US`."""
+        """Do a slice of logging the watermarks that are due; to be called at least every `POLL_US`."""
         state, cluster_map = self._state, self._state.map
         time_us = self._read_clock()
         if cluster_map is None or cluster_map.level < feature_levels.V0_3:
@@ -73,13 +132,13 @@ class RetentionEnforcer:
         leaders = [replica for replica in replicas if replica.leading]
         # The empty node ID stands for this node.
         if self._is_map_confirmed() and not state.clocks.ahead_us(""):
-            self._advance_steps(leaders, cluster_map)
+            self._schedules = {each.partition: self._schedule_of(each, cluster_map) for each in leaders}
         else:
-            self._steps, self._next_us = {}, 0
+            self._schedules = {}
+        self._run_slice(replicas)
         if self._check_us <= state.now_us:
             self._check_us = state.now_us + STEP_US // 10
-            self._end_deleted_contexts(leaders)
-            limits_age = any(each.max_age_us for each in cluster_map.retentions.values())
+            limits_age = self._is_age_limited(cluster_map)
             if (limits_age or self._is_map_confirmed()) and not state.storage_exhausted:
                 self._clock.store(state.now_us, is_needed=limits_age)
             self._warn(leaders, cluster_map, limits_age=limits_age)
@@ -87,8 +146,12 @@ class RetentionEnforcer:
     def resume(self) -> None:
         """Continue the searches that have waited for the disk."""
         if self._is_waiting:
-            self._is_waiting = False
             self.work()
+
+    def _is_age_limited(self, cluster_map: ClusterMap) -> bool:
+        if self._limits_age[0] != (count := len(cluster_map.retention_changes)):
+            self._limits_age = count, any(each.max_age_us for each in cluster_map.retentions.values())
+        return self._limits_age[1]
 
     # Reasons to pause.
 
@@ -119,65 +182,69 @@ class RetentionEnforcer:
 
     # Watermarks.
 
-    def _advance_steps(self, leaders: list[DataPartition], cluster_map: ClusterMap) -> None:
-        """Go through all policies, but only if a step has ended or something has changed: there may be thousands."""
-        state = self._state
-        situation = cluster_map.index, [(replica.partition, replica.led_term) for replica in leaders]
-        if situation == self._situation and state.now_us < self._next_us:
-            return
-        previous, self._steps, self._is_waiting = self._steps, {}, False
-        for replica in leaders:
+    def _schedule_of(self, replica: DataPartition, cluster_map: ClusterMap) -> _Schedule:
+        schedule = self._schedules.get(replica.partition)
+        if schedule is None or schedule.replica is not replica or schedule.term != replica.led_term:
+            return _Schedule(replica, cluster_map)
+        return schedule
+
+    def _run_slice(self, replicas: list[DataPartition]) -> None:
+        """Serve the partitions in turn, until the slice's lookups are used up."""
+        self._lookups_left, self._is_waiting = SLICE_LOOKUPS, False
+        for replica in sorted(replicas, key=lambda each: (each.partition <= self._last_served, each.partition)):
+            self._end_deleted_contexts(replica)
+            schedule = self._schedules.get(replica.partition)
             # `guard` returns False if it has quarantined the replica.
-            if not replica.guard(self._expire, replica, cluster_map, previous):
-                state.touch(replica)
-        self._situation = None if self._is_waiting else situation
-        self._next_us = min((step.end_us for step in self._steps.values()), default=state.now_us + STEP_US)
+            if schedule is not None and replica.leading and not replica.guard(self._advance_steps, schedule):
+                self._state.touch(replica)
+            if self._lookups_left <= 0:
+                self._last_served = replica.partition
+                break
+        self.has_work = self._lookups_left <= 0
 
-    def _expire(
-        self, replica: DataPartition, cluster_map: ClusterMap, previous: dict[tuple[int, Retention], _Step]
-    ) -> None:
-        """Carry a leader's steps over from `previous`, and log a watermark for each that has ended."""
-        state = self._state
-        for context, max_age_us, max_events in cluster_map.retentions.values():
-            limits = [Retention(context, max_events=max_events)] if max_events else []
-            if max_age_us:
-                limits.append(Retention(context, max_age_us))
-            for limit in limits:
-                step = previous.get((replica.partition, limit))
-                if step is None or step.end_us <= state.now_us:
-                    step = self._next_step(replica, limit, step)
-                if step is not None:
-                    self._steps[replica.partition, limit] = step
+    def _end_deleted_contexts(self, replica: DataPartition) -> None:
+        # Followers keep their place too, so that they have no long search when they begin to lead.
+        contexts = replica.deleted_contexts.unended(FINAL_WATERMARKS_MAX)
+        if contexts and replica.end_deleted_contexts(contexts):
+            self._state.touch(replica)
+            self._lookups_left -= 2 * len(contexts)
 
-    def _next_step(self, replica: DataPartition, limit: Retention, ended: _Step | None) -> _Step | None:
-        """Log the watermark of a step that has ended, and return the next step. If that must wait, return `ended`."""
-        state = self._state
+    def _advance_steps(self, schedule: _Schedule) -> None:
+        """Log a watermark for each of a leader's steps that has ended, and begin the next."""
+        self._lookups_left -= schedule.follow_policies(max(0, self._lookups_left))
+        while self._lookups_left > 0 and (ended := schedule.first_ended(self._state.now_us)):
+            step = self._next_step(schedule.replica, ended)
+            if step is None:
+                return
+            schedule.replace_first(step)
 
-        def search() -> tuple[int, LowWatermark | None]:
+    def _next_step(self, replica: DataPartition, ended: _Step) -> _Step | None:
+        """Log the watermark of a step that has ended, and return the next step, or None if that must wait."""
+        state, limit = self._state, ended.limit
+
+        def search() -> tuple[int, LowWatermark | None, int]:
             due = due_position(replica.index, state.ranges, limit, replica.retention_time_us)
             # An event must still be due now, because the clock may have been wrong when the step began.
-            position = 0 if ended is None else min(ended.position, due)
-            return due, watermark_up_to(replica.index, state.store, limit.context, position)
+            position = min(ended.position, due)
+            # The search for an age is a binary one.
+            lookups = 1 + (2 * replica.index.position(limit.context).bit_length() if limit.max_age_us else 0)
+            return due, watermark_up_to(replica.index, state.store, limit.context, position), lookups
 
         found = state.store.engine.cache.attempt((self, replica.partition), search)
         if found is WAITING:
             self._is_waiting = True
-            return ended
-        due, watermark = found
+            return None
+        due, watermark, lookups = found
+        self._lookups_left -= lookups + 4 * (watermark is not None)
         if watermark is not None and not self._log(replica, watermark):
-            return ended
+            return None
         step_us = max(STEP_US, limit.max_age_us // STEPS_PER_AGE)
-        return _Step(due, state.now_us + step_us - 2 * POLL_US)
+        return _Step(state.now_us + max(1, step_us - 2 * POLL_US), limit, due)
 
     def _log(self, replica: DataPartition, watermark: LowWatermark) -> bool:
         """Have events expire. Return False if the leader cannot log anything now."""
         self._state.touch(replica)
         return replica.log_watermark(watermark)
-
-    def _end_deleted_contexts(self, leaders: list[DataPartition]) -> None:
-        for replica in leaders:
-            if replica.end_deleted_contexts():
-                self._state.touch(replica)
 
     # Warnings.
 
@@ -191,11 +258,13 @@ class RetentionEnforcer:
                 "long; retention by age ignores that for an hour: if the time is wrong, correct it before events "
                 "expire early"
             )
-        before, self._lagging = self._lagging, set()
-        for replica in leaders:
-            if not replica.guard(self._find_lagging_groups, replica, cluster_map, before):
-                state.touch(replica)
-        lagging = {(cluster_map.contexts[context].name, group) for _, context, group in self._lagging}
+        self._check_groups({replica.partition: replica for replica in leaders}, cluster_map)
+        lagging = {
+            (cluster_map.contexts[context].name, group)
+            for groups in self._lagging.values()
+            for context, group in groups
+            if context in cluster_map.retentions
+        }
         lines += [
             f"group {group} of context {context} lags by over four fifths of the retention, and stops when events "
             f"expire before it has them: see rewind group show {group}"
@@ -204,18 +273,34 @@ class RetentionEnforcer:
         if lines or "retention" in state.warnings:
             set_warnings(state, "retention", lines)
 
+    def _check_groups(self, leaders: dict[int, DataPartition], cluster_map: ClusterMap) -> None:
+        """Renew `_lagging` for the leaders whose turn it is, beginning with new ones."""
+        known = {partition: groups for partition, groups in self._lagging.items() if partition in leaders}
+        self._lagging = {partition: set() for partition in leaders if partition not in known} | known
+        examined = 0
+        for partition in list(self._lagging):
+            if examined >= GROUPS_PER_CHECK:
+                return
+            replica, lagging = leaders[partition], self._lagging.pop(partition)
+            self._lagging[partition] = lagging
+            examined += len(replica.index.groups)
+            if not replica.guard(self._find_lagging_groups, replica, cluster_map, lagging):
+                self._state.touch(replica)
+
     def _find_lagging_groups(
-        self, replica: DataPartition, cluster_map: ClusterMap, before: set[tuple[int, int, str]]
+        self, replica: DataPartition, cluster_map: ClusterMap, lagging: set[tuple[int, str]]
     ) -> None:
-        """Add a leader's groups to `_lagging`. While the search for one waits for the disk, it stays as `before`."""
-        state = self._state
-        for (context, group), group_state in replica.index.groups.items():
+        """Update a leader's `lagging` groups. While the search for one waits for the disk, it stays as it was."""
+        state, before = self._state, lagging.copy()
+        lagging.clear()
+        for key, group_state in replica.index.groups.items():
+            context = key[0]
             if (policy := cluster_map.retentions.get(context)) is not None:
                 # Rounding up keeps a small limit from becoming 0, which is no limit.
                 shortened = Retention(context, ceil(policy.max_age_us * LAG_SHARE), ceil(policy.max_events * LAG_SHARE))
-                key, time_us = (replica.partition, context, group), replica.retention_time_us
+                owner, time_us = (replica.partition, *key), replica.retention_time_us
                 due = state.store.engine.cache.attempt(
-                    key, due_position, replica.index, state.ranges, shortened, time_us
+                    owner, due_position, replica.index, state.ranges, shortened, time_us
                 )
                 if key in before if due is WAITING else group_state.settled_through < due:
-                    self._lagging.add(key)
+                    lagging.add(key)

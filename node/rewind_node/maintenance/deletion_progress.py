@@ -34,9 +34,7 @@ def pending_since(state: State, replica: DataPartition) -> int:
     all its events. The deletion counts as pending in between, too.
     """
     index = replica.index
-    times = [
-        at for context, at in state.cluster_map.deleted_at.items() if not index.deletions.watermark(context).deleted_at
-    ]
+    times = [state.cluster_map.deleted_at[context] for context in replica.deleted_contexts.unended(1)]
     return min(filter(None, [index.snapshots.pending.pending_since(state.cluster_id), *times]), default=0)
 
 

@@ -1,4 +1,4 @@
-"""The throttle of background work: sending, receiving and deleting replicas, backups, compaction, defragmentation.
+"""The throttle of background work: moves and repairs of replicas, backups, compaction, defragmentation, retention.
 
 All of these run in *slices*: steps that are short enough for one *turn*, an iteration of the node's loop. Together they
 may take the share of a busy node's time that the setting `copy-share` gives. While none is in progress, a turn skips
@@ -7,6 +7,8 @@ the throttle. A parameter `wait` means that the share is used up for now.
 A replica is copied to a learner, and both ends throttle the copy. The leader pauses its sending. The learner's node
 queues the Raft appends that arrive (`rewind_node.trackers.catch_up`), and delivers them slice by slice.
 """
+
+from typing import Protocol
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import ReadLog
@@ -23,6 +25,30 @@ BUSY_US = 500_000  # clients count as active this long, because a follower may l
 QUIET_US = 10_000_000  # after this long without client work, a long turn is unlikely to delay anyone
 COST_US_MAX = 50_000  # the most that a slice is charged; a longer turn was delayed by something else
 SMOOTHING = 8  # turns in the moving average
+
+
+class Repairs(Protocol):
+    """The repairs of a node's replicas; see `rewind_node.core.damaged_replicas`."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any is unfinished."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a slice could be done now."""
+
+    def work(self, *, wait: bool) -> bool:
+        """Do a slice if it is allowed, and return whether there was one."""
+
+
+class Expiry(Protocol):
+    """The search for expired events; see `rewind_node.core.retention`."""
+
+    has_work: bool
+
+    def work(self) -> None:
+        """Do a slice."""
 
 
 class DutyCycle:
@@ -59,13 +85,15 @@ class DutyCycle:
 class BackgroundThrottle:
     """A node's throttle. While `active`, each turn calls `work` and ends with `turn_took`."""
 
-    def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
+    def __init__(self, state: State, replica_deletion: ReplicaDeletion, repairs: Repairs, expiry: Expiry) -> None:
         self.active = False
         self.deadline_us = FOREVER_US  # when the next slice is due
         self.compactor = Compactor(state)
         self.defragmenter = Defragmenter(state, replica_deletion)
         self._state = state
         self._replica_deletion = replica_deletion
+        self._repairs = repairs
+        self._expiry = expiry
         self._log_reads = LogReads(state)
         self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
@@ -88,6 +116,7 @@ class BackgroundThrottle:
         self.defragmenter.track_compactions()
         self.compactor.poll()
         has_work = self._log_reads.has_work or self.compactor.has_work or self.defragmenter.has_work
+        has_work = has_work or self._repairs.is_active or self._expiry.has_work
         self.active = has_work or bool(self._senders or state.append_queues) or self._replica_deletion.due is not None
 
     def queue_log_read(self, client: Client, message: ReadLog) -> None:
@@ -128,8 +157,12 @@ class BackgroundThrottle:
         has_read = not wait and self._log_reads.serve_one()
         has_written = self.compactor.work(wait=wait) or deleting is not None
         has_copied = not wait and self.defragmenter.work()
-        self._sliced = any([has_written, has_read, has_copied, self._send(wait=wait), self._receive(wait=wait)])
-        return has_written
+        has_repaired = self._repairs.work(wait=wait)
+        if has_searched := not wait and self._expiry.has_work:
+            self._expiry.work()
+        has_moved = self._send(wait=wait) | self._receive(wait=wait)
+        self._sliced = has_written or has_read or has_copied or has_repaired or has_searched or has_moved
+        return has_written or has_repaired
 
     def _send(self, *, wait: bool) -> bool:
         """Pause or resume the leaders' copies to learners, and return whether one sends in this turn."""
@@ -176,6 +209,8 @@ class BackgroundThrottle:
             waiting
             or self.compactor.has_work
             or self.defragmenter.has_work
+            or self._repairs.has_work
+            or self._expiry.has_work
             or self._log_reads.is_due
             or self._replica_deletion.due is not None
             or any(each.raft.has_catch_up_due for each in self._senders)

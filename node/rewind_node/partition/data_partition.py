@@ -54,7 +54,7 @@ from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.applied.pending_deletions import Gone, pack_gone
 from rewind_node.partition.applied.snapshots import INCOMPLETE, PART_BYTES, pack_snapshot
-from rewind_node.partition.deletion.contexts import DELETED, group_deletions
+from rewind_node.partition.deletion.contexts import DELETED, DeletedContexts, group_deletions
 from rewind_node.partition.deletion.expiry import due_position
 from rewind_node.partition.groups.group_pruning import GroupPruner
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
@@ -131,6 +131,7 @@ class DataPartition(Replica):
         self._pruner: GroupPruner | None = None  # While this is set, the leader serves no consumer group.
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions), stream_cache)
         self.reader = StreamReader(self.store, self.index)
+        self.deleted_contexts = DeletedContexts(cluster_map, self.index.deletions.watermarks)
         self._ranges = ranges
         self._reasons = ParkedReasons(self.index, ranges)
         # The retention enforcer sets this to the wall-clock time against which it measures the age of events, or 0.
@@ -309,6 +310,7 @@ class DataPartition(Replica):
         """Also drop the cached events, because this replica applies no more deletions."""
         super().close(reason)
         self.index.cache.drop_partition(self.partition)
+        self.index.streams.close()
 
     def answer(self) -> bool:
         """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""
@@ -362,7 +364,7 @@ class DataPartition(Replica):
         self._is_snapshot_prepared = (
             cache.attempt(self._reasons, self._reasons.prepare) is not WAITING
             and self._reasons.is_prepared
-            and cache.attempt(self.index.snapshots, self.index.prefetch_snapshot) is not WAITING
+            and cache.attempt(self.index.snapshots, self.index.prefetch_snapshot) is True
         )
 
     def _log_snapshot(self, appender: Appender, wall_us: int) -> None:
@@ -403,13 +405,13 @@ class DataPartition(Replica):
         self._appender.add_watermark(watermark)
         return True
 
-    def end_deleted_contexts(self) -> bool:
+    def end_deleted_contexts(self, contexts: list[int]) -> bool:
         """Queue the watermarks that expire all events of deleted contexts; return whether this leader needs a turn."""
         appender = self._appender
         if appender is None or appender.blocker(may_use_reserve=True) is not None:
             return False
         # A replica that `guard` has quarantined needs a turn too, in which the node takes it out of service.
-        return not self.guard(appender.end_deleted_contexts) or appender.has_proposals
+        return not self.guard(appender.end_deleted_contexts, contexts) or appender.has_proposals
 
     def reads_ready(self, number: int) -> None:
         """Record a successful read-index round. Version conflicts wait for one, so that refusals are linearizable."""

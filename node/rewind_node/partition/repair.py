@@ -44,12 +44,14 @@ class LogCheck:
 
     `covered` counts the verified indexes that have no stored entry, because one gap replaces several entries.
     `is_waiting` means that the last `walk` has stopped at a page that the disk has yet to deliver.
+    A check that begins at a later `first_index` takes the chain up to there as given.
     """
 
-    def __init__(self, store: Store, partition: int) -> None:
+    def __init__(self, store: Store, partition: int, first_index: int = 1) -> None:
         self._store = store
         self._partition = partition
-        self.next_index = 1
+        self.next_index = first_index
+        self._lacks_digest = first_index > 1
         self.digest = NO_DIGEST
         self.term = 0
         self.covered = 0
@@ -72,6 +74,8 @@ class LogCheck:
         size = 0
         for data in self._store.scan_entries(self._partition, self.next_index, last_index):
             entry = Entry.decode(data)
+            if self._lacks_digest and entry.first_index <= self.next_index <= entry.index:
+                self.next_index, self.digest, self._lacks_digest = entry.first_index, entry.previous_digest, False
             # Compaction may have merged the last verified entry into a gap since the previous slice.
             if not size and entry.first_index < self.next_index <= entry.index and entry.term == self.term:
                 entry = entry.trimmed(self.next_index, self.digest)
@@ -106,7 +110,6 @@ class Repair:
         self._check = LogCheck(store, partition)
         self._fork_index = fork_index
         self._verified = False
-        self._is_waiting = False
         self._last_corrupt = 0  # the index at which corruption was last found
         self._state = self._read_state()
         # A log that ends before what was applied has lost its end: that is fetched as well.
@@ -129,15 +132,14 @@ class Repair:
         """The ID of the replica under repair, 0 where even that is lost."""
         return 0 if self._state is None else self._state.replica
 
-    def resume(self) -> None:
-        """Continue a slice that has waited for the disk."""
-        if self._is_waiting or self._check.is_waiting:
-            self.work()
+    @property
+    def has_work(self) -> bool:
+        """Whether the repair can go on without entries from the leader."""
+        return not (self.unrepairable or self.wanted is not None or self.done)
 
     def work(self) -> None:
         """Do one slice of the repair."""
-        self._is_waiting = False
-        if self.unrepairable or self.wanted is not None or self.done:
+        if not self.has_work:
             return
         try:
             if not self._verified:
@@ -159,9 +161,8 @@ class Repair:
         assert state is not None
         ranges = [(table, *partition_range(self.partition)) for table in INDEX_TABLES]
         with suppress(DamagedError):  # The deletion decides whether a corrupt page matters.
-            self._is_waiting = not are_cached(self._store.engine, self, ranges, DROP_ROWS)
-        if self._is_waiting:
-            return
+            if not are_cached(self._store.engine, self, ranges, DROP_ROWS):
+                return
         term = max(state.term, self._check.term)
         vote = state.vote if term == state.term else 0
         self._store.put_replica_state(self.partition, replace(state, applied=0, term=term, vote=vote))
@@ -182,9 +183,8 @@ class Repair:
         index = self._check.next_index
         cache = self._store.engine.cache
         with suppress(DamagedError):  # The steps below meet that error again.
-            self._is_waiting = cache.attempt(self, self._store.rows_to_reorder, self.partition, index) is WAITING
-        if self._is_waiting:
-            return
+            if cache.attempt(self, self._store.rows_to_reorder, self.partition, index) is WAITING:
+                return
         # Reordering is tried only once at each index. If the scan stops there again, it has not helped.
         again, self._last_corrupt = index == self._last_corrupt, index
         if not again and self._store.reorder_entries(self.partition, index):

@@ -85,8 +85,9 @@ class Replica(ABC):
     __slots__ = (
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_due_reads",
         "_has_new_round", "_has_transferred", "_must_commit", "_read_counts", "_reads", "_state_changed",
-        "_stored_applied", "applied", "awaiting_sync", "compacted", "damage", "freed_bytes", "last_transfer",
-        "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "reads_left", "senders", "store",
+        "_stored_applied", "applied", "apply_bytes_max", "awaiting_sync", "compacted", "damage", "freed_bytes",
+        "last_transfer", "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "reads_left", "senders",
+        "store",
     )  # fmt: skip
 
     def __init__(
@@ -96,6 +97,7 @@ class Replica(ABC):
         self.partition = partition
         self.store = store
         self.applied = state.applied
+        self.apply_bytes_max = APPLY_BYTES_MAX  # per turn; the throttle lowers it while indexes are rebuilt
         self.compacted = state.compacted  # The deletions before this index have been compacted out of the log.
         self.freed_bytes = 0  # Compaction has removed this much from the log since this replica was loaded.
         self.damage: str | None = None
@@ -358,7 +360,7 @@ class Replica(ABC):
         is_behind = self.applied < self.raft.commit and self.damage is None and not self._apply_deferred
         if is_behind and self._apply_blocked and self.store.engine.cache.waits:
             is_behind = False  # The end of a wait gives every replica a turn.
-        if self.awaiting_sync or self.reads_left or is_behind:
+        if self.awaiting_sync or self.reads_left or (is_behind and self.apply_bytes_max):
             return 0
         return min(self.raft.deadline_us, self.next_proposal_us()) if self.led_term else self.raft.deadline_us
 
@@ -462,9 +464,9 @@ class Replica(ABC):
         A gap (one entry that stands for several compacted ones) may reach beyond the commit index known here. Applying
         all of it is safe, because only committed entries are ever compacted.
         """
-        size, self._apply_blocked = 0, True
-        while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
-            entries = self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX, waits=False)
+        size, bytes_max, self._apply_blocked = 0, self.apply_bytes_max, True
+        while self.applied < self.raft.commit and size < bytes_max:
+            entries = self.raft.log.slice(self.applied + 1, self.raft.commit, bytes_max, waits=False)
             if not entries:
                 return
             for entry in entries:

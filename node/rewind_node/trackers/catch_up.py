@@ -132,6 +132,10 @@ class Sizes:
             sample.read()
         return max(0, sample.bytes_at_load + replica.logged_bytes - replica.freed_bytes)
 
+    def forget(self, partition: int) -> None:
+        """Drop the sample of a replica that has left service, so that its memory is freed."""
+        self._samples.pop(partition, None)
+
     def resume(self) -> None:
         """Continue the samples that have waited for the disk."""
         for sample in self._samples.values():

@@ -257,13 +257,15 @@ def test_a_subscription_to_one_stream_does_not_skip_expired_events_unasked(click
 
 @pytest.mark.slow
 def test_a_hundred_readers_that_start_under_load_get_no_error_when_the_step_ends(monkeypatch: Any) -> None:
-    steps, make_step = [], retention._Step
+    schedules, make_schedule = [], retention._Schedule
     monkeypatch.setattr(retention, "STEP_US", 3_600_000_000)  # The test ends the step, so no reader can be too slow.
-    monkeypatch.setattr(retention, "_Step", lambda *fields: steps.append(make_step(*fields)) or steps[-1])
+    monkeypatch.setattr(
+        retention, "_Schedule", lambda *fields: schedules.append(make_schedule(*fields)) or schedules[-1]
+    )
     monkeypatch.setattr(reads, "CHUNK_EVENTS_MAX", 2)  # Each reader needs further chunks after the step.
 
-    def own_steps() -> list[Any]:
-        return [step for step in steps if step.position == 180]  # The module's shared cluster makes steps too.
+    def own_schedules() -> list[Any]:  # The module's shared cluster has schedules too.
+        return [each for each in schedules if each.steps and each.steps[0].position == 180]
 
     async def start_reading(store: rewind.AsyncStore, number: int) -> tuple[Any, rewind.Event]:
         await store.append("page", CLICK)
@@ -278,10 +280,10 @@ def test_a_hundred_readers_that_start_under_load_get_no_error_when_the_step_ends
             for _ in range(200):
                 await store.append("page", CLICK)
             await store.set_retention("default", max_events=20)
-            await asyncio.to_thread(until, own_steps)
+            await asyncio.to_thread(until, own_schedules)
             started = await asyncio.gather(*(start_reading(store, number) for number in range(100)))
-            own_steps()[0].end_us = 0
-            await store.create_context("other")  # A new map makes the leader check its steps.
+            (schedule,) = own_schedules()
+            schedule.replace_first(schedule.steps[0]._replace(end_us=0))
             while (await anext(store.read("page", after=None))).position <= 180:
                 await store.append("page", CLICK)
             return await asyncio.gather(*itertools.starmap(finish_reading, started))

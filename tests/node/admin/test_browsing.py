@@ -295,7 +295,7 @@ def test_the_channel_waits_neither_for_half_a_message_nor_for_a_process_that_doe
 @pytest.fixture
 def current(make_cluster):
     """Return the only host of a cluster that has one partition and all features."""
-    cluster = make_cluster(1, partitions=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(1, partitions=1).start()
     cluster.until(lambda: cluster.hosts[0].state.map.level == feature_levels.PROGRAM)
     return cluster.hosts[0]
 
@@ -390,12 +390,13 @@ def test_an_event_has_its_tags_apart_from_its_metadata(current):
     assert (event["tags"], event["metadata"]) == (["x", "y"], {"by": 1})
 
 
-@pytest.mark.parametrize("rounds", [1, 2, browsing.STREAM_ROUNDS_MAX])
-def test_the_streams_behind_many_deleted_ones_are_listed_in_order(make_cluster, named, monkeypatch, rounds):
+@pytest.mark.parametrize(("rounds", "seconds"), [(1, 5), (2, 5), (browsing.STREAM_ROUNDS_MAX, 5), (1000, 0)])
+def test_the_streams_behind_many_deleted_ones_are_listed_in_order(make_cluster, named, monkeypatch, rounds, seconds):
+    monkeypatch.setattr(browsing, "SEARCH_S", seconds)
     monkeypatch.setattr(lookup_execution, "PAGES_MAX", 0)
     monkeypatch.setattr(browsing, "PAGE", 2)
     monkeypatch.setattr(browsing, "STREAM_ROUNDS_MAX", rounds)
-    cluster = make_cluster(1, partitions=2, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(1, partitions=2).start()
     cluster.until(lambda: cluster.hosts[0].state.map.level == feature_levels.PROGRAM)
     names = [f"s{number:02}" for number in range(30)]
     crowded = [name for name in names if cluster.partition_of(name) == cluster.partition_of(names[0])]
@@ -428,7 +429,7 @@ def test_streams_are_listed_between_this_version_and_one_that_knows_no_pages(alo
 @pytest.fixture
 def shop(make_cluster):
     """Return a host with 36 numbered events in three partitions. Each second is `Even`, and each third has a tag."""
-    cluster = make_cluster(1, partitions=3, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(1, partitions=3).start()
     cluster.until(lambda: cluster.hosts[0].state.map.level == feature_levels.PROGRAM)
     client = cluster.client()
     for first in range(0, 36, 3):

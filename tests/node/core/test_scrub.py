@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_node.core import damaged_replicas
+from rewind_node.maintenance import scrub
 
 
 def flip(host, table, key):
@@ -16,7 +16,7 @@ def flip(host, table, key):
 @pytest.fixture
 def scrubbed(cluster, named, monkeypatch):
     """Return a function that fills two partitions and returns a host whose scrub is in progress in the first."""
-    monkeypatch.setattr(damaged_replicas, "SCRUB_BYTES", 1)  # an entry a slice
+    monkeypatch.setattr(scrub, "SLICE_BYTES", 1)  # an entry a slice
 
     def scrubbed(first, second):
         client = cluster.client()
@@ -30,10 +30,9 @@ def scrubbed(cluster, named, monkeypatch):
                 client.append(f"order-{number}", named(f"e{number}"), 0)
         cluster.turns(300)
         host = next(host for host in cluster.hosts if host not in (cluster.leader(1), cluster.leader(2)))
-        host.core.replicas.damaged._scrubbed = {0}
-        host.core.replicas.damaged._scrub_us = 0
+        host.core.scrub.progress, host.core.scrub.due_us = scrub.Progress(partition=1), 0
         cluster.turns(500)
-        assert host.core.replicas.damaged._scrubbed == {0}, "the walk along partition 1 goes on"
+        assert host.core.scrub.progress.partition == 1, "the walk along partition 1 goes on"
         return host
 
     return scrubbed
@@ -45,7 +44,7 @@ def test_the_scrub_position_of_a_removed_replica_is_not_reused(cluster, scrubbed
 
     leaving = host.state.touch(host.state.replicas[1])
     leaving.quarantine("a reader met damage")
-    cluster.until(lambda: host.core.replicas.damaged._scrubbed >= {0, 2})
+    cluster.until(lambda: host.core.scrub.progress.ended_wall_us)
 
     assert host.state.replicas[2] is other, "it was never taken out"
 
@@ -60,3 +59,27 @@ def test_a_replica_is_scrubbed_from_its_first_entry_after_another_was_removed_mi
     found = cluster.until(lambda: host.state.repairs.get(2))
 
     assert found.partition == 2
+
+
+@pytest.mark.parametrize("end", ["stop", "crash"])
+def test_a_pass_goes_on_after_a_restart_and_its_end_is_a_metric(cluster, scrubbed, monkeypatch, end):
+    monkeypatch.setattr(scrub, "STORE_INTERVAL_US", 1 if end == "crash" else 1 << 40)
+    host = scrubbed(30, 3)
+    cluster.until(lambda: host.core.scrub.progress.entry > 20)
+    if end == "stop":
+        host.core.finish()
+    host.crash()
+    host.start()
+    reached = []
+
+    cluster.until(lambda: reached.append(host.core.scrub.progress) or host.state.metrics.scrub_ended_s)
+
+    assert min(each.entry for each in reached if each.partition == 1) >= 19
+    assert not host.state.repairs
+    ended_s = host.state.metrics.scrub_ended_s
+    assert ended_s == host.state.wall_us // 1_000_000
+    cluster.turns(200)
+    host.crash()
+    host.start()
+    assert host.state.metrics.scrub_ended_s == ended_s
+    assert host.core.scrub.due_us > cluster.now_us + scrub.PAUSE_US // 2

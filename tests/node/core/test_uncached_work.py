@@ -216,7 +216,7 @@ def test_the_scrub_finds_an_uncached_corrupt_entry_and_it_is_repaired_from_an_un
     eviction, leaders = Eviction(host, LOG, layout.STREAMS), Eviction(lab.leader, LOG)
     leaders.faults = 1  # This opens the gate.
 
-    host.core.replicas.damaged._scrub_us = 0
+    host.core.scrub.due_us = 0
     lab.cluster.until(lambda: host.state.repairs, 1000)
     lab.cluster.until(lambda: not host.state.repairs)
 

@@ -77,7 +77,7 @@ def test_a_retry_between_answer_and_applying_gets_the_first_answer(
     cluster, client, partition, replica, named, monkeypatch
 ):
     with monkeypatch.context() as patched:
-        patched.setattr("rewind_node.partition.replica.APPLY_BYTES_MAX", 0)
+        patched.setattr(replica, "apply_bytes_max", 0)
         first = client.append("order-1", named("a"), 0, sequence=1)
         request = AppendRequest(1, True, (AppendPart("order-1", 0, named("a")),))
         client.send_append(cluster.leader(partition), partition, [request])

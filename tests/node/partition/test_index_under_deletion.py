@@ -168,8 +168,8 @@ MUTATIONS = {
     "watermarks are not checkpointed": Change(
         DeletionTable.write,
         """
-        - if watermark != stored.get(context):
-        + if False:
+        - rows |= {self._key(context): watermark for context, watermark in self._frozen_watermarks.items()}
+        + pass
         """,
     ),
     "a merge drops truncated rows that are still in use": Change(

@@ -232,8 +232,8 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
     ),
     a_new_leader_knows_the_watermarks_of_its_tail: (
         UncommittedState.__init__,
-        "for watermark in (*index.deletions.watermarks.values(), *_watermarks_in(entries)):",
-        "for watermark in index.deletions.watermarks.values():",
+        "for watermark in _watermarks_in(entries):",
+        "for watermark in ():",
     ),
     a_refused_deletion_stays_refused_when_its_duplicate_arrives_late: (
         Appender.answer_conflicts,
@@ -252,8 +252,8 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
     ),
     a_clock_that_is_corrected_within_a_step_expires_nothing: (
         RetentionEnforcer._next_step,
-        "position = 0 if ended is None else min(ended.position, due)",
-        "position = 0 if ended is None else ended.position",
+        "position = min(ended.position, due)",
+        "position = ended.position",
     ),
     a_jump_of_all_clocks_expires_nothing: (
         RetentionClock.read,

@@ -117,7 +117,7 @@ class Script:
 def script(make_cluster, named, monkeypatch):
     monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 500_000)
     monkeypatch.setattr(replica_lifecycle, "GRACE_US", 2_000_000)
-    cluster = make_cluster(4, partitions=1, level=feature_levels.PROGRAM)
+    cluster = make_cluster(4, partitions=1)
     return Script(cluster, named, monkeypatch)
 
 
@@ -205,7 +205,7 @@ def a_deletion_follows_the_snapshot(script):
 def a_context_is_deleted(script):
     script.write("secret-a")
     with script.monkeypatch.context() as patch:
-        patch.setattr(DataPartition, "end_deleted_contexts", lambda _: False)
+        patch.setattr(DataPartition, "end_deleted_contexts", lambda *_: False)
         script.change(ContextDeletion(1))
         state = script.cluster.await_leader(1).state
         script.deleted["secret-a"] = script.cluster.until(lambda: state.map.deleted_at)[1]

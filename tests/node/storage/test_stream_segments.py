@@ -13,6 +13,7 @@ from rewind_cluster.names import STREAM_BYTES_MAX, checksums_of
 from rewind_node.storage.base.layout import FILTERS, SEGMENTS, STREAMS, U64_MAX
 from rewind_node.storage.base.tables import KEY_BYTES_MAX, Tables
 from rewind_node.storage.index import stream_blocks
+from rewind_node.storage.index.segment_catalogue import SEGMENT_NUMBER_MAX
 from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE, StreamSegments
 from rewind_node.storage.index.stream_blocks import FILTER_BITS_PER_ROW, ROW, StreamFilter, suspects
 from rewind_node.storage.log.store import Store, StreamRow
@@ -404,3 +405,18 @@ def test_none_is_known_only_of_streams_without_a_row(filled: StreamSegments) -> 
     assert none_of(1, "x", "s0", "sb")
     assert not none_of(1, "x", "s1", "sb")
     assert none_of(3, "s")
+
+
+def test_segment_numbers_start_over_after_the_highest_and_skip_those_in_use(store: Store) -> None:
+    segments = segments_of(store)
+    put_segment(segments, {"s": run_of(1, 1)}, through=1)
+    segments.writer(1, 1).finish()  # A crash leaves this one unfinished.
+    segments._catalogue.last_number = SEGMENT_NUMBER_MAX - 1
+    put_segment(segments, {"s": run_of(2, 1, index=2)}, through=2)
+
+    restarted = segments_of(store, applied=2)
+    for version in range(3, 3 * MERGED_AT_ONCE):
+        put_segment(restarted, {"s": run_of(version, 1, index=version)}, through=version)
+        if version > 4:
+            merge(restarted)
+        assert versions(segments_of(store, applied=version), "s") == list(range(1, version + 1))

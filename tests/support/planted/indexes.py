@@ -33,8 +33,8 @@ PLANTS = (
             Change(
                 Replica._apply,
                 """
-                - while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
-                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX, waits=False)
+                - while self.applied < self.raft.commit and size < bytes_max:
+                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, bytes_max, waits=False)
                 + while self.applied < self.raft.log.last_index and size < APPLY_BYTES_MAX:
                 +     entries = self.raft.log.slice(self.applied + 1, self.raft.log.last_index, APPLY_BYTES_MAX)
                 """,
@@ -52,8 +52,8 @@ PLANTS = (
             Change(
                 Replica._apply,
                 """
-                - while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
-                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX, waits=False)
+                - while self.applied < self.raft.commit and size < bytes_max:
+                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, bytes_max, waits=False)
                 + end = self.raft.commit if self.raft.led_term else self.raft.log.last_index
                 + while self.applied < end and size < APPLY_BYTES_MAX:
                 +     entries = self.raft.log.slice(self.applied + 1, end, APPLY_BYTES_MAX)

@@ -74,9 +74,9 @@ PLANTS = (
         ALL,
         (
             Change(
-                ClusterMap._apply_change,
+                ClusterMap._delete_context,
                 """
-                - del self.context_numbers[self.contexts.pop(change.number).name]
+                - del self.context_numbers[self.contexts.pop(number).name]
                 + pass
                 """,
             ),

@@ -9,6 +9,7 @@ from functools import partialmethod
 from types import ModuleType
 from unittest.mock import patch
 
+from rewind.core.appends import writers
 from rewind.core.groups import claim, member, report
 from rewind_cluster.raft import deferred_followers
 from rewind_cluster.raft.log import RaftLog
@@ -19,7 +20,9 @@ from rewind_node.partition import data_partition
 from rewind_node.partition.applied import snapshots
 from rewind_node.partition.deletion import compaction
 from rewind_node.partition.groups import group_coordinator, group_requests
+from rewind_node.partition.indexes import deletion_table, position_index
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
+from rewind_node.storage.index import segment_catalogue
 from rewind_node.trackers import failure_detector
 
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
@@ -40,8 +43,17 @@ SMALL_COMPACTIONS: tuple[tuple[ModuleType, str, int], ...] = (
     (compaction, "TARGETS_MAX", 4),
     (compaction, "NEARBY_ENTRIES", 2),
 )
-# Waits that only cost time in short runs.
-SHORT_RUN_US = ((replica_lifecycle, "GRACE_US", 1_000_000), (leader_transfer, "STEADY_US", 1_000_000))
+# Waits that only cost time in short runs. There, sessions also pass between contexts, and retention takes many slices.
+SHORT_RUN_US = (
+    (replica_lifecycle, "GRACE_US", 1_000_000),
+    (leader_transfer, "STEADY_US", 1_000_000),
+    (writers, "CONTEXTS_WITH_OWN_SESSIONS", 1),
+    (retention, "SLICE_LOOKUPS", 4),
+    (position_index, "HEADS_AT_ONCE", 1),
+    (deletion_table, "LONG_PREFIX_EVENTS", 2),
+    (deletion_table, "SWEEP_CONTEXTS_MAX", 1),
+    (segment_catalogue, "SEGMENT_NUMBER_MAX", 250),
+)
 TAG_RUN_US = ((controller, "LEVEL_INCREASE_DELAY_US", 300_000),)  # This leaves time for tags after an upgrade.
 SMALL_RUN_LAG_MAX = 4
 SMALL_RUN_OPTIONS = RaftOptions(probe_bytes_max=256, catch_up_bytes_max=256, inflight_appends_max=8)

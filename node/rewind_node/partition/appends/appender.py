@@ -71,7 +71,6 @@ ENTRY_BODY_BYTES_TARGET = 1024 * 1024
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted bytes per leader; beyond that, appends are refused as `OVERLOADED`
 CONFLICTS_MAX = 4096  # pending refusals per leader; each holds its events' fingerprints
 OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a client needs only one
-FINAL_WATERMARKS_MAX = 1000  # This limit is per entry. A final watermark expires all events of a deleted context.
 _BODY_BYTES = attrgetter("body_bytes")
 
 
@@ -399,17 +398,13 @@ class Appender:
             self._watermarks_to_log[watermark.context] = watermark
             self.has_proposals = True
 
-    def end_deleted_contexts(self) -> bool:
-        """Queue a final watermark for each deleted context that lacks one, and return whether any did."""
-        missing = [
-            LowWatermark(context, self._uncommitted.position(context), 0, 0, deleted_at)
-            for context, deleted_at in self._map.deleted_at.items()
-            if context not in self._watermarks or not self._watermarks[context].deleted_at
-        ]
-        for watermark in missing[:FINAL_WATERMARKS_MAX]:
-            self._watermarks_to_log[watermark.context] = watermark
-            self.has_proposals = True
-        return bool(missing)
+    def end_deleted_contexts(self, contexts: Iterable[int]) -> None:
+        """Queue a final watermark, which expires all its events, for each of these deleted contexts that lacks one."""
+        for context in contexts:
+            if context not in self._watermarks or not self._watermarks[context].deleted_at:
+                position, deleted_at = self._uncommitted.position(context), self._map.deleted_at[context]
+                self._watermarks_to_log[context] = LowWatermark(context, position, 0, 0, deleted_at)
+                self.has_proposals = True
 
     def _log_watermarks(self, wall_us: int) -> None:
         """Log the waiting watermarks. No draft may be open: its versions were validated without them."""

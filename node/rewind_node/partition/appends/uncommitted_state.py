@@ -102,11 +102,11 @@ class UncommittedState:
         self._marks: dict[int, dict[str, int]] = {}  # a full copy of each context's marks, made on first use
         self._opened: set[int] = set()  # sessions that the tail opens
         self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # entry index → its waiters, and the entry
-        self.watermarks: dict[int, LowWatermark] = {}
+        self.watermarks = index.deletions.watermarks.copy()
         self.applied_head: Callable[[int, str], int] = index.streams.head
         entries = list(tail)
         # The watermarks come first, because one may forget a stream whose events are in earlier entries of the tail.
-        for watermark in (*index.deletions.watermarks.values(), *_watermarks_in(entries)):
+        for watermark in _watermarks_in(entries):
             self.add_watermark(watermark)
         for entry in entries:
             self._restore(entry)
@@ -119,7 +119,7 @@ class UncommittedState:
         The final watermark of a deleted context is exempt, because that context accepts no more appends.
         """
         self.watermarks[watermark.context] = watermark
-        # The slower lookup is used only once there is a watermark, because it is called for each append.
+        # The index knows the applied watermarks. The slower lookup is for those that it has not applied yet.
         self.applied_head = self._head_after_watermark
 
     def _head_after_watermark(self, context: int, stream: str) -> int:

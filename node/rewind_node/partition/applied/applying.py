@@ -56,7 +56,6 @@ from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.base.layout import SnapshotRow
-from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.index.stream_blocks import ROW
 from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
@@ -64,6 +63,8 @@ from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, Sessio
 # that while they are written. The more rows a checkpoint has, the more of them share a page.
 CHECKPOINT_ROWS = 262_144
 CHECKPOINT_ROWS_MIN = 4096  # per partition, however many partitions there are
+# Rows of this many contexts trigger a checkpoint too, because its last step writes a few rows for each in one turn.
+CHECKPOINT_CONTEXTS = 1024
 SLICE_ROWS = 256  # the least number of checkpoint rows written per turn
 # This many index rows are merged for each row applied. A row is merged once for each power of eight in the number of
 # checkpoints so far, so merging keeps up with 8 ** 4 = 4,096 checkpoints.
@@ -129,7 +130,7 @@ class Checkpoint:
     """The state at `index`, while it is being written to the store.
 
     If `replaces_tables`, the rows replace all stored sessions, groups and marks. `expired` has, for each context with a
-    watermark, the entry up to which it has no events left.
+    new watermark, the entry up to which it has no events left.
     """
 
     index: int
@@ -167,6 +168,9 @@ class EventIndex:
         self._store = store
         self._replaces_tables = False  # If set, the next checkpoint rewrites all sessions, groups and marks.
         self._checkpoint: Checkpoint | None = None
+        # A restart may have come before the expired segments were dropped.
+        watermarks, segments = self.deletions.watermarks, self.streams.segments
+        segments.expire(self._expired(watermarks[context] for context in segments.contexts if context in watermarks))
 
     def head(self, context: int, stream: str) -> int:
         """Return the applied version of a stream, 0 for none."""
@@ -188,10 +192,10 @@ class EventIndex:
         may_delete = context in self.deletions.contexts and may_have_record(entry, RecordKind.DELETION)
         if entry.event_count and context in self.positions.known_heads and not may_delete:
             return True
-        return self.engine.cache.attempt(self, self._prefetch, entry, urgent=True) is not WAITING
+        return self.engine.cache.attempt(self, self._prefetch, entry, urgent=True) is True
 
-    def _prefetch(self, entry: Entry) -> None:
-        """Read the stored rows that applying an entry needs, and change nothing."""
+    def _prefetch(self, entry: Entry) -> bool:
+        """Read the stored rows that applying an entry needs. Return False if they are too many for one turn."""
         if entry.event_count:
             self.positions.head(entry.context)
         deletions: deque[Deletion] = deque()
@@ -203,9 +207,11 @@ class EventIndex:
             elif record.kind == RecordKind.SNAPSHOT:
                 first, is_last = unpack_part(record.payload)
                 if is_last and entry.index >= self.snapshots.horizon:
-                    self.prefetch_snapshot()
+                    if not self.prefetch_snapshot():
+                        return False
                     deque(self._store.scan_entries(self.partition, first, entry.index), maxlen=0)
         self.engine.cache.read_each(partial(self._prefetch_deletion, entry.context), deletions)
+        return True
 
     def _prefetch_deletion(self, context: int, deletion: Deletion) -> None:
         before = self.deletions.of(context, deletion.stream)
@@ -301,7 +307,7 @@ class EventIndex:
             deletion = unpack_deletion(record.payload)
             self.cache.drop((self.partition, entry.context, deletion.stream))
             first_left = partial(self.streams.first_version, entry.context, deletion.stream, head=deletion.version)
-            self.deletions.apply(entry.context, entry.index, deletion, first_left)
+            self.deletions.apply(entry.context, entry.index, deletion, first_left, self.streams.segments.compacted)
             applied.settled.append(None)  # The run of its tombstone has settled its sequence number.
 
     def _apply_watermark(self, entry: Entry, watermark: LowWatermark) -> None:
@@ -354,11 +360,13 @@ class EventIndex:
         tables = self.sessions.rows(), owners, self.groups.rows(), self.marks.rows()
         return Snapshot(*tables, self.positions.heads(), self.snapshots.pending)
 
-    def prefetch_snapshot(self) -> None:
-        """Within an attempt, read the stored rows that `snapshot` needs, such as an entry for each session."""
+    def prefetch_snapshot(self) -> bool:
+        """Within an attempt, read some of the stored rows that `snapshot` needs, and return whether that was all."""
+        if not self.positions.load_heads():
+            return False
         if self.snapshots.is_complete:
             self.engine.cache.read_each(lambda each: self._owner(*each), deque(self.sessions.items()))
-        self.positions.heads()
+        return True
 
     def _owner(self, number: int, session: Session) -> str:
         if session.owner is None:
@@ -388,7 +396,10 @@ class EventIndex:
     @property
     def checkpoint_due(self) -> bool:
         """Whether enough rows have accumulated in memory to start a checkpoint."""
-        return self._checkpoint is None and self.streams.row_count >= self._rows_due
+        streams = self.streams
+        return self._checkpoint is None and (
+            streams.row_count >= self._rows_due or streams.context_count >= CHECKPOINT_CONTEXTS
+        )
 
     @property
     def checkpointing(self) -> bool:
@@ -399,17 +410,20 @@ class EventIndex:
         """Start a checkpoint of the applied state, unless one is in progress or nothing has changed."""
         if self._checkpoint is None and self.applied > self.checkpointed:
             self.positions.freeze()
-            self.streams.freeze()
+            expired = self._expired(self.streams.freeze())
             changes = (*self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows())
             if self._replaces_tables:
                 changes = (self.sessions.rows(), [], self.groups.rows(), [], self.marks.rows())
-            # If all of a context's events have expired, it has none in any applied entry, even beyond its watermark.
-            expired = {
-                context: self.applied if watermark.position == self.position(context) else watermark.index
-                for context, watermark in self.deletions.watermarks.items()
-            }
             self._checkpoint = Checkpoint(self.applied, *changes, self.snapshots.row, expired, self._replaces_tables)
             self._replaces_tables = False
+
+    def _expired(self, watermarks: Iterable[LowWatermark]) -> dict[int, int]:
+        """Return up to which entry the contexts of some watermarks have no events left."""
+        # If all of a context's events have expired, it has none in any applied entry, even beyond its watermark.
+        return {
+            each.context: self.applied if each.position == self.position(each.context) else each.index
+            for each in watermarks
+        }
 
     def checkpoint_and_compact(self) -> None:
         """Write a slice of the current checkpoint, and compact the stored segments.

@@ -41,6 +41,9 @@ class GroupTable:
         self._states = {(row.context, row.group): GroupState.unpack(row.state) for row in rows}
         self._changed: set[GroupKey] = set()  # the groups changed since the last checkpoint
 
+    def __len__(self) -> int:
+        return len(self._states)
+
     def items(self) -> Iterable[tuple[GroupKey, GroupState]]:
         """Return all groups, read-only."""
         return self._states.items()

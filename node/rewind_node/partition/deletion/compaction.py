@@ -208,8 +208,9 @@ class Compaction:
     def _find_deleted_events(self, context: int, targets: set[int]) -> CompactionSteps:
         """Add to `targets` the indexes of entries that a context's collected deletions may concern."""
         for stream, deletions in self._deletions[context].items():
+            first_left = self._index.deletions.first_uncompacted(context, stream)
             for index, deletion in deletions:
-                for versions in ((1, deletion.first_version - 1), *deletion.erased):
+                for versions in ((first_left, deletion.first_version - 1), *deletion.erased):
                     first, last = versions
                     while first <= last:
                         found = yield from self._when_cached(self._stream_rows, context, stream, first, last, index)

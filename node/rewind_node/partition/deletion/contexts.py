@@ -5,9 +5,12 @@ it at different times. Instead their leader logs the deletion of the context's g
 watermark: a record that expires all the context's events in that partition.
 """
 
+from collections.abc import Mapping
+
 from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change, ContextDeletion, Retention
+from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.group_records import Delete, pack_operation
 from rewind_cluster.names import DEFAULT_CONTEXT
@@ -16,6 +19,27 @@ from rewind_cluster.protocol.client_messages import Code, ContextIs, SetRetentio
 from rewind_node.partition.applied.group_table import GroupTable
 
 DELETED = (Code.CONTEXT_NOT_FOUND, "the context was deleted; reconnect once it has been recreated")
+
+
+class DeletedContexts:
+    """One replica's place in the map's list of deleted contexts: all before it have their final watermark applied.
+
+    Leaders log those watermarks in the order of that list, so a context costs no time once its own is applied.
+    """
+
+    def __init__(self, cluster_map: ClusterMap, watermarks: Mapping[int, LowWatermark]) -> None:
+        self._order = cluster_map.deletion_order
+        self._watermarks = watermarks
+        self._ended = 0
+
+    def unended(self, count_max: int) -> list[int]:
+        """Return the oldest context without a final watermark and those deleted after it, `count_max` at most."""
+        while self._ended < len(self._order):
+            watermark = self._watermarks.get(self._order[self._ended])
+            if watermark is None or not watermark.deleted_at:
+                break
+            self._ended += 1
+        return self._order[self._ended : self._ended + count_max]
 
 
 def deletion_changes(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:

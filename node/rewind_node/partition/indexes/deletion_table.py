@@ -29,6 +29,8 @@ from rewind_node.storage.log.store import Store
 
 FILTER_STREAMS_MIN = 1024  # The first filter has room for so many streams, and each further one for four times as many.
 SWEEP_ROWS_MIN = 1024  # A checkpoint examines at least so many rows of a context for whether they have expired.
+SWEEP_CONTEXTS_MAX = 8  # It does that for so many contexts, in turn.
+LONG_PREFIX_EVENTS = 1024  # It pays to remember that so many of a stream's first events have left the log.
 
 T = TypeVar("T")
 Key = tuple[int, str]  # A key is a context and a stream.
@@ -114,10 +116,15 @@ class DeletionTable:
         self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
         self._frozen: dict[Key, StreamDeletions] = {}  # The checkpoint in progress writes these rows.
         self._unfetched: deque[bytes] = deque()  # `prefetch` has yet to read the pages of these keys.
-        self._sweep_keys: dict[int, bytes] = {}  # The next sweep of each context starts at this key.
+        # The contexts that may have rows, in the order of their next sweeps, each with the key at which that starts.
+        self._sweep_keys: dict[int, bytes] = {}
+        self._fresh_watermarks: dict[int, LowWatermark] = {}  # As with rows, these are the changed ones.
+        self._frozen_watermarks: dict[int, LowWatermark] = {}
+        self._compacted_before: dict[Key, int] = {}  # see `first_uncompacted`
         for key, value in scan_verified(self._engine, layout.DELETIONS, partition):
             self._load(key, value)
-        self.checkpointed_watermarks = self._frozen_watermarks = dict(self.watermarks)
+        self.checkpointed_watermarks, self._fresh_watermarks = self._fresh_watermarks, {}
+        self._sweep_later(self._last_indexes)
 
     def _load(self, key: bytes, value: bytes) -> None:
         # A key without a stream name holds the context's watermark.
@@ -172,6 +179,13 @@ class DeletionTable:
         row = self.of(context, stream) if context in self.watermarks else None
         return row is not None and (row.expired_version is None or after < row.expired_version)
 
+    def first_uncompacted(self, context: int, stream: str) -> int:
+        """Return a version before which earlier compactions have removed all events of a stream from the log.
+
+        Their index rows stay until a merge, so without this each further truncation would look them all up again.
+        """
+        return self._compacted_before.get((context, stream), 1)
+
     def _find(self, context: int, stream: str) -> StreamDeletions | None:
         row = self._fresh.get((context, stream)) or self._frozen.get((context, stream))
         if row is not None:
@@ -188,12 +202,19 @@ class DeletionTable:
 
     # Applying records.
 
-    def apply(self, context: int, index: int, deletion: Deletion, first_left: Callable[[int], int]) -> None:
+    def apply(
+        self, context: int, index: int, deletion: Deletion, first_left: Callable[[int], int], compacted: int = 0
+    ) -> None:
         """Apply the deletion in entry `index`.
 
-        `first_left` returns the stream's first version, from a given one on, that has not expired.
+        `first_left` returns the stream's first version, from a given one on, that has not expired. The deletions up
+        to index `compacted` have been carried out in the log.
         """
         before = self.of(context, deletion.stream) or StreamDeletions(expired_version=0)
+        if before.first_version < LONG_PREFIX_EVENTS:  # That includes a stream that has expired and begun again.
+            self._compacted_before.pop((context, deletion.stream), None)
+        elif before.index <= compacted:
+            self._compacted_before[context, deletion.stream] = before.first_version
         if (first := first_left(before.first_version)) > before.first_version:
             before = replace(before, expired_version=first - 1)
         self._fresh[context, deletion.stream] = before.after(deletion, index)
@@ -207,52 +228,61 @@ class DeletionTable:
     def apply_watermark(self, watermark: LowWatermark) -> None:
         """Apply a watermark. One that is below the current one has no effect, because a gap may repeat it."""
         if watermark.index >= self.watermark(watermark.context).index:
-            self.watermarks[watermark.context] = watermark
+            self.watermarks[watermark.context] = self._fresh_watermarks[watermark.context] = watermark
             self.contexts.add(watermark.context)
 
     # Checkpoints.
 
-    def freeze(self) -> None:
-        """Begin a checkpoint of the current state."""
+    def freeze(self) -> list[LowWatermark]:
+        """Begin a checkpoint of the current state, and return the watermarks that have changed since the last."""
         assert not self._frozen
-        self._frozen, self._fresh, self._frozen_watermarks = self._fresh, {}, dict(self.watermarks)
+        self._frozen, self._fresh = self._fresh, {}
+        self._frozen_watermarks, self._fresh_watermarks = self._fresh_watermarks, {}
         self._unfetched = deque(self._key(*key) for key in self._frozen)
+        self._sweep_later(context for context, _ in self._frozen)
+        return list(self._frozen_watermarks.values())
 
     def prefetch(self) -> None:
         """Within an attempt, read the pages that `write` will need. Each row may be on another."""
         self._engine.cache.read_each(partial(self._engine.get, layout.DELETIONS), self._unfetched)
-        for context in self._last_indexes.keys() & self._frozen_watermarks.keys():
-            self._rows_to_sweep(context, max(SWEEP_ROWS_MIN, 2 * len(self._frozen)))
+        for context in islice(self._sweep_keys, SWEEP_CONTEXTS_MAX):
+            if context in self.watermarks:
+                self._rows_to_sweep(context, max(SWEEP_ROWS_MIN, 2 * len(self._frozen)))
 
     def write(self) -> None:
         """Put the checkpoint's rows into the store, and delete some rows that have expired."""
-        stored, self.checkpointed_watermarks = self.checkpointed_watermarks, self._frozen_watermarks
         rows: dict[bytes, object] = {self._key(*key): row for key, row in self._frozen.items()}
-        for context, watermark in self.checkpointed_watermarks.items():
-            if watermark != stored.get(context):
-                rows[self._key(context)] = watermark
+        rows |= {self._key(context): watermark for context, watermark in self._frozen_watermarks.items()}
         if rows:
             pairs = [(key, layout.seal(key, msgspec.msgpack.encode(rows[key]))) for key in sorted(rows)]
             self._engine.put(layout.DELETIONS, pairs)
-        self._frozen = {}
-        for context in self._last_indexes.keys() & self.checkpointed_watermarks.keys():
-            self._sweep(context, max(SWEEP_ROWS_MIN, 2 * len(rows)))
+        self.checkpointed_watermarks |= self._frozen_watermarks
+        count = max(SWEEP_ROWS_MIN, 2 * len(self._frozen))
+        self._frozen, self._frozen_watermarks = {}, {}
+        for context in list(islice(self._sweep_keys, SWEEP_CONTEXTS_MAX)):
+            self._sweep(context, count)
+
+    def _sweep_later(self, contexts: Iterable[int]) -> None:
+        for context in contexts:
+            # A new sweep starts just after the row of the watermark, whose key has an empty stream name.
+            self._sweep_keys.setdefault(context, self._key(context, "\0"))
 
     def _sweep(self, context: int, count: int) -> None:
         """Examine the next `count` rows of a context, and delete those that its checkpointed watermark has passed."""
-        pairs = self._rows_to_sweep(context, count)
-        self._sweep_keys.pop(context, None)
+        watermark = self.checkpointed_watermarks.get(context)
+        pairs = self._rows_to_sweep(context, count) if watermark else []
+        was_whole = self._sweep_keys.pop(context) == self._key(context, "\0")
         if len(pairs) == count:
             self._sweep_keys[context] = pairs[-1][0] + b"\0"
-        expired_index = self.checkpointed_watermarks[context].index
+        elif pairs or not was_whole or not watermark:  # Otherwise the context has no rows left.
+            self._sweep_later([context])
+        expired_index = watermark.index if watermark else 0
         if expired := [key for key, value in pairs if _unpack(key, value, StreamDeletions).index <= expired_index]:
             self._engine.delete(layout.DELETIONS, expired)
 
     def _rows_to_sweep(self, context: int, count: int) -> list[tuple[bytes, bytes]]:
-        # A new sweep starts just after the row of the watermark, whose key has an empty stream name.
-        start = self._sweep_keys.get(context, self._key(context, "\0"))
         stop = layout.context_end(self._partition, context)
-        return list(islice(self._engine.scan(layout.DELETIONS, start, stop), count))
+        return list(islice(self._engine.scan(layout.DELETIONS, self._sweep_keys[context], stop), count))
 
 
 def _unpack(key: bytes, value: bytes, row_type: type[T]) -> T:

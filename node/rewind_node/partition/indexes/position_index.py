@@ -12,6 +12,7 @@ from itertools import chain
 from rewind_node.storage.log.store import PositionRow, Store
 
 ROW_POSITIONS_MAX = (1 << 32) - 1  # A row counts its positions in four bytes.
+HEADS_AT_ONCE = 64  # The newest positions of so many contexts are read in one step, which takes about 2 ms.
 _NO_ROWS: list[PositionRow] = []
 
 
@@ -28,6 +29,7 @@ class PositionIndex:
         self.known_heads: dict[int, int] = {}  # newest position by context; `head` reads the others from the store
         self._fresh: dict[int, list[PositionRow]] = {}  # the rows applied since the last checkpoint began, by context
         self._frozen: dict[int, list[PositionRow]] = {}  # the rows of the checkpoint in progress
+        self._loaded_through: int | None = 0  # `known_heads` has the stored contexts up to this one, or all if None
 
     def head(self, context: int) -> int:
         """Return the newest applied position of a context, 0 for none."""
@@ -47,10 +49,22 @@ class PositionIndex:
         while (head := self.head(context)) < position:
             self.add(context, PositionRow(head + 1, min(position - head, ROW_POSITIONS_MAX), gap))
 
+    def load_heads(self) -> bool:
+        """Read the newest positions of some more contexts, and return whether all are in memory."""
+        for _ in range(HEADS_AT_ONCE):
+            if self._loaded_through is None:
+                break
+            context = self._store.next_context_with_positions(self._partition, self._loaded_through)
+            if context is not None:
+                self.head(context)
+            self._loaded_through = context
+        return self._loaded_through is None
+
     def heads(self) -> dict[int, int]:
         """Return the newest position of each context that has one, in the order of the contexts."""
-        contexts = sorted({*self._store.contexts_with_positions(self._partition), *self._frozen, *self._fresh})
-        return {context: self.head(context) for context in contexts}
+        while not self.load_heads():
+            pass
+        return {context: position for context in sorted(self.known_heads) if (position := self.known_heads[context])}
 
     def rows(self, context: int, after: int, *, reverse: bool) -> Iterator[PositionRow]:
         """Yield a context's rows.

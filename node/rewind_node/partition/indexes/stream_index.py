@@ -22,6 +22,7 @@ from functools import partial
 from itertools import chain, islice, repeat, takewhile
 from typing import Any, cast
 
+from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
@@ -86,11 +87,9 @@ def _deal(names: list[str], bounds: list[str], buckets: list[list[str]]) -> None
 class _Writing:
     """A context's rows while they are being written to the store."""
 
-    context: int
     sorting: SampleSort
     slices: Iterator[Slice | None]
     writer: SegmentWriter
-    written: bool = False
 
 
 def _new_table() -> Table:
@@ -183,8 +182,15 @@ class StreamIndex:
         self._watermarks = self.deletions.watermarks  # the same dictionary, kept for the hot path
         self._fresh: dict[int, Table] = {}  # context → the rows applied since the last checkpoint began
         self._frozen: dict[int, Table] = {}
-        self._writing: list[_Writing] = []
+        self._unwritten: deque[tuple[int, int]] = deque()  # The checkpoint's contexts, each with its number of rows.
+        self._writing: _Writing | None = None  # the first of those, once it is begun
+        self._written: list[tuple[int, SegmentWriter]] = []
         self._names: dict[tuple[int, int], list[str]] = {}  # sorted stream names for listings, by context and table
+
+    def close(self) -> None:
+        """Abandon a checkpoint and a merge. Their reference cycles would keep the filters in memory for very long."""
+        self._writing = None
+        self.segments.close()
 
     # Short form: the native `apply_records`.
     def add(self, context: int, run: RecordBatch, index: int, offset: int, length: int) -> None:
@@ -387,32 +393,41 @@ class StreamIndex:
 
     # Checkpoints.
 
-    def freeze(self) -> None:
-        """Begin a checkpoint of all rows in memory."""
+    @property
+    def context_count(self) -> int:
+        """The number of contexts that have rows which no checkpoint has begun to write."""
+        return len(self._fresh)
+
+    def freeze(self) -> list[LowWatermark]:
+        """Begin a checkpoint of all rows in memory, and return the watermarks that have changed since the last."""
         assert not self._frozen
-        self.deletions.freeze()
-        for context, table in sorted(self._fresh.items()):
-            writer = self.segments.writer(context, self._row_counts[context])
-            sorting = SampleSort(table)  # text sorts by code points, which is the order of its UTF-8
-            slices = self._slices(context, table, sorting.in_order())
-            self._writing.append(_Writing(context, sorting, slices, writer))
+        self._unwritten = deque(sorted(self._row_counts.items()))
         self._frozen, self._fresh, self._row_counts, self.row_count = self._fresh, {}, {}, 0
+        return self.deletions.freeze()
 
     def write(self, count_max: int) -> bool:
         """Put the next slice of a checkpoint's rows into the store; return whether that was the last.
 
         Raises `DamagedError` where a stream's rows do not continue those that are stored.
         """
-        for writing in self._writing:
+        while self._unwritten:
+            context, row_count = self._unwritten[0]
+            writing = self._writing = self._writing or self._begin_writing(context, row_count)
             if not writing.sorting.distributed:
                 count_max -= (
                     writing.sorting.distribute(count_max * NAMES_DISTRIBUTED_PER_ROW) // NAMES_DISTRIBUTED_PER_ROW
                 )
-            if count_max > 0 and not writing.written:
-                count_max = self._write(writing, count_max)
-            if count_max <= 0:
+            if count_max <= 0 or not (count_max := self._write(writing, count_max)):
                 return False
+            self._written.append((self._unwritten.popleft()[0], writing.writer))
+            self._writing = None
         return self._is_read(self.deletions.prefetch)
+
+    def _begin_writing(self, context: int, row_count: int) -> _Writing:
+        table = self._frozen[context]
+        sorting = SampleSort(table)  # text sorts by code points, which is the order of its UTF-8
+        slices = self._slices(context, table, sorting.in_order())
+        return _Writing(sorting, slices, self.segments.writer(context, row_count))
 
     def _is_read(self, read: Callable[[], None]) -> bool:
         """Attempt the reads that the checkpoint needs next, and return False if they wait for the disk."""
@@ -421,7 +436,7 @@ class StreamIndex:
         return not is_waiting
 
     def _write(self, writing: _Writing, count_max: int) -> int:
-        """Write about `count_max` rows of a context, and return how many more may follow in this slice."""
+        """Write about `count_max` rows of a context, and return how many more may follow; 0 unless it is finished."""
         for each in writing.slices:
             if each is None:
                 return 0
@@ -430,8 +445,7 @@ class StreamIndex:
             count_max -= len(rows)
             if count_max <= 0:
                 return 0
-        writing.written = writing.writer.finish()
-        return count_max if writing.written else 0
+        return count_max if writing.writer.finish() else 0
 
     def _slices(self, context: int, table: Table, in_order: Iterator[str]) -> Iterator[Slice | None]:
         """Yield a table's rows with their streams, in key order and some at a time. None is a wait for the disk."""
@@ -465,13 +479,13 @@ class StreamIndex:
     def finish_checkpoint(self, applied: int, expired: Mapping[int, int] | None = None) -> None:
         """Finish the checkpoint and publish its rows, which are all stored. `applied`: the index that they reflect.
 
-        `expired`: up to which entry each context with a watermark had no events left at that index.
+        `expired`: up to which entry each context with a new watermark had no events left at that index.
         """
         self.deletions.write()
-        self.segments.publish([(writing.context, writing.writer) for writing in self._writing], applied)
+        self.segments.publish(self._written, applied)
         self.segments.expire(expired or {})
         self._frozen = {}
-        self._writing, self.has_waited = [], False
+        self._written, self.has_waited = [], False
         self._names.clear()
 
     # Merges.

@@ -8,7 +8,7 @@ and its index equals the replica's. So loading the partition detects a row hidde
 the applied index does not cover. Otherwise streams would appear missing or too short.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from struct import Struct
 from zlib import crc32
 
@@ -18,6 +18,7 @@ from rewind_node.storage.base.tables import Pair, Tables
 from rewind_node.storage.index.segments import Segment
 
 _SUMMARY = Struct(">QII")  # The applied index, the segment count, and the XOR of their rows' checksums.
+SEGMENT_NUMBER_MAX = (1 << 32) - 1
 
 
 class Catalogue:
@@ -65,10 +66,17 @@ class Catalogue:
         self._count += 1
         self._checksum ^= crc32(value, crc32(key))
 
-    def new_key(self, context: int) -> bytes:
-        """Return the key of a segment to be written."""
-        self.last_number += 1
-        return layout.SEGMENT_KEY.pack(self._partition, context, self.last_number)
+    def new_key(self, context: int, garbage: Container[bytes]) -> bytes:
+        """Return the key of a segment to be written. `garbage` has the keys of segments that are not deleted yet.
+
+        A number only names a segment, and implies no order. So after the highest one, the free ones are used again.
+        """
+        live = {segment.key for segment in self.segments.get(context, ())}
+        while True:
+            self.last_number = self.last_number % SEGMENT_NUMBER_MAX + 1
+            key = layout.SEGMENT_KEY.pack(self._partition, context, self.last_number)
+            if key not in live and key not in garbage:
+                return key
 
     def add(self, segments: Sequence[tuple[int, Segment]], applied: int) -> None:
         """Add segments, each the newest of its context, in the commit that advances the index to `applied`."""
@@ -92,6 +100,8 @@ class Catalogue:
         pairs = [(merged.key, merged.value)] if merged else []
         for pair in pairs:
             self._add_to_summary(*pair)
+        if not segments:
+            del self.segments[context]
         self._engine.delete(layout.SEGMENTS, [segment.key for segment in inputs])
         self._engine.put(layout.SEGMENTS, [*pairs, self._summary_row()])
 

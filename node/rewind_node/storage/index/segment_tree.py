@@ -54,7 +54,7 @@ class StreamSegments:
         # it, and the functions that `pruning` returns read it.
         self.compacted = 0
         self._pruning = pruning
-        self._expired: Mapping[int, int] = {}
+        self._expired: dict[int, int] = {}
         self._engine = engine
         self._catalogue = Catalogue(partition, engine, applied)
         self._merging: tuple[int, Merge] | None = None  # The merge in progress, with its context.
@@ -68,6 +68,10 @@ class StreamSegments:
     def contexts(self) -> list[int]:
         """The contexts that have segments."""
         return list(self._catalogue.segments)
+
+    def close(self) -> None:
+        """Abandon a merge, and drop the references to the owner."""
+        self._merging, self._pruning = None, lambda _: None
 
     # Looking up.
 
@@ -201,7 +205,7 @@ class StreamSegments:
 
     def writer(self, context: int, rows: int) -> SegmentWriter:
         """Begin a segment that will have `rows` rows."""
-        return SegmentWriter(self._engine, self._catalogue.new_key(context), rows)
+        return SegmentWriter(self._engine, self._catalogue.new_key(context, self._garbage), rows)
 
     def publish(self, writers: Sequence[tuple[int, SegmentWriter]], applied: int) -> None:
         """Make written segments live, each in its context. They cover the entries up to `applied`."""
@@ -210,9 +214,11 @@ class StreamSegments:
         self._unchecked.update(context for context, _ in writers)
 
     def expire(self, indexes: Mapping[int, int]) -> None:
-        """Record up to which entry each context has no events left, so that its segments up to there are dropped."""
-        self._expired = indexes
-        self._unchecked.update(context for context in indexes if self._expired_segments(context))
+        """Record up to which entry some contexts have no events left, so that their segments up to there go."""
+        for context in indexes.keys() & self._catalogue.segments.keys():
+            self._expired[context] = indexes[context]
+            if self._expired_segments(context):
+                self._unchecked.add(context)
 
     def _expired_segments(self, context: int) -> list[Segment]:
         expired_index = self._expired.get(context, 0)
@@ -252,11 +258,11 @@ class StreamSegments:
     def _begin_merge(self, context: int) -> None:
         if expired := self._expired_segments(context):
             self._replace(context, expired, None)
-        segments = self._catalogue.segments[context]
+        segments = self._catalogue.segments.get(context, [])
         first = _first_to_merge(segments)
         if first is not None:
-            merge = Merge(self._engine, segments[first:], self._catalogue.new_key(context), self._pruning(context))
-            self._merging = (context, merge)
+            key = self._catalogue.new_key(context, self._garbage)
+            self._merging = context, Merge(self._engine, segments[first:], key, self._pruning(context))
 
     def _finish_merge(self, context: int, merge: Merge) -> None:
         merged = merge.segment

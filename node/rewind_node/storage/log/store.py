@@ -414,15 +414,15 @@ class Store:
         prefix = layout.CONTEXT_KEY.pack(partition, context)
         delete_index_range(self.engine, layout.POSITIONS, prefix + U64.pack(first), prefix + U64.pack(stop))
 
-    def contexts_with_positions(self, partition: int) -> list[int]:
-        """Return the contexts that have a row of positions."""
-        contexts = []
-        start, stop = layout.partition_range(partition)
-        while pair := next(self.engine.scan(layout.POSITIONS, start, stop), None):
-            layout.unseal(layout.POSITIONS, *pair)
-            contexts.append(layout.CONTEXT_KEY.unpack_from(pair[0])[1])
-            start = layout.context_end(partition, contexts[-1])
-        return contexts
+    def next_context_with_positions(self, partition: int, after: int) -> int | None:
+        """Return the first context beyond `after` that has a row of positions, or None."""
+        start, stop = layout.context_end(partition, after), layout.partition_range(partition)[1]
+        pair = next(self.engine.scan(layout.POSITIONS, start, stop), None)
+        if pair is None:
+            return None
+        layout.unseal(layout.POSITIONS, *pair)
+        context: int = layout.CONTEXT_KEY.unpack_from(pair[0])[1]
+        return context
 
     def position_head(self, partition: int, context: int) -> int:
         """Return the position of a context's last event, or 0 if it has none."""

@@ -3,14 +3,12 @@
 import pytest
 from node_cores.keyed import Keyed
 
-from rewind_cluster import feature_levels
-
 
 @pytest.fixture
 def keyed(make_cluster):
-    return Keyed(make_cluster(1, partitions=1, level=feature_levels.PROGRAM))
+    return Keyed(make_cluster(1, partitions=1))
 
 
 @pytest.fixture
 def three(make_cluster):
-    return Keyed(make_cluster(3, partitions=1, level=feature_levels.PROGRAM))
+    return Keyed(make_cluster(3, partitions=1))

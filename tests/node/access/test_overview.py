@@ -1,12 +1,11 @@
 """The status advises a key only for nodes that run without one."""
 
-from rewind_cluster import feature_levels
 from rewind_cluster.access.keys import ClusterKey
 from rewind_node.access.overview import security_lines
 
 
 def test_a_node_without_a_key_is_told_apart_from_one_that_is_down(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM)
+    cluster = make_cluster(3, partitions=1)
     n1, n2, n3 = cluster.hosts
     for host in (n1, n2):
         host.keys, host.insecure = (ClusterKey.of("ab" * 32),), True

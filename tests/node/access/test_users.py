@@ -51,8 +51,8 @@ def test_a_node_of_a_secure_cluster_does_not_start_without_its_key(keyed):
         keyed.host.start()
 
 
-def test_a_node_does_not_lock_out_nodes_that_cannot_encrypt(cluster):
-    host = cluster.hosts[0]
+def test_a_node_does_not_lock_out_nodes_that_cannot_encrypt(make_cluster):
+    host = make_cluster(3, level=feature_levels.FIRST).start().hosts[0]
     host.crash()
     host.keys, host.level = (ClusterKey.of(ONE),), feature_levels.PROGRAM
 

@@ -22,7 +22,7 @@ SLICE_US = 4000
 
 @pytest.fixture
 def cluster(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(3, partitions=1).start()
     cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     return cluster
 
@@ -213,7 +213,7 @@ def test_backup_max_age_needs_attention_without_a_backup_and_with_an_old_one(clu
 
 @pytest.mark.slow
 def test_backups_and_their_setting_wait_until_all_nodes_are_upgraded(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM)
+    cluster = make_cluster(3, partitions=1)
     cluster.hosts[2].level = feature_levels.MARKS
     cluster.start().until(lambda: all(status(host.state)["well"] for host in cluster.hosts))
     host, client = cluster.leader(CONTROL), cluster.client()

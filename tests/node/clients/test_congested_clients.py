@@ -91,7 +91,7 @@ def test_its_waiting_reads_leave_room_for_those_of_others(cluster, partition, le
 
 @pytest.mark.parametrize("answer", [StreamIs, AllIs, LogIs])
 def test_a_read_fails_at_its_deadline(make_cluster, answer):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(3, partitions=1).start()
     leader, slow = cluster.await_leader(1), cluster.client("slow")
     cluster.until(lambda: leader.state.map.level == feature_levels.PROGRAM)
     slow.hello(leader)

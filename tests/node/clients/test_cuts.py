@@ -22,8 +22,8 @@ def start(make_cluster):
     """Return a function that starts a cluster with the feature level for cuts, by default with one data partition."""
 
     def started(hosts=3, partitions=1):
-        cluster = make_cluster(hosts, partitions, factor=hosts, level=feature_levels.V0_3).start()
-        cluster.until(lambda: all(host.state.map.level >= feature_levels.V0_3 for host in cluster.hosts))
+        cluster = make_cluster(hosts, partitions, factor=hosts).start()
+        cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
         return cluster
 
     return started
@@ -242,7 +242,7 @@ def test_a_promise_survives_a_leadership_transfer(cluster, named):
 
 
 def test_a_cluster_below_the_level_refuses_and_names_the_nodes_to_upgrade(make_cluster):
-    cluster = make_cluster(3, 1, level=feature_levels.V0_3)
+    cluster = make_cluster(3, 1)
     cluster.hosts[2].level = feature_levels.MARKS
     leader = cluster.start().leader(1)
     cluster.turns(1500)
@@ -254,7 +254,7 @@ def test_a_cluster_below_the_level_refuses_and_names_the_nodes_to_upgrade(make_c
 
 
 def test_a_node_that_has_not_read_the_first_level_asks_for_a_retry(make_cluster):
-    cluster = make_cluster(3, 1, level=feature_levels.V0_3)
+    cluster = make_cluster(3, 1)
     for host in cluster.hosts:
         host.start()
     host = cluster.until(lambda: next((host for host in cluster.hosts if host.state.map), None))

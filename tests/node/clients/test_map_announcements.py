@@ -2,7 +2,6 @@
 
 import pytest
 
-from rewind_cluster import feature_levels
 from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import CreateContext, MapIs, SetRetention
@@ -10,7 +9,7 @@ from rewind_cluster.protocol.client_messages import CreateContext, MapIs, SetRet
 
 @pytest.fixture
 def client(make_cluster):
-    cluster = make_cluster(6, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(6).start()
     cluster.turns(1500)
     client = cluster.client()
     for host in cluster.hosts:

@@ -16,9 +16,9 @@ LOOKS_MAX = 1200  # two minutes
 
 @pytest.fixture
 def four(make_cluster: Any) -> Any:
-    """Return a cluster of four hosts of level 2 with four partitions, at rest."""
-    cluster = make_cluster(4, partitions=4, level=feature_levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
+    """Return a cluster of four hosts with four partitions, at rest."""
+    cluster = make_cluster(4, partitions=4).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     cluster.until(lambda: all(reported(host)["attention"] == reported(host)["work"] == [] for host in cluster.hosts))
     return cluster
 
@@ -94,8 +94,8 @@ def test_a_command_whose_deadline_passes_during_the_forecast_fails_and_changes_n
 
 
 def test_what_cannot_be_done_is_refused_with_what_is_missing(make_cluster: Any) -> None:
-    cluster = make_cluster(3, level=feature_levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(3).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
 
     answer = operate(cluster, "node remove", node="n3")
 
@@ -123,7 +123,7 @@ def test_only_partition_0s_leader_takes_operations_and_others_name_it(four: Any)
 
 
 def test_a_node_that_must_be_upgraded_first_is_named(make_cluster: Any) -> None:
-    cluster = make_cluster(3, level=feature_levels.PLACES)
+    cluster = make_cluster(3)
     cluster.hosts[1].level = feature_levels.FIRST
     cluster.start()
 

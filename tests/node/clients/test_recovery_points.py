@@ -100,7 +100,7 @@ class BackupMachine:
 
 
 def start(make_cluster, seed=1):
-    cluster = make_cluster(3, partitions=PARTITIONS, seed=seed, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(3, partitions=PARTITIONS, seed=seed).start()
     cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     return cluster
 
@@ -182,7 +182,7 @@ def test_partitions_without_a_leader_are_named_and_nothing_is_written(make_clust
 
 @pytest.mark.slow
 def test_a_feature_level_that_is_too_low_says_what_to_upgrade(make_cluster):
-    cluster = make_cluster(3, partitions=PARTITIONS, level=feature_levels.PROGRAM)
+    cluster = make_cluster(3, partitions=PARTITIONS)
     cluster.hosts[2].level = feature_levels.MARKS
     cluster.start().until(lambda: all(status(host.state)["well"] for host in cluster.hosts))
 

@@ -32,8 +32,8 @@ POSITIONS = list(range(1, 2 * COUNT + 1))  # Those of `LONG` are the even ones.
 def cluster(make_cluster, monkeypatch):
     monkeypatch.setattr("rewind_node.storage.index.segments.block_ends", lambda names: range(1, len(names) + 1))
     monkeypatch.setattr("rewind_node.partition.reads.range_reader.RECENT_BYTES_MAX", 0)
-    cluster = make_cluster(3, partitions=1, level=feature_levels.V0_4).start()
-    cluster.until(lambda: all(host.state.map.level == feature_levels.V0_4 for host in cluster.hosts))
+    cluster = make_cluster(3, partitions=1).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     return cluster
 
 

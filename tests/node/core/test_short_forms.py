@@ -203,7 +203,7 @@ class Writer:
     """A user with one stream, in a cluster of one partition. `history` has the replies of each millisecond."""
 
     def __init__(self):
-        self.cluster = cluster = Cluster(3, 1, level=PROGRAM)
+        self.cluster = cluster = Cluster(3, 1)
         self.keyed = Keyed(cluster)
         cluster.until(lambda: all(host.state.map.level == PROGRAM for host in cluster.hosts))
         admin, controller = self.keyed.admin, cluster.leader(CONTROL)

@@ -9,7 +9,7 @@ from rewind_node.partition.data_partition import CHECKPOINT_INTERVAL_US
 
 
 def start(make_cluster, partitions=1):
-    cluster = make_cluster(3, partitions=partitions, level=V0_5).start()
+    cluster = make_cluster(3, partitions=partitions).start()
     cluster.turns(1500)
     assert {host.state.map.level for host in cluster.hosts} == {V0_5}
     return cluster

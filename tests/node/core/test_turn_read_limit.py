@@ -4,7 +4,7 @@ import pytest
 from node_cores.cluster import DEFAULT
 from node_cores.eviction import Eviction
 
-from rewind_cluster.feature_levels import V0_5
+from rewind_cluster import feature_levels
 from rewind_cluster.protocol.client_messages import Failed, ListStreams, ReadStream, StreamIs, StreamsAre
 from rewind_node.partition import data_partition
 from rewind_node.partition.indexes.stream_cache import CACHED_EVENTS_MIN
@@ -13,8 +13,8 @@ from rewind_node.partition.indexes.stream_cache import CACHED_EVENTS_MIN
 @pytest.fixture
 def client(make_cluster, named):
     """Return a client of a steady leader with two streams, one of them in its stream cache."""
-    cluster = make_cluster(3, partitions=1, level=V0_5).start()
-    cluster.until(lambda: all(host.state.map.level == V0_5 for host in cluster.hosts))
+    cluster = make_cluster(3, partitions=1).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     client = cluster.client()
     for _ in range(CACHED_EVENTS_MIN):
         client.append("cached", named("event"))

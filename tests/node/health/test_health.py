@@ -18,7 +18,7 @@ DELAY_MS = 10_000  # the manual's bound on how long a signal may be out of date
 
 
 def start(make_cluster, hosts=3, partitions=3):
-    cluster = make_cluster(hosts, partitions=partitions, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(hosts, partitions=partitions).start()
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
     return cluster
 
@@ -300,7 +300,7 @@ def test_timestamps_that_are_ahead_for_months_can_be_accepted(make_cluster):
 
 
 def test_an_upgrade_from_0_2_is_a_note_and_holds_back_what_older_nodes_cannot_read(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM)
+    cluster = make_cluster(3, partitions=1)
     cluster.hosts[2].level = feature_levels.MARKS
     cluster.start().until(lambda: all(map(is_well, cluster.hosts)))
     host = cluster.leader(CONTROL)
@@ -324,7 +324,7 @@ def test_the_data_format_keeps_out_exactly_the_programs_that_lack_the_feature_le
 
 @pytest.mark.parametrize("failure", ["crash", "freeze"])
 def test_one_of_two_nodes_stays_ready_without_the_other(make_cluster, failure):
-    cluster = make_cluster(2, partitions=2, factor=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(2, partitions=2, factor=1).start()
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
     failed = cluster.leader(CONTROL)
     (other,) = (host for host in cluster.hosts if host is not failed)
@@ -336,7 +336,7 @@ def test_one_of_two_nodes_stays_ready_without_the_other(make_cluster, failure):
 
 
 def test_several_nodes_with_one_replica_are_well_with_a_note_that_none_can_be_spared(make_cluster):
-    cluster = make_cluster(3, partitions=1, factor=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(3, partitions=1, factor=1).start()
 
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
 

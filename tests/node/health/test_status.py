@@ -2,6 +2,7 @@
 
 import pytest
 
+from rewind_cluster import feature_levels
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerStatus
 from rewind_node.connections.peers import REASON_SHOWN_MAX, REASONS_REPORTED_MAX
@@ -102,7 +103,7 @@ def test_no_lag_is_shown_for_a_dead_node_that_its_leader_has_not_heard_from(clus
 
 
 def test_under_replication_is_reported_with_the_remedy(make_cluster):
-    cluster = make_cluster(1).start()
+    cluster = make_cluster(1, level=feature_levels.FIRST).start()
     founder = cluster.hosts[0]
     cluster.until(lambda: status(founder.state)["well"])
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from rewind_cluster import feature_levels
 from rewind_node.admin.process import snapshot
 from rewind_node.health import readiness
 from rewind_node.health.readiness import reasons_not_ready, vanished_peers
@@ -15,7 +14,7 @@ WINDOW_MS = 9000  # in place of the minute, to simulate less
 @pytest.fixture
 def well(make_cluster, monkeypatch):
     monkeypatch.setattr(readiness, "VANISHED_US", WINDOW_MS * 1000)
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(3, partitions=1).start()
     cluster.until(lambda: all(status(host.state)["well"] for host in cluster.hosts))
     return cluster
 

@@ -114,10 +114,9 @@ def test_a_replica_whose_vote_is_corrupt_never_votes_again(cluster, named):
     victim = next(host for host in cluster.hosts if host is not cluster.leader(partition))
     victim.crash()
     flip(victim, "raft", partition.to_bytes(2))
-    victim.start()
-    cluster.turns(2000)
-    cluster.leader(partition).crash()
+    cluster.leader(partition).crash()  # A leader would have the replica replaced.
 
+    victim.start()
     cluster.turns(5000)
 
     assert cluster.leader(partition) is None
@@ -176,9 +175,8 @@ def test_a_replica_whose_state_is_lost_with_its_key_never_votes_again_and_its_no
         victim.engine.put("raft", [(elsewhere.to_bytes(2), value)])
     victim.engine.commit()
 
-    victim.start()
-    cluster.turns(2000)
     cluster.leader(partition).crash()
+    victim.start()
     cluster.turns(5000)
 
     assert list(victim.state.repairs) == [partition]

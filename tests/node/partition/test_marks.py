@@ -16,7 +16,7 @@ from rewind_node.storage.base import layout
 
 @pytest.fixture
 def cluster(make_cluster):
-    return at_its_level(make_cluster(3, partitions=1, level=feature_levels.MARKS))
+    return at_its_level(make_cluster(3, partitions=1))
 
 
 def at_its_level(cluster):
@@ -150,7 +150,7 @@ def test_invalid_marks_are_refused(cluster, monkeypatch):
 
 
 def test_a_mark_is_set_only_in_the_partition_of_its_name(make_cluster):
-    cluster = at_its_level(make_cluster(1, partitions=2, factor=1, level=feature_levels.MARKS))
+    cluster = at_its_level(make_cluster(1, partitions=2, factor=1))
     name = next(name for name in "abcdefgh" if cluster.partition_of(name) == 2)
 
     assert append(cluster.client(), marked(1, {name: 1})) == [Code.WRONG_PARTITION]

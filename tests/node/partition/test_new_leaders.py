@@ -96,7 +96,11 @@ def test_replicas_that_all_have_much_to_apply_do_not_pass_leadership_round(clust
 
 @pytest.mark.slow
 def test_a_node_knows_of_every_replica_when_it_needs_its_next_turn(cluster, named):
-    """The node asks a replica only after that replica's turns, so nothing else may change the answer."""
+    """The node asks a replica only after that replica's turns, so nothing else may make the answer earlier.
+
+    A steady follower's heartbeats make it later without a turn. That costs one needless turn for each election timeout.
+    Its committed entries may wait for the node's periodic work, because it has no readers.
+    """
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0, sequence=1)
@@ -111,7 +115,11 @@ def test_a_node_knows_of_every_replica_when_it_needs_its_next_turn(cluster, name
                     asked_again = {
                         number: each.end_turn(core.state.now_us) for number, each in core.state.replicas.items()
                     }
-                    assert core.replicas.deadlines == asked_again
+                    assert core.replicas.deadlines.keys() == asked_again.keys()
+                    for number, replica in core.state.replicas.items():
+                        stored_us = core.replicas.deadlines[number]
+                        assert stored_us <= replica.raft.deadline_us
+                        assert stored_us == asked_again[number] or not replica.leading
 
     turns(500)
     old.crash()

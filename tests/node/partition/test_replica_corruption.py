@@ -6,6 +6,7 @@ from node_cores.unknown_peers import peer_hello, send_as_peer
 from node_storage.corruption import chain, flip, flip_last_key, on_disk
 from raw_protocol.appends import AppendPart, AppendRequest
 
+from rewind_cluster import feature_levels
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import (
@@ -295,7 +296,7 @@ def test_a_leader_that_finds_its_log_corrupt_while_serving_a_repair_keeps_runnin
     leader = cluster.leader(partition)
     other = next(host for host in cluster.hosts if host is not leader)
     flip(leader, f"log:{partition}", (3).to_bytes(8))
-    node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {})
+    node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {}, other.level)
 
     send_as_peer(leader, peer_hello(cluster, node), FetchEntries(leader.state.cluster_id, partition, 1, 1, 256))
     cluster.turns(2)
@@ -376,7 +377,8 @@ def test_a_follower_that_cannot_store_its_vote_does_not_give_it_and_its_node_goe
     assert victim.state.store.replica_state(partition) == stored
 
 
-def test_a_replica_that_is_corrupt_after_each_repair_is_given_up(cluster, named, monkeypatch):
+def test_a_replica_that_is_corrupt_after_each_repair_is_given_up(make_cluster, named, monkeypatch):
+    cluster = make_cluster(3, level=feature_levels.FIRST).start()  # A later level would go on to replace it.
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)

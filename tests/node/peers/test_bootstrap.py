@@ -223,7 +223,7 @@ def test_two_nodes_that_advertise_one_address_do_not_bootstrap_and_both_are_name
 
 
 def test_an_older_node_is_refused_by_an_evenly_placed_cluster_that_has_not_logged_its_level_yet(make_cluster):
-    cluster = make_cluster(4, level=feature_levels.PROGRAM)
+    cluster = make_cluster(4)
     for host in cluster.hosts:
         host.start()
     member = cluster.until(lambda: next((host for host in cluster.hosts if host.state.map is not None), None))

@@ -17,7 +17,7 @@ from rewind_node.peers.other_clusters import CLAIM_US, BootstrapRevoked
 @pytest.fixture
 def grown(make_cluster):
     """Return a cluster that n1 has bootstrapped as the sole seed, and n2 and n3 have joined."""
-    cluster = make_cluster(1, partitions=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(1, partitions=1).start()
     for name in ("n2", "n3"):
         cluster.add_host(name).start()
     n3 = cluster.hosts[2].state
@@ -137,7 +137,7 @@ def test_an_accidental_cluster_with_events_keeps_them_refuses_more_and_both_clus
 @pytest.fixture
 def reused(make_cluster):
     """Return a cluster from which the seed n1 was removed. That host is down, with an empty disk."""
-    cluster = make_cluster(4, partitions=1, level=feature_levels.PROGRAM).start()
+    cluster = make_cluster(4, partitions=1).start()
     n1, *others = cluster.hosts
     cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     gone = n1.node_id
@@ -208,7 +208,7 @@ def test_a_new_node_joins_though_one_of_its_seeds_is_gone(reused):
 
 
 def test_a_node_that_was_started_before_the_bootstrap_joins_through_any_seed(make_cluster):
-    cluster = make_cluster(3, level=feature_levels.PROGRAM)
+    cluster = make_cluster(3)
     early = cluster.add_host("n4")
     for host in cluster.hosts[1:3]:
         host.start()

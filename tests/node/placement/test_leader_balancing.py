@@ -51,7 +51,7 @@ def test_leaders_are_balanced_two_minutes_after_a_node_returns_and_stay_so(make_
 
 @pytest.mark.usefixtures("soon")
 def test_an_uneven_bootstrap_order_of_leaders_is_rebalanced(make_cluster):
-    cluster = make_cluster(4, partitions=4).start()
+    cluster = make_cluster(4, partitions=4, level=feature_levels.FIRST).start()  # Later levels begin evenly.
     before = leads(cluster)
 
     cluster.until(lambda: leads(cluster) == [1, 1, 1, 1], 30_000)
@@ -73,10 +73,10 @@ def test_a_full_node_gets_no_leadership_back(make_cluster):
 
 @pytest.mark.usefixtures("soon")
 def test_a_drained_node_leads_nothing_until_it_is_wanted_again(make_cluster):
-    cluster = make_cluster(3, partitions=3, level=feature_levels.PLACES).start()
+    cluster = make_cluster(3, partitions=3).start()
     drained = cluster.hosts[0]
     control = cluster.leader(CONTROL).state.control
-    cluster.until(lambda: control.map.level == feature_levels.PLACES)
+    cluster.until(lambda: control.map.level == feature_levels.PROGRAM)
 
     control.change(lambda: [StateChange(drained.node_id, NodeState.DRAINED)], lambda *_: None)
     cluster.until(lambda: drained.core.leads == 0)
@@ -91,7 +91,7 @@ def test_a_drained_node_leads_nothing_until_it_is_wanted_again(make_cluster):
 
 @pytest.mark.usefixtures("soon")
 def test_a_stable_node_gets_an_assigned_leadership_at_once(make_cluster):
-    cluster = make_cluster(3, partitions=3, level=feature_levels.PLACES).start()
+    cluster = make_cluster(3, partitions=3).start()
     cluster.turns(8000)
     control = cluster.leader(CONTROL).state.control
     leader = cluster.leader(1)
@@ -106,7 +106,7 @@ def test_a_stable_node_gets_an_assigned_leadership_at_once(make_cluster):
 @pytest.mark.usefixtures("soon")
 @pytest.mark.parametrize("controller", range(3))
 def test_leaders_are_balanced_including_partition_0_and_stay_so(make_cluster, controller):
-    cluster = make_cluster(3, partitions=4, level=feature_levels.PLACES).start()
+    cluster = make_cluster(3, partitions=4).start()
     cluster.turns(500)
     old, new = cluster.leader(CONTROL).state, cluster.hosts[controller]
     old.touch(old.control).raft.transfer(new.state.control.raft.replica, cluster.now_us)
@@ -123,7 +123,7 @@ def test_leaders_are_balanced_including_partition_0_and_stay_so(make_cluster, co
 
 @pytest.mark.usefixtures("soon")
 def test_partition_0_is_not_given_to_a_node_that_is_cut_off_from_another(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PLACES).start()
+    cluster = make_cluster(3, partitions=1).start()
     cluster.turns(500)
     old, busy = cluster.leader(CONTROL).state, cluster.leader(1)
     cluster.cut(*(host for host in cluster.hosts if host is not busy))

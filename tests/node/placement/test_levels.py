@@ -58,7 +58,7 @@ def test_a_cluster_bootstrapped_by_nodes_of_level_2_starts_at_level_2(make_clust
 
 
 def test_nothing_new_is_written_while_one_node_is_of_the_released_version(make_cluster):
-    cluster = make_cluster(3).start()
+    cluster = make_cluster(3, level=feature_levels.FIRST).start()
     for host in cluster.hosts[:2]:
         restart(cluster, host, feature_levels.PLACES)
     cluster.level = feature_levels.PLACES
@@ -75,7 +75,7 @@ def test_nothing_new_is_written_while_one_node_is_of_the_released_version(make_c
 
 
 def test_the_level_rises_when_all_nodes_are_upgraded_and_all_has_been_well_for_a_while(make_cluster):
-    cluster = make_cluster(3).start()
+    cluster = make_cluster(3, level=feature_levels.FIRST).start()
     for host in cluster.hosts:
         restart(cluster, host, feature_levels.PLACES)
     cluster.turns(2000)
@@ -87,7 +87,7 @@ def test_the_level_rises_when_all_nodes_are_upgraded_and_all_has_been_well_for_a
 
 
 def test_the_level_does_not_rise_while_a_node_is_away(make_cluster):
-    cluster = make_cluster(3).start()
+    cluster = make_cluster(3, level=feature_levels.FIRST).start()
     for host in cluster.hosts:
         restart(cluster, host, feature_levels.PLACES)
     cluster.until(lambda: cluster.hosts[0].state.map.possible_level() == feature_levels.PLACES)
@@ -100,7 +100,7 @@ def test_the_level_does_not_rise_while_a_node_is_away(make_cluster):
 
 @pytest.mark.parametrize("on_controller", [False, True])
 def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_replaces_it(make_cluster, on_controller):
-    cluster = make_cluster(3).start()
+    cluster = make_cluster(3, level=feature_levels.FIRST).start()
     damaged = cluster.hosts[0]
     damaged.crash()
     flip(damaged, RAFT, U16.pack(1))
@@ -121,7 +121,7 @@ def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_repl
 @pytest.mark.parametrize("partition", [CONTROL, 1])
 def test_a_lost_vote_in_partition_0_or_a_running_repair_holds_the_level_down(make_cluster, monkeypatch, partition):
     monkeypatch.setattr(Repair, "work", lambda _: None)  # it takes long
-    cluster = make_cluster(3).start()
+    cluster = make_cluster(3, level=feature_levels.FIRST).start()
     for host in cluster.hosts:
         restart(cluster, host, feature_levels.PLACES)
     damaged, other, _ = cluster.hosts
@@ -140,7 +140,7 @@ def test_a_lost_vote_in_partition_0_or_a_running_repair_holds_the_level_down(mak
 
 
 def test_a_node_that_came_before_the_level_rose_gets_replicas_then(make_cluster):
-    cluster = make_cluster(3, partitions=3).start()
+    cluster = make_cluster(3, partitions=3, level=feature_levels.FIRST).start()
     for host in cluster.hosts:
         restart(cluster, host, feature_levels.PLACES)
     cluster.level = feature_levels.PLACES
@@ -172,7 +172,7 @@ def levels_of(cluster):
 
 
 def test_a_removal_does_not_raise_the_level_over_a_node_that_was_just_stopped(make_cluster):
-    cluster = make_cluster(5, partitions=1, factor=5).start()
+    cluster = make_cluster(5, partitions=1, factor=5, level=feature_levels.FIRST).start()
     *upgraded, dead = cluster.hosts
     dead.crash()
     for host in upgraded:
@@ -217,7 +217,7 @@ def test_a_level_that_is_held_stays_over_restarts_and_then_rises_by_several_at_o
 
 
 def test_the_level_rises_only_as_far_as_the_oldest_node_knows(make_cluster, later):
-    cluster = make_cluster(3, partitions=1).start()
+    cluster = make_cluster(3, partitions=1, level=feature_levels.FIRST).start()
     for host, level in zip(cluster.hosts, (later, later - 1, later), strict=True):
         restart(cluster, host, level)
 

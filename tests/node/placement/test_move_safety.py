@@ -20,8 +20,8 @@ from rewind_node.storage.base.layout import RAFT, U16, log_table
 @pytest.fixture
 def elastic(make_cluster):
     """Return a cluster of four hosts with one partition, which the last of them has no replica of."""
-    cluster = make_cluster(4, partitions=1, level=feature_levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(4, partitions=1).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     assert 1 not in cluster.hosts[3].state.replicas
     return cluster
 

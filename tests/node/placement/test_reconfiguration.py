@@ -20,8 +20,8 @@ REPORTED_MS = 7000  # until a network partition is detected and reported
 def elastic(make_cluster, monkeypatch):
     """Return a cluster of six hosts with one partition, which the last three have no replica of."""
     monkeypatch.setattr(Controller, "_planned", lambda _: [])  # a placement stays as a test has written it
-    cluster = make_cluster(6, partitions=1, level=feature_levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(6, partitions=1).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     return cluster
 
 

@@ -24,7 +24,7 @@ from rewind_node.storage.base.layout import RAFT, U16
 @pytest.fixture
 def elastic(make_cluster):
     """Return a cluster of three hosts of level 2 with three partitions."""
-    return make_cluster(3, partitions=3, level=feature_levels.PLACES).start()
+    return make_cluster(3, partitions=3).start()
 
 
 def holders(cluster, partition):
@@ -42,7 +42,7 @@ def voters(cluster, partition):
 def is_settled(host):
     """Return whether a host's map has each partition where it should be, and nothing more is to be moved."""
     return (
-        host.state.map.level >= feature_levels.PLACES
+        host.state.map.level == feature_levels.PROGRAM
         and not host.state.map.moving
         and not host.state.map.settings.balance
     )
@@ -107,7 +107,7 @@ def is_well(cluster):
 
 def test_a_fourth_and_a_fifth_node_get_replicas_and_leaderships_and_then_all_is_well(make_cluster, named, monkeypatch):
     monkeypatch.setattr(leader_transfer, "STEADY_US", 2_000_000)
-    cluster = make_cluster(3, partitions=5, level=feature_levels.PLACES).start()
+    cluster = make_cluster(3, partitions=5).start()
     first, partitions, work = cluster.hosts[0], range(1, 6), []
 
     for name, member in (("n4", first), ("n5", cluster.hosts[2])):
@@ -403,7 +403,7 @@ def test_new_nodes_and_old_ones_find_a_leader_of_partition_0_that_they_have_not_
 
 @pytest.mark.parametrize("seed", range(3))
 def test_any_crash_while_replicas_move_loses_nothing_and_all_moves_finish(make_cluster, named, seed):
-    cluster = make_cluster(3, partitions=4, seed=seed, level=feature_levels.PLACES).start()
+    cluster = make_cluster(3, partitions=4, seed=seed).start()
     random = cluster.random
     cluster.add_host("n4").start()
     cluster.add_host("n5").start()
@@ -424,7 +424,7 @@ def test_any_crash_while_replicas_move_loses_nothing_and_all_moves_finish(make_c
 
 
 def test_a_node_that_restarts_reports_no_work_for_a_peer_that_is_down_only_briefly(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM)
+    cluster = make_cluster(3, partitions=1)
     cluster.now_us = 86_400_000_000  # the machines have been up for a day
     cluster.start().until(lambda: all(host.state.map.level == feature_levels.PROGRAM for host in cluster.hosts))
     cluster.turns(200)

@@ -5,7 +5,6 @@ from itertools import count
 
 import pytest
 
-from rewind_cluster import feature_levels
 from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
@@ -61,7 +60,7 @@ class Move:
 
 @pytest.fixture
 def move(make_cluster, named, monkeypatch):
-    move = Move(make_cluster(4, partitions=2, level=feature_levels.PLACES).start(), named)
+    move = Move(make_cluster(4, partitions=2).start(), named)
     turn_took = BackgroundThrottle.turn_took
 
     def slowly(throttle, _):

@@ -4,7 +4,6 @@ from itertools import combinations
 
 import pytest
 
-from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState, PlacementChange, StateChange
 from rewind_cluster.names import CONTROL
 from rewind_node.placement import leader_transfer
@@ -15,7 +14,7 @@ REPORTED_MS = 7000  # until a network partition is detected and reported
 @pytest.fixture
 def five(make_cluster):
     """Return a cluster of five hosts that all vote, in partition 0 and in one other."""
-    cluster = make_cluster(5, partitions=1, factor=5, level=feature_levels.PLACES).start()
+    cluster = make_cluster(5, partitions=1, factor=5).start()
     cluster.turns(1500)
     return cluster
 
@@ -57,7 +56,7 @@ def test_a_drained_leader_stays_while_nobody_else_could_be_elected(five):
 
 @pytest.mark.parametrize("after_ms", [50, 300])
 def test_a_stopping_node_spreads_its_leaderships_though_another_has_only_just_returned(make_cluster, after_ms):
-    cluster = make_cluster(5, partitions=19, factor=5, level=feature_levels.PLACES).start()
+    cluster = make_cluster(5, partitions=19, factor=5).start()
     stopping, *others = cluster.hosts
     cluster.turns(REPORTED_MS)
     others[0].crash()

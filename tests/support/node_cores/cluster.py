@@ -184,7 +184,7 @@ class Cluster:
     """Hosts and the network between them."""
 
     def __init__(
-        self, hosts: int, partitions: int = 2, factor: int = 3, seed: int = 1, level: int = feature_levels.FIRST
+        self, hosts: int, partitions: int = 2, factor: int = 3, seed: int = 1, level: int = feature_levels.PROGRAM
     ) -> None:
         self.random = random.Random(seed)
         self.now_us = 1_000_000

@@ -28,6 +28,7 @@ from rewind.core.groups.failures import check_reason
 from rewind.core.groups.requests import Broker, PendingMember
 from rewind.core.reading.rereader import REREAD_WAIT_US
 from rewind.core.receiving.receive_buffer import check_poll
+from rewind.engine.cancellation import wait_until
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 
@@ -176,12 +177,18 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
+        had_joined = self._joined
         await self._begin()
-        with suppress(TimeoutError):  # so that `group_status` finds the group once this returns
-            async with time_limit(min(JOIN_WAIT_US, self._joining.start_position.timeout_us)):
-                while not (self._deliveries.is_registered or self._deliveries.ended):
-                    self._changed.clear()
-                    await self._changed.wait()
+        try:
+            with suppress(TimeoutError):  # so that `group_status` finds the group once this returns
+                async with time_limit(min(JOIN_WAIT_US, self._joining.start_position.timeout_us)):
+                    while not (self._deliveries.is_registered or self._deliveries.ended):
+                        self._changed.clear()
+                        await self._changed.wait()
+        except asyncio.CancelledError:
+            if not had_joined:  # No `__aexit__` follows, and the member would keep partitions that nobody consumes.
+                await self._close(self._timeout_us, None, guess=False)
+            raise
         return self
 
     async def __aexit__(
@@ -284,7 +291,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         """End the iteration in all tasks, send pending acknowledgements, and leave the group.
 
         It does not wait for unsettled deliveries: let the tasks finish first, or other members get them again. See
-        `Group.close` for `timeout`, and for which attempts count.
+        `Group.close` for `timeout`, and for which attempts count. A cancellation is raised only afterwards.
         """
         timeout_us = self._timeout_us if timeout is None else check_timeout(timeout)
         await self._close(timeout_us, sys.exception(), guess=False)
@@ -304,12 +311,8 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         groups = thread.core.groups
         thread.run_in_core(partial(groups.leave, self._deliveries))
         try:
-            async with time_limit(timeout_us):
-                while not self._deliveries.left:
-                    self._changed.clear()
-                    await self._changed.wait()
-        except TimeoutError:
-            pass  # the member will time out in the cluster
+            # After the timeout, the member expires in the cluster.
+            await wait_until(lambda: self._deliveries.left, self._changed, timeout_us)
         finally:
             thread.run_in_core(partial(groups.forget, self._deliveries))
 

@@ -10,7 +10,6 @@ asyncio, and an example. It is written out, because editors do not see docstring
 
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from os import PathLike
@@ -32,7 +31,7 @@ from rewind.core.feed import Now
 from rewind.core.order.deletions import deletions_in
 from rewind.core.pool.keychain import Keychain
 from rewind.deletion_status import Deletions
-from rewind.engine.clock import time_limit
+from rewind.engine.cancellation import result_of, wait_for_all
 from rewind.engine.loop import LoopEngine
 from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, now_us
@@ -172,6 +171,7 @@ class AsyncStore:
         """Wait up to `timeout` seconds for writes in flight, and close. Closing again has no effect.
 
         Remaining writes then fail with what is known of their outcome; reads and subscriptions end with `Closed`.
+        A cancellation does not shorten the wait, and is raised after it.
         """
         timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
         if self._ownership.owner is None:
@@ -180,18 +180,16 @@ class AsyncStore:
         # A store from `with_context` only borrows the connections, so it ends just its own appends and consumers.
         self._calls.is_closed = True
         if self._engine.is_open:
-            consumers = list(self._ownership.consumers)
-            await asyncio.gather(
-                self._wait_for_submitted(timeout_us),
-                *(each.close(timeout_us / 1e6) if isinstance(each, AsyncGroup) else each.close() for each in consumers),
-            )
+            closings = [
+                each.close(timeout_us / 1e6) if isinstance(each, AsyncGroup) else each.close()
+                for each in self._ownership.consumers
+            ]
+            await result_of(asyncio.gather(self._wait_for_submitted(timeout_us), *closings))
 
     async def _wait_for_submitted(self, timeout_us: int) -> None:
         if self._ownership.submitted:
             self._engine.check_loop()
-            with suppress(TimeoutError):
-                async with time_limit(timeout_us):
-                    await asyncio.wait(self._ownership.submitted)
+            await wait_for_all(self._ownership.submitted, timeout_us)
 
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 

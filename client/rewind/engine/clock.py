@@ -9,7 +9,7 @@ import asyncio
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from types import BuiltinFunctionType
 
@@ -64,12 +64,38 @@ def call_later(loop: asyncio.AbstractEventLoop, delay_us: int, callback: Callabl
 
 @asynccontextmanager
 async def time_limit(limit_us: int | None) -> AsyncIterator[None]:
-    """Do what `asyncio.timeout` does, also in frozen time: raise `TimeoutError` after `limit_us`, unless None."""
-    loop = asyncio.get_running_loop()
-    async with asyncio.timeout(None) as timeout:
-        timer = None if limit_us is None else call_later(loop, limit_us, lambda: timeout.reschedule(loop.time()))
-        try:
-            yield
-        finally:
-            if timer is not None:
-                timer.cancel()
+    """Do what `asyncio.timeout` does, also in frozen time: raise `TimeoutError` after `limit_us`, unless None.
+
+    Before Python 3.11.3, `asyncio.timeout` raises `CancelledError` instead if the task has had a cancellation before,
+    as in a cleanup or after a failed `TaskGroup`. This does not.
+    """
+    loop, task, timeout = asyncio.get_running_loop(), asyncio.current_task(), asyncio.timeout(None)
+    assert task is not None
+    earlier_cancellations = task.cancelling()
+    try:
+        async with timeout:
+            timer = None if limit_us is None else call_later(loop, limit_us, lambda: timeout.reschedule(loop.time()))
+            try:
+                yield
+            finally:
+                if timer is not None:
+                    timer.cancel()
+    except asyncio.CancelledError as error:
+        if timeout.expired() and task.cancelling() <= earlier_cancellations:
+            raise TimeoutError from error
+        raise
+
+
+def time_limit_s(limit_s: float | None) -> AbstractAsyncContextManager[None]:
+    """Return a `time_limit` in seconds."""
+    return time_limit(None if limit_s is None else int(limit_s * 1e6))
+
+
+async def sleep(delay_us: int) -> None:
+    """Do what `asyncio.sleep` does, also in frozen time."""
+    has_passed = asyncio.Event()
+    timer = call_later(asyncio.get_running_loop(), delay_us, has_passed.set)
+    try:
+        await has_passed.wait()
+    finally:
+        timer.cancel()

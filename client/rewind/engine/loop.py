@@ -32,6 +32,7 @@ from rewind.core.base.retrying import WARN_AGAIN_US
 from rewind.core.core import Core
 from rewind.core.pool.connections import Work
 from rewind.core.pool.keychain import Keychain
+from rewind.engine.cancellation import wait_for_all
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
 from rewind.engine.ownership import fork_error
 from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
@@ -223,12 +224,9 @@ class LoopEngine:
         try:
             if self.core.writing:
                 self._drained = self._loop.create_future()
-                async with time_limit(timeout_us):
-                    await self._drained
-        except TimeoutError:
-            pass  # `_stop` fails each append with what is known of its outcome
+                await wait_for_all([self._drained], timeout_us)
         finally:
-            self._stop()
+            self._stop()  # It fails each remaining append with what is known of its outcome.
 
     def forget(self) -> None:
         """Stop once no write is in flight. Deferred to the event loop, because a finalizer can run anywhere."""

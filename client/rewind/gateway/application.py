@@ -15,6 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Message, Receive, Scope, Send
 
 from rewind.aio.store import AsyncStore
+from rewind.engine.clock import time_limit_s
 from rewind.errors import ContextNotFound, InvalidArgument, TooLarge, Unavailable
 from rewind.gateway import encodings, metrics, subscribing
 from rewind.gateway.connections import LINGER_S, connection_of
@@ -228,7 +229,7 @@ class Application:
             take(_counted_bytes(page.body))
             await _start_json(send, page.body)
             try:
-                async with asyncio.timeout(self._limits.request_s):
+                async with time_limit_s(self._limits.request_s):
                     await self._sender.send(page, connection, send)
             except TimeoutError:
                 connection.reset()
@@ -262,7 +263,7 @@ async def _refuse(request: Request, send: Send, problem: ProblemError) -> None:
     await send({"type": "http.response.body", "body": body, "more_body": True})
     with suppress(TimeoutError):
         while connection.is_receiving_body:
-            async with asyncio.timeout(LINGER_S):
+            async with time_limit_s(LINGER_S):
                 if (await request.receive())["type"] == "http.disconnect":
                     break
     await send({"type": "http.response.body"})

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
+from rewind.engine.clock import time_limit_s
 from rewind.errors import Overloaded
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 
@@ -82,7 +83,7 @@ class Slots:
     async def slot(self) -> AsyncIterator[None]:
         """Hold a slot for the block. Raises `Overloaded`."""
         try:
-            async with asyncio.timeout(self._timeout_s if self._semaphore.locked() else None):
+            async with time_limit_s(self._timeout_s if self._semaphore.locked() else None):
                 await self._semaphore.acquire()
         except TimeoutError:
             raise Overloaded(self._refusal) from None

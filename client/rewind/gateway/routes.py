@@ -1,6 +1,5 @@
 """The routes that answer with one JSON document. Each is one call of the client, with its meaning and its errors."""
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from rewind.aio.readers import AsyncContextReader
 from rewind.aio.store import AsyncStore
 from rewind.arguments import Consistency
 from rewind.core.feed import Now
+from rewind.engine.clock import time_limit_s
 from rewind.errors import InvalidArgument
 from rewind.events import ALL, Event
 from rewind.gateway.bodies import (
@@ -117,7 +117,7 @@ class _ReadPage(Page):
         """
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._seconds):
+                async with time_limit_s(self._seconds):
                     return await self._take(reader)
             if self.size or has_advanced():
                 return True

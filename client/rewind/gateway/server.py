@@ -18,6 +18,7 @@ from typing import cast
 import uvicorn
 from uvicorn.server import ServerState
 
+from rewind.engine.clock import time_limit_s
 from rewind.gateway.application import Application
 from rewind.gateway.connections import Connection
 from rewind.gateway.limits import Limits
@@ -153,7 +154,7 @@ class Gateway:
 
     async def _wait_for_responses(self, timeout_s: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with time_limit_s(timeout_s):
                 while self._state.tasks or any(each.has_unsent_bytes for each in self._connections):  # noqa: ASYNC110 - Transports do not signal that they have drained.
                     await asyncio.sleep(ACCEPT_RETRY_S)
 

@@ -21,6 +21,8 @@ from starlette.types import Receive, Send
 from rewind.aio.store import AsyncStore
 from rewind.aio.subscription import AsyncSubscription, SubscriptionControl
 from rewind.core.feed import NOW, Batch
+from rewind.engine.cancellation import wait_for_all
+from rewind.engine.clock import time_limit_s
 from rewind.errors import InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.connections import connection_of
 from rewind.gateway.limits import MB, Limits, Quota
@@ -266,7 +268,7 @@ class _Subscriber:
         if not self._admitted.is_set():
             self._shared.enqueue(self._account)
             with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
+                async with time_limit_s(wait_s):
                     await self._admitted.wait()
         if self._admitted.is_set():
             self._adopt(await self._cursor.subscribe())
@@ -301,4 +303,4 @@ async def until_first_ends(*tasks: asyncio.Task[object]) -> None:
     finally:
         for task in tasks:
             task.cancel()
-        await asyncio.wait(tasks)
+        await wait_for_all(tasks)

@@ -6,6 +6,7 @@ from typing import Protocol, Self
 
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import run_blocking, run_in_own_thread
+from rewind.engine.cancellation import GRACE_US, cancel_all, in_own_task, wait_for_all
 from rewind.errors import InvalidArgument, RewindError
 
 
@@ -33,6 +34,11 @@ class _Stoppable:
     def error(self) -> Exception | None:
         """The error that keeps it from advancing in this process, or has ended it."""
         return self._runner.error
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it was started in this process, and has not ended. One that retries after a failure is running."""
+        return self._is_running and not self._ended_by
 
     def stop(self) -> None:
         """Make it end after the current batch. This is safe in any thread, and in a signal handler."""
@@ -99,8 +105,8 @@ class InTask(_Stoppable):
     """Runs in a task for the time of an `async with` block."""
 
     async def run(self) -> None:
-        """Run in this task until `stop`, or raise a permanent error."""
-        await self._run()
+        """Run until `stop` or a cancellation, or raise a permanent error."""
+        await in_own_task(self._run())
 
     async def __aenter__(self) -> Self:
         await self._runner.check()
@@ -111,7 +117,13 @@ class InTask(_Stoppable):
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.stop()
         try:
-            await self._task
+            await asyncio.wait([self._task])
+        except asyncio.CancelledError:
+            try:
+                await wait_for_all([self._task], GRACE_US)  # The batch may finish, unless it hangs.
+            finally:
+                await cancel_all([self._task])
+            raise
         finally:
             self._finish()
         if self._ended_by and kind is None:

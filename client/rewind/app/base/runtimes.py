@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from rewind.aio.store import AsyncStore
 from rewind.blocking.store import Store
-from rewind.engine.clock import now_ns, time_limit
+from rewind.engine.cancellation import cancel_all, in_own_task, result_of
+from rewind.engine.clock import now_ns, sleep, time_limit_s
 from rewind.engine.thread_cleanup import close_thread_connections
 from rewind.errors import InvalidArgument
 from rewind.events import Event
@@ -67,6 +68,10 @@ class Blocking:
     def new_lock(self) -> Any:
         """Return a lock. Its class is looked up now, because gevent may have replaced it since the import."""
         return threading.Lock()
+
+    async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine that uses a database. Nothing cancels it."""
+        return await coroutine
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""
@@ -119,6 +124,7 @@ class Asyncio:
     """An asyncio store, with tasks for concurrency."""
 
     new_lock = staticmethod(asyncio.Lock)
+    isolate = staticmethod(in_own_task)
 
     def __init__(self, store: AsyncStore) -> None:
         if not isinstance(store, AsyncStore):
@@ -129,15 +135,13 @@ class Asyncio:
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""
         with suppress(TimeoutError):
-            async with time_limit(int(timeout_s * 1e6)):
+            async with time_limit_s(timeout_s):
                 return bool(await lock.acquire())
         return False
 
     async def sleep(self, seconds: float) -> None:
         """Pause the caller."""
-        with suppress(TimeoutError):
-            async with time_limit(int(seconds * 1e6)):
-                await asyncio.Future()
+        await sleep(int(seconds * 1e6))
 
     async def consume(self, reader: Any, take: Callable[[Event], object]) -> None:
         """Pass a reader's events to `take`, until that returns true."""
@@ -151,12 +155,7 @@ class Asyncio:
         `takes_lock`: it may wait for another task's transaction, so it must not occupy a thread which that task needs.
         """
         executor = self._lock_waiters if takes_lock else None
-        future = asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
-        try:
-            return await asyncio.shield(future)
-        except asyncio.CancelledError:
-            await asyncio.wait([future])
-            raise
+        return await result_of(asyncio.get_running_loop().run_in_executor(executor, function, *arguments))
 
     async def map(self, work: Callable[[T], Coroutine[Any, Any, R]], items: Sequence[T]) -> list[R]:
         """Work on the items concurrently, and return the results in order."""
@@ -166,12 +165,14 @@ class Asyncio:
             async with slots:
                 return await work(item)
 
+        # A `TaskGroup` whose child fails can swallow a cancellation, or leave the caller marked as cancelled.
+        tasks = [asyncio.create_task(limited(item)) for item in items]
         try:
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(limited(item)) for item in items]
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-        return [task.result() for task in tasks]
+            if tasks:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            return [task.result() for task in tasks if task.done()]  # Unless all are done, one of them raises.
+        finally:
+            await cancel_all(tasks)
 
 
 Runtime = Blocking | Asyncio

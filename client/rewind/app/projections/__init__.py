@@ -12,6 +12,7 @@ from rewind.app.codec import Codec, Erased, Tombstone
 from rewind.app.projections.projection_worker import ProjectionWorker
 from rewind.arguments import check_flag, check_prefix, check_types
 from rewind.blocking.store import Store
+from rewind.engine.cancellation import in_own_task
 from rewind.errors import InvalidArgument
 from rewind.events import TOMBSTONE_TYPES, Event
 
@@ -103,7 +104,7 @@ class AsyncProjection(InTask, Generic[T, E]):
 
     async def catch_up(self) -> None:
         """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
-        await self._runner.catch_up()
+        await in_own_task(self._runner.catch_up())
 
     async def wait_for(self, token: str | None, *, timeout: float = 10.0) -> None:
         """See `Projection.wait_for`."""
@@ -115,7 +116,7 @@ class AsyncProjection(InTask, Generic[T, E]):
 
     async def rebuild(self, clear: Callable[[T], object] | None = None) -> None:
         """See `Projection.rebuild`."""
-        await self._runner.rebuild(clear)
+        await in_own_task(self._runner.rebuild(clear))
 
 
 def _selection(codec: object, prefix: str, ordered: bool, skip_unknown: bool) -> dict[str, object]:

@@ -124,7 +124,7 @@ class Runner(ABC):
     async def check(self) -> None:
         """Raise what would end `run` at once. Other errors are left to it, which logs and retries them."""
         try:
-            await self.prepare()
+            await self._runtime.isolate(self.prepare())
         except Exception as error:
             if self._is_permanent(error):
                 raise

@@ -17,6 +17,7 @@ from contextlib import ExitStack, suppress
 from rewind.aio.group import AsyncGroup, GroupControl
 from rewind.core.feed import Batch
 from rewind.core.groups.claim import HeldEvent, PartitionClaim
+from rewind.engine.clock import time_limit_s
 from rewind.errors import Overloaded, Unavailable
 from rewind.gateway.limits import KIB, MB
 from rewind.gateway.memory import Account
@@ -115,7 +116,7 @@ class Membership:
 
     async def _wait(self, fill: Callable[[], bool], wait_s: float) -> bool:
         with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s), self._turn:
+            async with time_limit_s(wait_s), self._turn:
                 while True:
                     self.control.changed.clear()
                     if fill():

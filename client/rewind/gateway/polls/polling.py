@@ -15,7 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from rewind.aio.store import AsyncStore
 from rewind.arguments import check_group
 from rewind.core.groups.claim import HeldEvent
-from rewind.engine.clock import now_us
+from rewind.engine.clock import now_us, time_limit_s
 from rewind.errors import InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.bodies import parse_body
 from rewind.gateway.event_json import encode
@@ -227,7 +227,7 @@ class Polls:
         """Wait until no worker holds an event."""
         self._answers_end_s = time.monotonic() + timeout_s
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with time_limit_s(timeout_s):
                 while self._leases.counts:  # noqa: ASYNC110 - Any of many requests may end the wait.
                     await asyncio.sleep(TICK_S / 2)
 

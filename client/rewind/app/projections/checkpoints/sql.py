@@ -347,13 +347,15 @@ class SqliteCheckpoint(SqlCheckpoint):
 
     @asynccontextmanager
     async def _transaction(self, wait_s: float = LOCK_WAIT_S, *, is_read: bool = False) -> AsyncIterator[Any]:  # noqa: ARG002
-        connection = await self._runtime.offload(self._begin.connect)
+        opened: list[Any] = []  # A cancelled `offload` returns nothing, although it has connected.
         try:
-            yield connection
-            await self._runtime.offload(connection.commit)
+            await self._runtime.offload(lambda: opened.append(self._begin.connect()))
+            yield opened[0]
+            await self._runtime.offload(opened[0].commit)
         finally:
-            connection.rollback()  # `close` would leave the lock to a cursor that a traceback still refers to.
-            await self._runtime.offload(connection.close)
+            for connection in opened:
+                connection.rollback()  # `close` would leave the lock to a cursor that a traceback still refers to.
+                await self._runtime.offload(connection.close)
 
     async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
         takes_lock = not has_rows and not tx.in_transaction

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from rewind.app.base.runtimes import Asyncio, Runtime, run_in_own_thread
-from rewind.engine.clock import time_limit
+from rewind.engine.clock import time_limit_s
 from rewind.errors import DeadlineExceeded
 
 T = TypeVar("T")
@@ -56,7 +56,7 @@ async def _in_task(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float)
     task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Otherwise asyncio logs a late error.
     try:
         with suppress(TimeoutError):
-            async with time_limit(int(timeout_s * 1e6)):
+            async with time_limit_s(timeout_s):
                 await asyncio.wait([task])
     finally:
         task.cancel()  # Not awaited, because a driver may need its server in order to cancel.

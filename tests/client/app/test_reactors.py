@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from app_examples.domain import (
@@ -24,7 +25,7 @@ from app_examples.domain import (
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer
+from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer, UndecodableEvent
 from rewind.app.base.runtimes import resolve
 from rewind.app.commands import stream_commands
 from rewind.app.reactors import reactor_worker
@@ -380,3 +381,75 @@ def test_catching_up_ends_although_the_reactor_feeds_itself(store):
     Reactor(commands_on(store), "r", CODEC, copy, after=None).catch_up()
 
     assert target(store)[:2] == [1, 1]
+
+
+def versions_of_a_reactor(store, name="r", **options):
+    """Return an old reactor that lacks `Added`, and a new one."""
+    options = {"after": None, "prefix": "source", "skip_unknown": True, "max_attempts": 1} | options
+    return [Reactor(commands_on(store), name, codec, copy, **options) for codec in (Codec(Rang), CODEC)]
+
+
+@pytest.mark.parametrize("skip_unknown", [True, False])
+def test_an_old_version_leaves_a_new_type_to_the_new_one_even_while_that_is_down(
+    store, monkeypatch, caplog, skip_unknown
+):
+    monkeypatch.setattr(reactor_worker, "OUTAGE_PAUSE_S", 0.01)
+    old, new = versions_of_a_reactor(store, skip_unknown=skip_unknown)
+
+    with old:
+        with new:
+            pass
+        for n in range(8):
+            append(store, f"source-{n}", n)
+        until(lambda: len(old._runner._failures) == 8 or not store.group_status("r").lag)
+        assert "old={'Added': None}" in str(old.error)
+    new.catch_up()
+
+    assert (sorted(target(store)), store.group_status("r").parked) == (list(range(8)), 0)
+    assert caplog.text.count("another version") == 1
+
+
+@pytest.mark.parametrize("name", ["Added", "A" * 255], ids=["short", "long"])
+def test_a_type_that_a_version_has_read_is_skipped_only_when_the_codec_says_so(store, name):
+    old, _ = versions_of_a_reactor(store)
+    make = partial(Reactor, commands_on(store), "r", react=copy, after=None, prefix="source")
+    make(codec := Codec(Added, names={Added: name})).catch_up()
+    store.append("source", codec.encode(Added(1)))
+
+    with pytest.raises(UndecodableEvent, match="another version"):
+        old.catch_up()
+    versions_of_a_reactor(store, "other")[0].catch_up()
+    make(Codec(Rang, old={name: None})).catch_up()
+
+    assert (target(store), store.group_status("r").lag) == ([], 0)
+
+
+def test_an_unknown_type_is_not_skipped_while_its_mark_cannot_be_read(store, monkeypatch):
+    old, _ = versions_of_a_reactor(store)
+    old.catch_up()
+    append(store, "source", 1)
+    monkeypatch.setattr(store, "mark", Mock(side_effect=rewind.DeadlineExceeded("no answer")))
+
+    with old:
+        until(lambda: old.error)
+
+    assert (store.group_status("r").lag, store.group_status("r").parked) == (1, 0)
+
+
+def test_it_shows_older_releases_the_filter_that_they_expect_and_declares_its_types_in_marks(store):
+    with versions_of_a_reactor(store)[1]:
+        assert [member.wanted for member in store.group_status("r").members] == ["all types in streams source*"]
+
+    assert store.marks() == {"$reactor:r:Added": 1, "$reactor:r:Rang": 1}
+
+
+def test_it_starts_with_a_warning_if_there_is_no_room_for_its_marks(store, caplog):
+    with store.with_context(store.create_context(f"full-{uuid4()}", ordered=True).name) as full:
+        for start in range(0, 4096, 256):
+            full.append_many([], marks={f"m{n}": 1 for n in range(start, start + 256)})
+        append(full, "source", 1)
+
+        versions_of_a_reactor(full)[1].catch_up()
+
+        assert target(full) == [1]
+    assert "cannot declare the type 'Added'" in caplog.text

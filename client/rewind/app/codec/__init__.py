@@ -85,6 +85,8 @@ class Codec(Generic[E]):
 
     types: tuple[str, ...]
     """All stored names, the old ones included."""
+    skipped_types: frozenset[str]
+    """The stored names for which `decode` returns None."""
     accepts_erased: bool
     """Whether `Erased` is in the union."""
 
@@ -113,7 +115,7 @@ class Codec(Generic[E]):
             {self._names[cls]: {name: tags[name] for name in own if name in tags} for cls, own in self._fields.items()}
         )
         self._omit_unset = check_flag("omit_unset", omit_unset)
-        self._skipped = {TIMERS_TYPE, *(name for name, how in old.items() if how is None)}
+        self.skipped_types = frozenset({TIMERS_TYPE, *(name for name, how in old.items() if how is None)})
         self._old = {name: how for name, how in old.items() if how is not None}
         self._readers = {name: cls for cls, name in self._names.items()} | self._old
         self._decoders = {
@@ -159,7 +161,7 @@ class Codec(Generic[E]):
         """Return the object in an event, or None for a skipped type and for `$timers`. Raises `UndecodableEvent`."""
         name = event.type
         if (decoder := self._decoders.get(name)) is None:
-            if name in self._skipped:
+            if name in self.skipped_types:
                 return None
             if event.is_tombstone:
                 return _tombstone(event)

@@ -29,7 +29,8 @@ class Reactor(InThread):
 
     `name`: that of its consumer group, and a part of its command IDs. `after`: where a new group starts, such as
     `rewind.NOW`, or None for the first event. `prefix`: that of the source streams. `skip_unknown`: pass over the types
-    that the codec lacks, instead of failing at them. `max_attempts` and `skip_expired` are those of `Store.group`.
+    that the codec lacks, instead of failing at them. An event whose type another version of this reactor has read is
+    never passed over, but waits for that version. `max_attempts` and `skip_expired` are those of `Store.group`.
 
     An exception is logged, kept in `error`, and retried, while the later events of that source stream wait.
     """

@@ -8,6 +8,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from copy import copy
+from functools import partial
 from typing import Any, NamedTuple
 
 from rewind.app.base.deadline import retry_pause_s
@@ -17,6 +18,7 @@ from rewind.app.codec import Codec, Erased
 from rewind.app.commands.command_ids import key_of
 from rewind.app.commands.stream_commands import Executor, on_state
 from rewind.app.projections.runner import positions_of, present_checkpoint
+from rewind.app.reactors.declared_types import DeclaredTypes, OtherVersionsEvent
 from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_stream, check_timeout
 from rewind.blocking.group import postpone
 from rewind.calls.calls import After
@@ -38,6 +40,7 @@ BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well wit
 POLL_S = 0.1  # the longest delay in noticing `stop`
 CATCH_UP_POLL_S = 0.02  # a fifth of the time in which acknowledgements reach the cluster
 OUTAGE_PAUSE_S = 1.0  # Each try has already waited for its timeout.
+REPORT_S = 30.0  # how often to log that the events of a type wait for another version
 CLAIM_WAIT_S = 5.0  # A healthy cluster answers a new group's claims within milliseconds.
 
 
@@ -89,6 +92,8 @@ class ReactorWorker:
         self._react = react
         self._membership = membership
         self._skip_unknown = check_flag("skip_unknown", skip_unknown)
+        self._types = DeclaredTypes(self._runtime, self.name, codec)
+        self._report_s: dict[str, float] = {}  # by type, when to log again that its events wait
         self._group: Any = None
         self._failures: dict[tuple[int, str], Exception] = {}  # of the events that wait for a retry, by their streams
 
@@ -161,7 +166,7 @@ class ReactorWorker:
             return None
         event: Event = deliveries[0].event
         try:
-            await self._handle(deliveries[0])
+            await self._handle(deliveries[0], await self._types.obstacles([event]))
         except Exception as error:
             postpone(deliveries[0], 0)
             self._note_cause(error, event)
@@ -182,6 +187,7 @@ class ReactorWorker:
         if self._group:
             return
         await self._check_members()
+        await self._types.declare_own()
         self._group = await resolve(self._runtime.store.group(self.name, **self._membership._asdict()))
         try:
             # The first claim stores where a partition starts. Without it, the next process would take a later `NOW`.
@@ -216,7 +222,8 @@ class ReactorWorker:
 
     async def _work(self) -> None:
         if deliveries := await resolve(self._group.poll(BATCH_EVENTS, POLL_S)):
-            for delivery, error in zip(deliveries, await self._runtime.map(self._settle, deliveries), strict=True):
+            settle = partial(self._settle, await self._types.obstacles(each.event for each in deliveries))
+            for delivery, error in zip(deliveries, await self._runtime.map(settle, deliveries), strict=True):
                 source = delivery.event.partition, delivery.event.stream
                 self._failures.pop(source, None)
                 if error:
@@ -226,12 +233,12 @@ class ReactorWorker:
             self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
         self.error = next(reversed(self._failures.values()), None)
 
-    async def _settle(self, delivery: Any) -> Exception | None:
+    async def _settle(self, obstacles: Mapping[Event, Exception], delivery: Any) -> Exception | None:
         """React to an event and settle it. Return the error for which it will come again."""
         if self.is_stopping:  # During an outage, a stop would otherwise wait for the timeouts of a whole batch.
             return None
         try:
-            await self._handle(delivery)
+            await self._handle(delivery, obstacles)
         except (AccessDenied, Closed, ContextNotFound, ProtocolError):  # The store has failed, and not this event.
             postpone(delivery, 0)
             raise
@@ -239,19 +246,17 @@ class ReactorWorker:
             return self._fail(delivery, error)
         return None
 
-    async def _handle(self, delivery: Any) -> None:
-        value = self._decode(event := delivery.event)
+    async def _handle(self, delivery: Any, obstacles: Mapping[Event, Exception]) -> None:
+        event = delivery.event
+        if obstacles and event in obstacles:
+            raise obstacles[event]
+        value = None if self._skip_unknown and self._types.is_unknown(event) else self._codec.decode(event)
         if type(value) is Erased and not self._codec.accepts_erased:
             self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
             return
         if value is not None:
             await self._execute(self._react(value, event), event)
         delivery.ack()
-
-    def _decode(self, event: Event) -> object:
-        # The group has no filter by types, because a new version of the codec could then not join the old one.
-        is_skipped = self._skip_unknown and event.type not in self._codec.types and not event.is_tombstone
-        return None if is_skipped else self._codec.decode(event)
 
     async def _execute(self, commands: object, cause: Event) -> None:
         if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
@@ -263,7 +268,12 @@ class ReactorWorker:
 
     def _fail(self, delivery: Any, error: Exception) -> Exception | None:
         event = delivery.event
-        if _is_outage(error):
+        if isinstance(error, OtherVersionsEvent):
+            postpone(delivery, pause_s := OUTAGE_PAUSE_S)
+            if now_s() < self._report_s.get(event.type, 0):
+                return error
+            self._report_s[event.type] = now_s() + REPORT_S
+        elif _is_outage(error):
             postpone(delivery, pause_s := OUTAGE_PAUSE_S)
         elif delivery.attempt < self._membership.max_attempts:
             delivery.nack(pause_s := retry_pause_s(delivery.attempt - 1))

@@ -1,0 +1,87 @@
+"""The declared types of a reactor: those that any of its versions has read. No version passes over one of them.
+
+Each process sets a mark for each type of its codec before it joins the group. A member that lacks a type looks at that
+mark after it has received the event. So it leaves the event to the newer version, even while none of that is running.
+
+A filter on the group could not do this: it takes effect a heartbeat late, it ends with its member, and reactors before
+0.7.0 refuse to start beside one.
+"""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from rewind.app.base.logs import log
+from rewind.app.base.runtimes import Runtime, resolve
+from rewind.app.codec import Codec, UndecodableEvent
+from rewind.app.commands.command_ids import key_of
+from rewind.errors import RewindError, StaleMark, TooLarge
+from rewind.events import TIMERS_TYPE, Event
+from rewind_cluster.names import STREAM_BYTES_MAX
+
+
+class OtherVersionsEvent(UndecodableEvent):
+    """An event that waits for the version of its reactor that reads its type."""
+
+    @classmethod
+    def of(cls, event: Event) -> "OtherVersionsEvent":
+        """Return the error for an event."""
+        reason = (
+            "is read only by another version of this reactor, and waits for it: finish the deployment, or if the type "
+            f"is to be skipped, give the codec old={{{event.type!r}: None}}"
+        )
+        return cls(event.stream, event.version, event.type, reason)
+
+
+def mark_name(reactor: str, event_type: str) -> str:
+    """Return the name of the mark that declares a type. This must never change."""
+    name = f"$reactor:{reactor}:{event_type}"
+    if len(name.encode()) > STREAM_BYTES_MAX:
+        key = key_of(event_type, reactor)
+        assert key is not None
+        return f"$reactor:{key.hex()}"
+    return name
+
+
+class DeclaredTypes:
+    """One member's access to the declared types of the reactor `name`."""
+
+    def __init__(self, runtime: Runtime, name: str, codec: Codec[Any]) -> None:
+        self._runtime = runtime
+        self._name = name
+        self._known = {TIMERS_TYPE, *codec.types}
+        self._undeclared = sorted(self._known - codec.skipped_types)
+        self._declared_by_others: set[str] = set()
+
+    def is_unknown(self, event: Event) -> bool:
+        """Return whether the codec lacks an event's type."""
+        return event.type not in self._known and not event.is_tombstone
+
+    async def declare_own(self) -> None:
+        """Declare the codec's types."""
+        await self._runtime.map(self._declare, self._undeclared)
+        self._undeclared = []
+
+    async def _declare(self, event_type: str) -> None:
+        if await self._is_declared(event_type):
+            return
+        try:
+            with suppress(StaleMark):  # Another process was faster.
+                await resolve(self._runtime.store.append_many([], marks={mark_name(self._name, event_type): 1}))
+        except TooLarge as error:
+            text = "reactor %r cannot declare the type %r, so stop its older versions before that type is written: %s"
+            log.warning(text, self._name, event_type, error)
+
+    async def _is_declared(self, event_type: str) -> bool:
+        return bool(await resolve(self._runtime.store.mark(mark_name(self._name, event_type))))
+
+    async def obstacles(self, events: Iterable[Event]) -> dict[Event, RewindError]:
+        """Return an error for each event whose type the codec lacks, unless no version has declared that type."""
+        unknown = [event for event in events if self.is_unknown(event)]
+        try:
+            for event_type in {event.type for event in unknown} - self._declared_by_others:
+                if await self._is_declared(event_type):
+                    self._declared_by_others.add(event_type)
+        except RewindError as error:
+            return dict.fromkeys(unknown, error)
+        return {event: OtherVersionsEvent.of(event) for event in unknown if event.type in self._declared_by_others}

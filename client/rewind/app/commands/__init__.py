@@ -1,6 +1,7 @@
 """`Commands` and `AsyncCommands`: signatures and reference. `stream_commands` and `query_commands` have the logic."""
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from rewind.advice import problem_in
@@ -46,9 +47,23 @@ class Commands(Generic[S, E]):
     ) -> None:
         self._executor = Executor(Blocking(store), Model(codec, initial, evolve, partial, propagate), cache_bytes)
 
-    def load(self, stream: str, *, timeout: float = TIMEOUT_S) -> Outcome[S, E]:
-        """Return a stream's current state, as an outcome without events."""
-        return run_blocking(self._executor.load(stream, timeout))
+    def load(
+        self,
+        stream: str,
+        *,
+        version: int | None = None,
+        until: datetime | int | None = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Outcome[S, E]:
+        """Return a stream's current state, or a past one, as an outcome without events.
+
+        `version`: the state after that event. `until`, a `datetime` or an event's `timestamp`: the state after the
+        events that were appended by then, that moment included. A past state is read without the cache.
+
+        Raises `InvalidArgument` for a version that the stream has not reached, and `UndecodableEvent` and
+        `EventsDeleted` as `execute` does. If no event up to that point is left, even `partial` does not help.
+        """
+        return run_blocking(self._executor.load(stream, version, until, timeout))
 
     def execute(
         self,
@@ -128,9 +143,16 @@ class AsyncCommands(Generic[S, E]):
     ) -> None:
         self._executor = Executor(Asyncio(store), Model(codec, initial, evolve, partial, propagate), cache_bytes)
 
-    async def load(self, stream: str, *, timeout: float = TIMEOUT_S) -> Outcome[S, E]:
-        """Return a stream's current state, as an outcome without events."""
-        return await self._executor.load(stream, timeout)
+    async def load(
+        self,
+        stream: str,
+        *,
+        version: int | None = None,
+        until: datetime | int | None = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Outcome[S, E]:
+        """See `Commands.load`."""
+        return await self._executor.load(stream, version, until, timeout)
 
     async def execute(
         self,

@@ -18,6 +18,7 @@ from rewind.app.codec import Metadata
 from rewind.app.commands.cache import TRUSTED_S, Cache, Folded, Frozen
 from rewind.app.commands.command_ids import CommandId, event_ids, key_of
 from rewind.app.commands.folding import Loader, Outcome
+from rewind.app.commands.history import load_past
 from rewind.app.commands.model import Model
 from rewind.arguments import VERSION_MAX, bounded, check_stream
 from rewind.errors import DuplicateEventId, EventsDeleted, InvalidArgument, WrongExpectedVersion
@@ -77,8 +78,13 @@ class Executor(Generic[S, E]):
         self.appending: set[str] = set()
         self._cache: Cache[S] = Cache(runtime, cache_bytes)
 
-    async def load(self, stream: str, timeout_s: float) -> Outcome[S, E]:
+    async def load(
+        self, stream: str, version: int | None, until: datetime | int | None, timeout_s: float
+    ) -> Outcome[S, E]:
         """Return a stream's state. If a command keeps the cache entry for long, fold the stream without it."""
+        if version is not None or until is not None:
+            return await load_past(self.runtime, self.model, stream, version, until, timeout_s)
+        self._check_store()
         stream, began_s = check_stream(stream), now_s()
         loader = Loader(self.runtime, self.model, Deadline(timeout_s), room=0)
 
@@ -116,6 +122,7 @@ class Executor(Generic[S, E]):
         await self._run(_Request({stream: key}, metadata, is_reaction=True), decide, TIMEOUT_S)
 
     async def _run(self, request: "_Request", decide: Decide[S], timeout_s: float) -> list[Outcome[S, E]]:
+        self._check_store()
         deadline, streams = Deadline(timeout_s), list(request.keys)
 
         def wait_s() -> float:
@@ -126,6 +133,10 @@ class Executor(Generic[S, E]):
 
         async with self._cache.borrow(streams, wait_s) as entries:
             return await _Command(self, request, entries, deadline, self._cache.capacity).run(decide)
+
+    def _check_store(self) -> None:
+        """Raise `Closed` before a lock is awaited, because after a fork its holder does not exist."""
+        self.runtime.store._engine.check_open()  # noqa: SLF001 - a public call would make a request
 
 
 def _unchanged(entry: Folded[S]) -> Outcome[S, Any]:

@@ -301,3 +301,16 @@ def test_a_caller_reads_on_its_pooled_connection_and_loses_it_only_if_it_hangs(s
         os.kill(backend, signal.SIGCONT)
 
     assert numbers(lines) == [1]
+
+
+def test_after_commit_waits_for_the_callers_transaction(store, lines, make):
+    calls = []
+    append(store, "s", 1)
+
+    for is_kept in (False, True):
+        with transaction.atomic():
+            make(after_commit=calls.append).catch_up()
+            assert calls == []
+            transaction.set_rollback(not is_kept)
+
+    assert (len(calls), numbers(lines)) == (1, [1])

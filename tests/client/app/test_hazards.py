@@ -6,7 +6,7 @@ import sqlite3
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -24,6 +24,7 @@ from app_examples.domain import (
     evolve,
     logged,
     record,
+    refuse,
     ring,
     stored,
     until,
@@ -31,8 +32,20 @@ from app_examples.domain import (
 
 import rewind
 from rewind import InvalidArgument, Match
-from rewind.app import AsyncProjection, Codec, Commands, Memory, Projection, Timer, Timers, Tombstone, sqlite
+from rewind.app import (
+    AsyncProjection,
+    Codec,
+    Commands,
+    Memory,
+    Projection,
+    ProjectionFailed,
+    Timer,
+    Timers,
+    Tombstone,
+    sqlite,
+)
 from rewind.app.projections import databases
+from rewind_node.testing import MemoryCluster
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 # The main thread ends first, and leaves the work to another one.
@@ -236,3 +249,56 @@ def test_timers_fire_after_the_main_thread_has_ended(store, url, tmp_path):
     output = subprocess.check_output([sys.executable, "-c", program, url, tmp_path / "timers.db"], timeout=WAIT_S)
 
     assert output.strip() == b"1"
+
+
+@pytest.mark.parametrize("what", ["cluster", "context"])
+def test_a_read_model_from_elsewhere_is_refused_with_its_way_out(store, cluster, tmp_path, what):
+    database = sqlite(tmp_path / "view.db", LOG)
+    with MemoryCluster(partitions=1) as second, rewind.connect((second if what == "cluster" else cluster).url) as other:
+        append(other, "elsewhere", 1)
+        Projection(other, "log", CODEC, database, record).catch_up()
+    token, view = append(store, "s", 1).token, Projection(store, "log", CODEC, database, record)
+
+    for call in (view.catch_up, view.run, view.__enter__, view.lag, lambda: view.wait_for(token)):
+        with pytest.raises(InvalidArgument, match=r"projection 'log' .* `rebuild`"):
+            call()
+    view.rebuild(lambda tx: tx.execute("DELETE FROM log"))
+    view.catch_up()
+
+    assert logged(database) == [("s", 1)]
+
+
+@pytest.mark.asyncio
+async def test_asyncpg_is_refused_at_the_start(url):
+    connection = type("Connection", (), {"__module__": "asyncpg.connection"})()
+
+    async with rewind.connect_async(url) as awaited:
+        for begin in (lambda: connection, lambda: nullcontext(connection)):
+            with pytest.raises(InvalidArgument, match="use psycopg, or SQLAlchemy"):
+                await AsyncProjection(awaited, "log", CODEC, begin, record).__aenter__()
+
+
+def test_a_command_after_a_fork_does_not_wait_for_a_lock_of_its_parent(store, monkeypatch):
+    commands = commands_on(store)
+
+    def as_the_child(_):
+        with monkeypatch.context() as patch:
+            patch.setattr(store._engine, "_pid", -1)
+            for call in (lambda: commands.execute("s", refuse, timeout=1), lambda: commands.load("s", timeout=1)):
+                with pytest.raises(rewind.Closed, match="fork"):
+                    call()
+        return []
+
+    commands.execute("s", as_the_child)
+
+
+def test_a_worker_that_a_permanent_error_has_ended_is_not_running(store):
+    view = Projection(store, "log", CODEC, Memory(list), refuse)
+    states = [view.is_running]
+
+    with suppress(ProjectionFailed), view:
+        states.append(view.is_running)
+        append(store, "s", 1)
+        until(lambda: not view.is_running)
+
+    assert (states, type(view.error)) == ([False, True], ProjectionFailed)

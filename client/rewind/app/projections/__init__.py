@@ -1,6 +1,6 @@
 """`Projection` and `AsyncProjection`: signatures and reference. `projection_worker` has the logic."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
 from typing import Generic, TypeVar
@@ -31,6 +31,9 @@ class Projection(InThread, Generic[T, E]):
     the types that the codec lacks, instead of failing at them. `skip_expired`: if retention has overtaken it, warn and
     go on, instead of ending with `EventsDeleted`.
 
+    `after_commit(events)` gets the events that `apply` got, once they are committed: at most once, in the process that
+    has committed them. Its failure is logged, and neither undoes nor repeats the batch.
+
     A failed event is never skipped. That and errors of the database are logged, kept in `error`, and retried.
     """
 
@@ -49,9 +52,12 @@ class Projection(InThread, Generic[T, E]):
         batch: int = BATCH_EVENTS,
         skip_unknown: bool = False,
         skip_expired: bool = False,
+        after_commit: Callable[[Sequence[Event]], object] | None = None,
     ) -> None:
         selection = _selection(codec, prefix, ordered, skip_unknown)
-        super().__init__(ProjectionWorker(Blocking(store), name, codec, begin, apply, batch, selection, skip_expired))
+        super().__init__(
+            ProjectionWorker(Blocking(store), name, codec, begin, apply, batch, selection, skip_expired, after_commit)
+        )
 
     def catch_up(self) -> None:
         """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
@@ -61,6 +67,7 @@ class Projection(InThread, Generic[T, E]):
         """Wait until the read model includes the write or read with this token, whichever process runs it.
 
         Raises `DeadlineExceeded`, with `error` as its cause, or the permanent error that has ended the projection.
+        Concurrent calls share their reads of the database.
         """
         run_blocking(self._runner.wait_for(token, timeout))
 
@@ -81,7 +88,7 @@ class Projection(InThread, Generic[T, E]):
 
 
 class AsyncProjection(InTask, Generic[T, E]):
-    """`Projection` for asyncio. `begin`, `apply` and `clear` may be asynchronous. `async with` runs it in a task."""
+    """`Projection` for asyncio. Its functions, also `clear`, may be asynchronous. `async with` runs it in a task."""
 
     _runner: ProjectionWorker
 
@@ -98,9 +105,12 @@ class AsyncProjection(InTask, Generic[T, E]):
         batch: int = BATCH_EVENTS,
         skip_unknown: bool = False,
         skip_expired: bool = False,
+        after_commit: Callable[[Sequence[Event]], object] | None = None,
     ) -> None:
         selection = _selection(codec, prefix, ordered, skip_unknown)
-        super().__init__(ProjectionWorker(Asyncio(store), name, codec, begin, apply, batch, selection, skip_expired))
+        super().__init__(
+            ProjectionWorker(Asyncio(store), name, codec, begin, apply, batch, selection, skip_expired, after_commit)
+        )
 
     async def catch_up(self) -> None:
         """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""

@@ -9,13 +9,14 @@ from functools import partial
 from typing import Any
 
 from rewind.app.base.deadline import REQUEST_MIN_S
-from rewind.app.base.logs import log
+from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Blocking, Runtime, now_s, resolve
 from rewind.app.codec import Codec, Tombstone
 from rewind.app.projections.checkpoints.base import LOCK_WAIT_S, Clear, LockedError
 from rewind.app.projections.checkpoints.drivers import first_line, is_outage
 from rewind.app.projections.checkpoints.time_limits import TimeLimits
 from rewind.app.projections.runner import Apply, ProjectionFailed, Runner, origin_of, present_checkpoint
+from rewind.app.projections.shared_poll import WAIT_MAX_S, WAIT_MIN_S, Reading, SharedPoll
 from rewind.arguments import check_flag, check_timeout
 from rewind.core.order.cuts import CutRequest
 from rewind.errors import DeadlineExceeded, EventsDeleted, InvalidArgument, RewindError, Unavailable
@@ -24,9 +25,13 @@ from rewind.tokens import has_reached
 from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import MICROSECOND
 
-# `wait_for` asks the database at growing intervals, because the runner may be in another process.
-WAIT_MIN_S = 0.001
-WAIT_MAX_S = 0.05
+AfterCommit = Callable[[Sequence[Event]], object] | None
+
+_BEHIND = "it is behind, has failed, or is not running"
+_UNREADABLE = (
+    "its checkpoint could not be read. Check the database, and if the callers hold all connections of a pool, give "
+    "the projection a pool of its own"
+)
 
 
 def _left_s(deadline_s: float) -> float:
@@ -39,6 +44,13 @@ def _is_behind(stored: str, token: str) -> bool:
     return not stored or (origin_of(stored) == origin_of(token) and not has_reached(stored, token))
 
 
+def _check_function(runtime: Runtime, name: str, parameters: str, function: object) -> None:
+    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgument(f"{name} must be a function without `yield`: give {name}({parameters})")
+    if isinstance(runtime, Blocking) and inspect.iscoroutinefunction(function):
+        raise InvalidArgument(f"{name} is asynchronous: use AsyncProjection")
+
+
 class ProjectionWorker(Runner):
     """The implementation of both `Projection` and `AsyncProjection`."""
 
@@ -48,26 +60,42 @@ class ProjectionWorker(Runner):
         name: object,
         codec: Codec[Any],
         begin: object,
-        apply: object,
+        apply: Callable[[Any, Any, Event], object],
         batch: int,
         selection: dict[str, object],
         skip_expired: bool,
+        after_commit: AfterCommit,
     ) -> None:
         if not isinstance(name, str) or not name or not name.isprintable():
             raise InvalidArgument(f"name {shown(name)} is not the name of a projection: give a printable text")
         if type(batch) is not int or batch < 1:
             raise InvalidArgument(f"batch {shown(batch)} is not a number of events: give 1 or more")
-        if not callable(apply) or inspect.isgeneratorfunction(apply) or inspect.isasyncgenfunction(apply):
-            raise InvalidArgument("apply must be a function without `yield`: give apply(tx, value, event)")
-        if isinstance(runtime, Blocking) and inspect.iscoroutinefunction(apply):
-            raise InvalidArgument("apply is asynchronous: use AsyncProjection")
+        _check_function(runtime, "apply", "tx, value, event", apply)
+        if after_commit is not None:
+            _check_function(runtime, "after_commit", "events", after_commit)
         super().__init__(runtime, name, begin, batch, **selection)
         # Not a part of the stored filter, so that it can be turned on without a rebuild.
         self._selection["skip_expired"] = check_flag("skip_expired", skip_expired)
         self._limits = TimeLimits(runtime)
         self._has_checked_start = False
         self._codec = codec
-        self._handler: Callable[[Any, Any, Event], object] = apply
+        self._handler = apply
+        self._after_commit = after_commit
+        self._shared_poll = SharedPoll(runtime)
+
+    async def prepare(self) -> str:
+        """Check the database, and return the checkpoint to start from."""
+        return self._check_origin(await super().prepare())
+
+    def _check_origin(self, stored: str) -> str:
+        """Return a stored checkpoint, unless it belongs neither to the store's context nor to one of its ancestors."""
+        calls = self._runtime.store._calls  # noqa: SLF001 - no public call checks a checkpoint without a request
+        if stored and origin_of(calls.old_tokens(None).convert("checkpoint", stored)) != calls.origin:
+            raise InvalidArgument(
+                f"projection {self.name!r} was built from another cluster or context than {self._runtime.store!r}: "
+                "connect to that one, or call `rebuild` to empty the read model and build it from this one"
+            )
+        return stored
 
     async def run(self) -> None:
         """Follow the context until `is_stopping` or a permanent error."""
@@ -127,6 +155,19 @@ class ProjectionWorker(Runner):
                     raise
                 raise ProjectionFailed(self.name, event) from error
 
+    async def _when_committed(self, events: Sequence[Event]) -> None:
+        if self._after_commit is None:
+            return
+        if applied := [event for event in events if event.type not in self._codec.skipped_types]:
+            await self._checkpoint.after_commit(partial(self._notify, self._after_commit, applied))
+
+    async def _notify(self, after_commit: Callable[[Sequence[Event]], object], events: Sequence[Event]) -> None:
+        try:
+            await resolve(after_commit(events))
+        except Exception as error:  # noqa: BLE001 - the batch is committed, so there is nothing to retry
+            text = "after_commit of projection %r has failed, and is not called again for this batch: %s"
+            log.error(text, self.name, describe(error))
+
     async def _reconstruct(self, tombstone: Event) -> Tombstone:
         """Ask the stream what a tombstone covers, because a later erasure has removed the tombstone's own data."""
         read = partial(self._runtime.store.read, tombstone.stream, after=None, before=tombstone.version)
@@ -144,8 +185,11 @@ class ProjectionWorker(Runner):
         if token is None:
             return
         cluster_id, is_converted = origin_of(token).cluster_id, False
+        reading, has_read, end_s = self._shared_poll.join(), False, now_s() + _left_s(deadline_s)
         while True:
-            stored, cause, why_frozen = await self._look(token, deadline_s, is_converted=is_converted)
+            reading = await self._next_reading(reading, token, deadline_s, end_s)
+            stored, has_read = reading.stored, has_read or reading.is_answer
+            cause, why_frozen = self._judge(reading, token, is_converted=is_converted)
             if stored and origin_of(stored).cluster_id == cluster_id:
                 if has_reached(stored, token):
                     break
@@ -159,25 +203,32 @@ class ProjectionWorker(Runner):
                 ) from cause
             if now_s() >= deadline_s:
                 text = f"projection {self.name!r} has not reached the token in {timeout_s:g} s"
-                raise DeadlineExceeded(f"{text}: it is behind, has failed, or is not running") from cause
+                raise DeadlineExceeded(f"{text}: {_BEHIND if has_read else _UNREADABLE}") from cause
             await self._runtime.sleep(pause_s)
             pause_s = min(1.5 * pause_s, WAIT_MAX_S)
         self._forget_failure_before(stored)
         if self._checkpoint.needs_purge:
             await self._limits.run(self._checkpoint.purge, _left_s(deadline_s), "the database")
 
-    async def _look(self, token: str, deadline_s: float, *, is_converted: bool) -> tuple[str, Exception | None, str]:
-        """Return the stored checkpoint, an error that may pass, and the reason if waiting cannot help."""
-        stored, cause, why_frozen = "", self.error, ""
+    async def _next_reading(self, seen: Reading, token: str, deadline_s: float, end_s: float) -> Reading:
+        """Return a newer reading. A caller that may see another database or snapshot than the others reads alone."""
+        poll = SharedPoll(self._runtime) if self._checkpoint.is_bound_to_thread else self._shared_poll
+        seen = seen if poll is self._shared_poll else poll.join()
+        return await poll.next_after(seen, partial(self._stored, deadline_s, poll, token), end_s)
+
+    def _judge(self, reading: Reading, token: str, *, is_converted: bool) -> tuple[Exception | None, str]:
+        """Return an error that may pass, and the reason if waiting cannot help. Raise a permanent error."""
+        cause, why_frozen = reading.error or self.error, ""
         try:
-            stored = await self._stored(deadline_s, token)
-            if is_converted or _is_behind(stored, token):
+            if reading.stored and origin_of(reading.stored) != origin_of(token):
+                self._check_origin(reading.stored)
+            if reading.is_answer and (is_converted or _is_behind(reading.stored, token)):
                 why_frozen = self._checkpoint.why_frozen()
         except Exception as error:  # noqa: BLE001 - the database may come back in time
             cause = error
         if cause and self._is_permanent(cause):
             raise cause
-        return stored, cause, why_frozen
+        return cause, why_frozen
 
     async def _in_this_cluster(self, stored: str, token: str, timeout_s: float) -> str:
         """Return a token that includes this one. The read refuses what is foreign, or was lost in a restore."""
@@ -190,7 +241,7 @@ class ProjectionWorker(Runner):
         deadline_s = now_s() + check_timeout(timeout_s) / 1e6
         while True:
             try:
-                stored = await self._stored(deadline_s)
+                stored = self._check_origin(await self._stored(deadline_s, SharedPoll(self._runtime)))
                 break
             except RewindError:
                 raise
@@ -215,28 +266,31 @@ class ProjectionWorker(Runner):
         cut: Any = await resolve(store._engine.execute(request))  # noqa: SLF001 - no public call returns that clock
         return max(time_of(cut.timestamp) - first[0].time, MICROSECOND)
 
-    async def _stored(self, deadline_s: float, awaited: str = "") -> str:
-        """Return the stored checkpoint in time, even if the driver would wait for ever."""
-        read = partial(self._checkpoint.read, min(_left_s(deadline_s), LOCK_WAIT_S))
+    async def _stored(self, deadline_s: float, poll: SharedPoll, awaited: str = "") -> str:
+        """Return the stored checkpoint in time, even if the driver would wait for ever, and record it in `poll`."""
+        read = partial(self._read, poll, deadline_s)
         limit_s = _left_s(deadline_s)
         if awaited and self._checkpoint.connects_for_each_read:
-            read = partial(self._read_until, awaited, deadline_s)
+            read = partial(self._read_until, awaited, poll, deadline_s)
             limit_s = _left_s(deadline_s + REQUEST_MIN_S)  # Its last read begins at the deadline.
         if not self._checkpoint.is_bound_to_thread:
             try:
-                return await self._limits.run(read, limit_s, "the database") or ""
+                return await self._limits.run(read, limit_s, "the database")
             except (sqlite3.ProgrammingError, AttributeError):  # `begin` has a connection for the caller's thread only.
                 pass
-        return await self._checkpoint.read_in_caller(_left_s(deadline_s)) or ""
+        return await poll.record(partial(self._checkpoint.read_in_caller, _left_s(deadline_s)))
 
-    async def _read_until(self, token: str, deadline_s: float) -> str | None:
+    async def _read(self, poll: SharedPoll, deadline_s: float) -> str:
+        return await poll.record(partial(self._checkpoint.read, min(_left_s(deadline_s), LOCK_WAIT_S)))
+
+    async def _read_until(self, token: str, poll: SharedPoll, deadline_s: float) -> str:
         """Read on one connection, until there is something for `wait_for` to decide."""
         pause_s = WAIT_MIN_S
         async with self._checkpoint.kept_open():
             while True:
-                stored = await self._checkpoint.read(min(_left_s(deadline_s), LOCK_WAIT_S))
+                stored = await self._read(poll, deadline_s)
                 has_ended = self.error and self._is_permanent(self.error)
-                if has_ended or not _is_behind(stored or "", token) or now_s() >= deadline_s:
+                if has_ended or not _is_behind(stored, token) or now_s() >= deadline_s:
                     return stored
                 await self._runtime.sleep(pause_s)
                 pause_s = min(1.5 * pause_s, WAIT_MAX_S)

@@ -118,6 +118,9 @@ class Runner(ABC):
         """Do other work between two batches, and return whether more of it may be waiting."""
         return False
 
+    async def _when_committed(self, events: Sequence[Event]) -> None:  # noqa: B027 - optional
+        """Look at the events that this runner has just committed."""
+
     async def _when_starting(self, start: str) -> None:  # noqa: B027 - optional
         """Look at the checkpoint after which events will be read."""
 
@@ -350,6 +353,7 @@ class Runner(ABC):
             update.checkpoint = end
             update.has_tombstone = any(event.is_tombstone for event in events)
         self._forget_failure_before(end)
+        await self._when_committed(events)
         return True
 
     async def _expired_positions(self) -> dict[int, int]:

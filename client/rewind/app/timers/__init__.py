@@ -12,6 +12,7 @@ from rewind.app.base.timer_events import Timer, check_datetime
 from rewind.app.commands import AsyncCommands, Commands
 from rewind.app.timers.timer_index import Row, from_us, to_us
 from rewind.app.timers.timer_worker import TimerWorker
+from rewind.engine.cancellation import in_own_task
 from rewind.errors import InvalidArgument
 
 S = TypeVar("S")
@@ -78,11 +79,11 @@ class AsyncTimers(InTask):
 
     async def pending(self, stream: str | None = None, *, limit: int = 100) -> list[PendingTimer]:
         """Return the pending timers of a stream, or of all, in the order of their next attempts."""
-        return _listed(await self._runner.pending(stream, limit))
+        return _listed(await in_own_task(self._runner.pending(stream, limit)))
 
     async def fire_due(self, now: datetime) -> int:
         """Fire the timers that are due by `now`, even in the future, and return how many fired. It is for tests."""
-        return await self._runner.fire_due(to_us(check_datetime("now", now)))
+        return await in_own_task(self._runner.fire_due(to_us(check_datetime("now", now))))
 
 
 def _listed(rows: list[Row]) -> list[PendingTimer]:

@@ -5,7 +5,7 @@ the runner decides whether to try again. `rewind.app.projections.checkpoints.sql
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -104,6 +104,10 @@ class Checkpoint(ABC):
 
     async def check_handler(self, tx: Any) -> None:  # noqa: B027 - optional
         """Raise the error of the handler that has just run, if the driver would report it later or never."""
+
+    async def after_commit(self, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Make a call when the `update` that has just ended is visible to others."""
+        await call()
 
     async def purge(self) -> None:  # noqa: B027 - optional
         """Remove old copies of the rows that were changed because of a tombstone."""

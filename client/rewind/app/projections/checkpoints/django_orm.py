@@ -2,12 +2,12 @@
 
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from importlib import import_module
 from typing import Any
 
-from rewind.app.base.runtimes import Asyncio, Runtime
+from rewind.app.base.runtimes import Asyncio, Runtime, run_blocking
 from rewind.app.projections.checkpoints.base import LOCK_WAIT_S
 from rewind.app.projections.checkpoints.drivers import in_pyformat
 from rewind.app.projections.checkpoints.sql import SqlCheckpoint
@@ -118,6 +118,13 @@ class DjangoCheckpoint(SqlCheckpoint):
         """Use one connection for a series of transactions."""
         with self._begin.connected():
             yield
+
+    async def after_commit(self, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Make a call now, or inside the caller's `atomic` when that commits."""
+        if self._begin.connection.in_atomic_block:
+            self._begin.connection.on_commit(lambda: run_blocking(call()))
+        else:
+            await call()
 
     async def check_handler(self, tx: Any) -> None:
         """Raise if Django would roll the transaction back at its end, which it does without an error."""

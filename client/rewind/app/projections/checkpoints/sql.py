@@ -68,6 +68,13 @@ class _RollbackError(Exception):
     pass
 
 
+def _refuse_asyncpg(source: object) -> None:
+    if drivers.is_from("asyncpg", source):
+        raise InvalidArgument(
+            "a projection cannot use asyncpg directly: use psycopg, or SQLAlchemy with a postgresql+asyncpg:// URL"
+        )
+
+
 class SqlCheckpoint(Checkpoint):
     """A row in a database that is reached through sqlite3, psycopg or SQLAlchemy."""
 
@@ -269,6 +276,7 @@ class SqlCheckpoint(Checkpoint):
             await self._turns.before_begin(turn, wait_s)
             async with AsyncExitStack() as transaction:
                 tx = await self._enter(transaction)
+                _refuse_asyncpg(tx)
                 await self._turns.after_begin(tx, turn)
                 yield tx
 
@@ -276,6 +284,7 @@ class SqlCheckpoint(Checkpoint):
         manager = self._begin()
         if inspect.iscoroutine(manager) and isinstance(self._runtime, Asyncio):  # as from psycopg's `connect`
             manager = await manager
+        _refuse_asyncpg(manager)
         if drivers.is_from("django", manager):
             raise InvalidArgument("Django's `atomic` does not say which connection it uses: give django_atomic()")
         if drivers.is_from("psycopg", manager) and hasattr(manager, "close") and not getattr(manager, "_pool", None):

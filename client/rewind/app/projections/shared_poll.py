@@ -1,0 +1,74 @@
+"""The shared poll of a projection's checkpoint: one waiting caller reads the database, and the others get its result.
+
+A caller takes only the results of reads that began after its call, so a checkpoint from before a rebuild never counts.
+"""
+
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import NamedTuple
+
+from rewind.app.base.runtimes import Runtime, now_s
+
+# `wait_for` asks the database at growing intervals, because the runner may be in another process.
+WAIT_MIN_S = 0.001
+WAIT_MAX_S = 0.05
+STUCK_S = 1.0  # After a read has taken this long, another caller tries too, because its connection may work.
+
+
+class Reading(NamedTuple):
+    """The checkpoint that a read has found, or its error. `number` rises with the time at which it began."""
+
+    number: int
+    stored: str = ""
+    is_answer: bool = False  # whether the database has answered
+    error: Exception | None = None
+
+
+class SharedPoll:
+    """Lets one caller at a time read, in any thread or task."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._lock = runtime.new_lock()
+        self._numbers = count(1)
+        self._latest = Reading(0)
+        self._begin_read()
+
+    def _begin_read(self) -> int:
+        self._number, self._began_s = next(self._numbers), now_s()
+        return self._number
+
+    def join(self) -> Reading:
+        """Return an empty reading that is newer than all reads that have begun."""
+        return Reading(next(self._numbers))
+
+    async def next_after(self, seen: Reading, poll: Callable[[], Awaitable[object]], end_s: float) -> Reading:
+        """Return a newer reading, or `seen` if none has come by `end_s`. `poll` must `record` one or more."""
+        while self._latest.number <= seen.number:
+            lock = self._lock
+            if await self._runtime.acquire(lock, WAIT_MAX_S):
+                try:
+                    if self._latest.number <= seen.number:
+                        await self._poll(poll)
+                finally:
+                    lock.release()
+            elif now_s() > self._began_s + STUCK_S:
+                self._lock, self._began_s = self._runtime.new_lock(), now_s()
+            elif now_s() >= end_s:
+                break
+        return max(seen, self._latest, key=lambda reading: reading.number)
+
+    async def _poll(self, poll: Callable[[], Awaitable[object]]) -> None:
+        self._begin_read()  # It may fail before `record`.
+        try:
+            await poll()
+        except Exception as error:  # noqa: BLE001 - each caller decides whether it is permanent
+            self._latest = Reading(self._number, error=error)
+
+    async def record(self, read: Callable[[], Awaitable[str | None]]) -> str:
+        """Read the checkpoint, and give it to all who wait."""
+        number = self._begin_read()
+        stored = await read() or ""
+        if number >= self._latest.number:
+            self._latest = Reading(number, stored, is_answer=True)
+        return stored

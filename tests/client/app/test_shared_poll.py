@@ -1,0 +1,102 @@
+"""Concurrent calls of `wait_for` share their reads of the database."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+from app_examples.domain import CODEC, LOG, WAIT_S, append, record, until
+
+import rewind
+from rewind.app import AsyncProjection, Projection, sqlite
+from rewind.app.projections import shared_poll
+
+CALLERS = 20
+
+
+@pytest.fixture
+def database(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(shared_poll, "STUCK_S", WAIT_S)
+    database = sqlite(tmp_path / "view.db", LOG)
+    Projection(store, "log", CODEC, database, record).catch_up()
+    return database
+
+
+@pytest.mark.asyncio
+async def test_tasks_share_each_read_and_outlive_a_cancelled_reader(store, url, database):
+    token, reads, is_reading = append(store, "s", 1).token, [], asyncio.Event()
+    Projection(store, "log", CODEC, database, record).catch_up()
+
+    @asynccontextmanager
+    async def begin():
+        reads.append(1)
+        if len(reads) == 1:
+            is_reading.set()
+            await asyncio.Future()
+        with database() as tx:
+            yield tx
+
+    async with rewind.connect_async(url) as awaited:
+        view = AsyncProjection(awaited, "log", CODEC, begin, record)
+        first, *others = [asyncio.create_task(view.wait_for(token, timeout=WAIT_S)) for _ in range(CALLERS)]
+        await is_reading.wait()
+        first.cancel()
+        await asyncio.gather(*others)
+
+    assert len(reads) == 2
+
+
+def test_threads_use_one_connection_at_a_time(store, database):
+    token, active, counts = append(store, "s", 1).token, [], []
+
+    @contextmanager
+    def begin():
+        active.append(1)
+        counts.append(len(active))
+        with database() as tx:
+            yield tx
+        active.pop()
+
+    view = Projection(store, "log", CODEC, begin, record)
+    with ThreadPoolExecutor(CALLERS) as pool:
+        waits = [pool.submit(view.wait_for, token, timeout=WAIT_S) for _ in range(CALLERS)]
+        until(lambda: len(counts) > CALLERS)
+        Projection(store, "log", CODEC, database, record).catch_up()
+
+    assert ({wait.result() for wait in waits}, max(counts)) == ({None}, 1)
+
+
+def test_a_reading_from_before_the_call_does_not_count(store, database):
+    token, view = append(store, "s", 1).token, Projection(store, "log", CODEC, database, record)
+    view.catch_up()
+    view.wait_for(token)
+
+    view.rebuild(lambda tx: tx.execute("DELETE FROM log"))
+
+    with pytest.raises(rewind.DeadlineExceeded):
+        view.wait_for(token, timeout=0.01)
+
+
+def test_a_read_that_hangs_holds_nobody_up_for_long(store, database, monkeypatch):
+    token, hangs, may_end = append(store, "s", 1).token, threading.Event(), threading.Event()
+    Projection(store, "log", CODEC, database, record).catch_up()
+
+    def begin():
+        if not hangs.is_set():
+            hangs.set()
+            may_end.wait(2 * WAIT_S)
+        return database()
+
+    view = Projection(store, "log", CODEC, begin, record)
+    with ThreadPoolExecutor(1) as pool:
+        stuck = pool.submit(view.wait_for, token, timeout=2 * WAIT_S)
+        try:
+            hangs.wait(WAIT_S)
+            with pytest.raises(rewind.DeadlineExceeded, match="a pool of its own"):
+                view.wait_for(token, timeout=0.01)
+            monkeypatch.setattr(shared_poll, "STUCK_S", 0)
+            view.wait_for(token, timeout=WAIT_S)
+            assert not stuck.done()
+        finally:
+            may_end.set()

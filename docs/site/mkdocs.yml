@@ -66,6 +66,7 @@ nav:
       - develop/deletion.md
       - develop/sql.md
       - develop/testing.md
+      - develop/deploying.md
       - develop/recipes.md
       - develop/typescript.md
       - develop/http.md

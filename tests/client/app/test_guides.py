@@ -1,6 +1,7 @@
 """The manual's pages on `rewind.app`, and the shop, run as they are written."""
 
 import inspect
+import os
 import re
 import runpy
 import subprocess
@@ -26,7 +27,7 @@ def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 6
+        assert len(list(store.streams())) == 7
 
 
 def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
@@ -83,3 +84,15 @@ def test_the_asyncio_classes_have_the_same_methods_and_arguments(name):
         }
 
     assert methods(getattr(app, name)) == methods(getattr(app, f"Async{name}"))
+
+
+@pytest.mark.slow
+def test_the_asyncio_test_of_the_manual_passes(tmp_path):
+    page = (ROOT / "docs/develop/testing.md").read_text("utf-8")
+    (tmp_path / "test_counting.py").write_text(re.search(r'"test_counting.py"\n(.*?)```', page, re.DOTALL)[1], "utf-8")
+
+    command = [sys.executable, "-m", "pytest", "-p", "pytest_asyncio.plugin"]
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    assert (result.returncode, "2 passed" in result.stdout) == (0, True), result.stdout

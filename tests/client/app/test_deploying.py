@@ -1,0 +1,162 @@
+"""Applications under uvicorn and under load: the manual's rolling deployment, and shutdowns by SIGTERM."""
+
+import asyncio
+import re
+import runpy
+import sqlite3
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPException
+from itertools import count
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from app_examples.domain import CODEC, LOG, logged, record, until
+from app_examples.served import Server
+from long_runs import scaled
+
+import rewind
+from rewind.app import Projection, sqlite
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[3]
+ORDERS = 7
+REQUESTS_PER_STEP = 5
+
+
+@contextmanager
+def under_load(request, callers=2):
+    """Repeat `request(number)` in threads. Yield a function that waits for so many further calls."""
+    is_over, numbers, done = threading.Event(), count(), []
+
+    def repeat():
+        while not is_over.is_set():
+            done.append(request(next(numbers)))
+            is_over.wait(0.2)  # The load leaves the processors to the servers that are starting.
+
+    def wait_for_more(calls):
+        wanted = len(done) + calls
+        until(lambda: len(done) >= wanted or any(each.done() for each in running))
+
+    with ThreadPoolExecutor(callers) as pool:
+        running = [pool.submit(repeat) for _ in range(callers)]
+        try:
+            yield wait_for_more
+        finally:
+            is_over.set()
+    for each in running:
+        each.result()
+
+
+def write_versions(folder):
+    """Write the two versions of the page's example, and return their folders."""
+    blocks = re.findall(r'title="(.*?)"\n(.*?)```', (ROOT / "docs/develop/deploying.md").read_text("utf-8"), re.DOTALL)
+    for version, domain in (("first", "domain.py"), ("next", "next/domain.py")):
+        (folder / version).mkdir()
+        (folder / version / "domain.py").write_text(dict(blocks)[domain], "utf-8")
+        (folder / version / "service.py").write_text("".join(code for name, code in blocks if name == "service.py"))
+    return folder / "first", folder / "next"
+
+
+def build_from_nothing(source, url):
+    """Run the lifespan of a version in its own folder, which has no database yet."""
+
+    async def start_and_stop(service):
+        async with service["lifespan"](service["app"]):
+            pass
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(source)
+        patch.setenv("REWIND_SERVERS", url)
+        patch.setitem(sys.modules, "domain", SimpleNamespace(**runpy.run_path("domain.py")))
+        asyncio.run(start_and_stop(runpy.run_path("service.py")))
+
+
+def totals(folder):
+    with closing(sqlite3.connect(folder / "shop.db")) as database:
+        return dict(database.execute("SELECT * FROM totals_2"))
+
+
+@pytest.mark.timeout(600)  # It starts six servers, which takes long on a busy machine.
+def test_three_processes_roll_to_a_version_with_a_new_type_and_a_new_read_model(store, url, tmp_path):
+    (first, following), written = write_versions(tmp_path), []
+
+    def ask(number, *request):
+        """Do what a load balancer and a patient caller do."""
+        for attempt in count(number):
+            with suppress(ConnectionError, HTTPException):
+                if (answer := servers[attempt % 3].ask(*request))[0] != 503:
+                    return answer
+            assert attempt < number + 1000, "no server answers"
+        return None
+
+    def request(number):
+        order, kind, cents = number % ORDERS, ("payments", "refunds")[number % 2], number + 1
+        status, answer = ask(number, "POST", f"/orders/{order}/{kind}?cents={cents}", str(number))
+        if (kind, status) != ("refunds", 404):
+            assert status == 200, answer
+            written.append((f"order-{order}", cents if kind == "payments" else -cents))
+            assert ask(number + 1, "GET", f"/orders/{order}?token={answer['token']}")[0] == 200
+
+    def start(source):
+        return stack.enter_context(Server("service:app", source, tmp_path, url))
+
+    with ExitStack() as stack:
+        servers = [each.wait_for_start() for each in [start(first) for _ in range(3)]]
+        with under_load(request) as wait_for_more:
+            for index, old in enumerate(servers):
+                wait_for_more(REQUESTS_PER_STEP)
+                new = start(following).wait_for_start()
+                until(lambda new=new: new.ask("GET", "/ready")[0] == 200)
+                servers[index] = new
+                old.stop()
+            (tmp_path / "refunds.on").touch()
+            wait_for_more(3 * REQUESTS_PER_STEP)
+        until(lambda: not store.group_status("booking").lag)
+        with store.subscribe(after=rewind.NOW) as present:
+            assert ask(0, "GET", f"/orders/0?token={present.checkpoint}")[0] == 200
+        assert [each.ask("GET", "/live")[0] for each in servers] == [200] * 3
+        for each in servers:
+            each.stop()
+    build_from_nothing(following, url)
+
+    booked = [(event.stream.removeprefix("ledger-"), event.data) for event in store.read_all(prefix="ledger-")]
+    assert sorted(booked) == sorted((order, b'{"cents":%d}' % cents) for order, cents in written)
+    assert min(cents for _, cents in written) < 0
+    expected = {order: sum(cents for each, cents in written if each == order) for order, _ in written}
+    assert totals(tmp_path) == totals(following) == expected
+
+
+def test_a_shutdown_under_load_loses_no_submitted_append_and_no_acknowledgement(store, url, tmp_path):
+    random, acknowledged, orders = Random(1), Counter(), []
+
+    def request(_):
+        with suppress(ConnectionError, HTTPException):
+            orders.append(server.ask("POST", "/orders")[1])
+
+    for _ in range(scaled(2)):
+        with Server("app_examples.served:app", ROOT / "tests/support", tmp_path, url) as server:
+            server.wait_for_start()
+            with under_load(request) as wait_for_more:
+                wait_for_more(random.randint(1, 6))
+                lines = [line.split() for line in server.stop().splitlines()]
+
+        submitted = {stream for what, stream in lines if what == "submitted"}
+        acknowledged.update(stream for what, stream in lines if what == "acknowledged")
+        notes = set(store.streams(prefix="note-"))
+        assert submitted
+        assert submitted <= notes
+        assert (max(acknowledged.values()), store.group_status("notes").lag) == (1, len(notes) - len(acknowledged))
+        assert [group.members for group in store.groups()] == [(), ()]
+
+    database = sqlite(tmp_path / "view.db", LOG)
+    Projection(store, "log", CODEC, database, record, prefix="order-").catch_up()
+    events = [(each.stream, each.version) for each in store.read_all(prefix="order-") if each.type != "$timers"]
+    assert logged(database) == sorted(events)
+    assert {*orders} <= {stream for stream, _ in events}

@@ -215,6 +215,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                 thread.register_consumer(
                     self._deliveries, partial(groups.join, self._joining.resolved_spec(), self._deliveries)
                 )
+                engine.members[self._deliveries] = self._changed
                 self._joined = True  # set last, so that the next call retries a failed start
 
     def __anext__(self) -> Coroutine[Any, Any, AsyncDelivery]:

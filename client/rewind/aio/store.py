@@ -171,7 +171,7 @@ class AsyncStore:
         """Wait up to `timeout` seconds for writes in flight, and close. Closing again has no effect.
 
         Remaining writes then fail with what is known of their outcome; reads and subscriptions end with `Closed`.
-        A cancellation does not shorten the wait, and is raised after it.
+        Open groups send their acknowledgements first. A cancellation does not shorten the wait, and is raised after it.
         """
         timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
         if self._ownership.owner is None:

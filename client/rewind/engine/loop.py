@@ -22,6 +22,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from os import getpid
 from random import SystemRandom
 from uuid import uuid4
@@ -30,9 +31,10 @@ from rewind.core.appends.append import Append
 from rewind.core.base.requests import Call, Request, Result
 from rewind.core.base.retrying import WARN_AGAIN_US
 from rewind.core.core import Core
+from rewind.core.groups.deliveries import Deliveries
 from rewind.core.pool.connections import Work
 from rewind.core.pool.keychain import Keychain
-from rewind.engine.cancellation import wait_for_all
+from rewind.engine.cancellation import wait_for_all, wait_until
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
 from rewind.engine.ownership import fork_error
 from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
@@ -68,6 +70,8 @@ class LoopEngine:
         self._addresses = addresses
         self._program = program
         self._group_engine: Engine | None = None
+        # The members of its groups, each with the event that is set when it changes.
+        self.members: weakref.WeakKeyDictionary[Deliveries, asyncio.Event] = weakref.WeakKeyDictionary()
         self._links: set[Link] = set()
         self._sockets = Sockets(self.core, self._opened, self._closing, self._wake, keychain)
         self._schedule()
@@ -211,7 +215,7 @@ class LoopEngine:
             raise
 
     async def close(self, timeout_us: int) -> None:
-        """Reject new calls, wait for writes in flight, and stop. Raises `InvalidArgument` on another loop."""
+        """Reject new calls, finish writes and leave groups, and stop. Raises `InvalidArgument` on another loop."""
         if self._closed_reason or not self.is_ours:
             return
         if self._loop.is_closed():  # a closed loop has no waiting tasks and watches no sockets
@@ -222,11 +226,29 @@ class LoopEngine:
         self._closed_reason = "the store is closed; connect again"
         self._wake_capacity_waiters()
         try:
+            waits = self._leave_groups(timeout_us) if timeout_us else []
             if self.core.writing:
                 self._drained = self._loop.create_future()
-                await wait_for_all([self._drained], timeout_us)
+                waits.append(self._drained)
+            await wait_for_all(waits, timeout_us)
         finally:
             self._stop()  # It fails each remaining append with what is known of its outcome.
+
+    def _leave_groups(self, timeout_us: int) -> list[asyncio.Future[None]]:
+        """Have all members send their acknowledgements and leave, and return a future for each.
+
+        A task that is cancelled together with the store's may not have closed its group yet.
+        """
+
+        async def wait(deliveries: Deliveries, changed: asyncio.Event) -> None:
+            await wait_until(lambda: deliveries.left, changed, timeout_us)
+
+        members = [(deliveries, changed) for deliveries, changed in self.members.items() if not deliveries.left]
+        for deliveries, _ in members:
+            deliveries.end(Closed(self._closed_reason))
+            thread = self.for_groups()
+            thread.run_in_core(partial(thread.core.groups.leave, deliveries))
+        return [self._loop.create_task(wait(*member)) for member in members]
 
     def forget(self) -> None:
         """Stop once no write is in flight. Deferred to the event loop, because a finalizer can run anywhere."""

@@ -48,6 +48,8 @@ def mistakes(store: Store) -> None:
     orders = Commands(store, codec, int, evolve)
     assert_type(orders.execute("s", lambda _: [Paid(1), Timer.keep()]).events, tuple[Placed | Paid, ...])
     assert_type(orders.load("s").state, int)
+    assert_type(orders.load("s", version=1).state, int)
+    orders.load("s", until="yesterday")  # type: ignore[arg-type]
     assert_type(orders.execute("s", lambda _: [Paid(1)], expected=3).version, int)
     with Reactor(orders, "r", codec, lambda _, event: {event.stream: lambda _: [Paid(1)]}, after=NOW) as reactor:
         reactor.catch_up(timeout=5)

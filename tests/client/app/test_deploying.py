@@ -149,12 +149,14 @@ def test_a_shutdown_under_load_loses_no_submitted_append_and_no_acknowledgement(
 
         submitted = {stream for what, stream in lines if what == "submitted"}
         acknowledged.update(stream for what, stream in lines if what == "acknowledged")
-        notes = set(store.streams(prefix="note-"))
         assert submitted
-        assert submitted <= notes
-        assert (max(acknowledged.values()), store.group_status("notes").lag) == (1, len(notes) - len(acknowledged))
+        assert [stream for stream in submitted if not store.version(stream)] == []
         assert [group.members for group in store.groups()] == [(), ()]
 
+    with store.group("notes", prefix="note-") as group:
+        while store.group_status("notes").lag:
+            acknowledged.update(each.event.stream for each in group.poll(1000, timeout=0.1) if each.ack())
+    assert acknowledged == Counter(store.streams(prefix="note-"))  # A lost acknowledgement counts twice.
     database = sqlite(tmp_path / "view.db", LOG)
     Projection(store, "log", CODEC, database, record, prefix="order-").catch_up()
     events = [(each.stream, each.version) for each in store.read_all(prefix="order-") if each.type != "$timers"]

@@ -126,6 +126,23 @@ async def group(world):
         await acknowledge(world, world.group)
 
 
+async def sibling(world):
+    """Its group is in another task than its store, and both are cancelled at once."""
+
+    async def consume(store):
+        async with store.group("g", ack_interval=2) as member:
+            await acknowledge(world, member)
+            has_acknowledged.set()
+            await asyncio.Future()
+
+    has_acknowledged = asyncio.Event()
+    world.blocking.append("source", [EVENT] * 3)
+    async with anyio.create_task_group() as tasks, rewind.connect_async(world.url) as store:
+        tasks.start_soon(consume, store)
+        await has_acknowledged.wait()
+        tasks.cancel_scope.cancel()
+
+
 async def working(world, worker, decision):
     async with worker as world.worker:
         await world.commands.execute("source", lambda _: decision)
@@ -164,10 +181,13 @@ def check_promises(world):
         assert logged(world.database) == stored(store)
 
 
-@pytest.mark.parametrize("block", [connecting, connected, borrowed, subscription, group, projection, timers, reactor])
+@pytest.mark.parametrize(
+    "block", [connecting, connected, borrowed, subscription, group, sibling, projection, timers, reactor]
+)
 async def test_a_block_that_is_cancelled_again_and_again_keeps_its_promises(cluster, tmp_path, caplog, block):
     async with new_context(cluster, tmp_path) as world:
         points = range(1, await cancel_at(None, block(world)) + 1)
+        check_promises(world)
 
     for point in Random(block.__name__).sample(points, min(len(points), scaled(SEEDS))):
         async with new_context(cluster, tmp_path) as world:
@@ -265,6 +285,24 @@ async def test_waits_end_normally_in_a_task_that_has_had_a_cancellation(cluster,
 
     async with new_context(cluster, tmp_path) as world:
         assert await asyncio.create_task(clean_up(world)) == ([], [])
+
+
+async def test_a_handler_is_retried_after_a_failed_task_group_and_after_a_timeout_of_its_own(cluster, tmp_path):
+    async def fail_in_a_group():
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(after_many_turns(refuse))
+
+    async def time_out():
+        async with asyncio.timeout(0):
+            await asyncio.Future()
+
+    steps = [fail_in_a_group, time_out, lambda: None]
+    async with new_context(cluster, tmp_path) as world:
+        view = AsyncProjection(world.store, "log", CODEC, sqlite(world.path), lambda *_: steps.pop(0)())
+        async with view:
+            await view.wait_for((await world.store.append("source", EVENT)).token, timeout=WAIT_S)
+
+    assert steps == []
 
 
 async def test_a_cancellation_that_comes_with_a_timeout_is_not_lost():

@@ -69,6 +69,9 @@ class Blocking:
         """Return a lock. Its class is looked up now, because gevent may have replaced it since the import."""
         return threading.Lock()
 
+    def forget_cancellations(self) -> None:
+        """Do nothing, because nothing is cancelled."""
+
     async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that uses a database. Nothing cancels it."""
         return await coroutine
@@ -131,6 +134,14 @@ class Asyncio:
             raise InvalidArgument("give a store from `await rewind.connect_async()`, or use the class without Async")
         self.store = store
         self._lock_waiters = ThreadPoolExecutor(thread_name_prefix="rewind-app")
+
+    def forget_cancellations(self) -> None:
+        """Clear the mark that a handler's failed `TaskGroup` leaves on a task of ours.
+
+        Before Python 3.11.3, it would turn the next `asyncio.timeout` of a handler or a driver into a cancellation.
+        """
+        while (task := asyncio.current_task()) and task.cancelling():
+            task.uncancel()
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""

@@ -143,6 +143,7 @@ class ProjectionWorker(Runner):
         return partial(self._apply, {event: await self._reconstruct(event) for event in erased})
 
     async def _apply(self, tombstones: Mapping[Event, Tombstone], tx: Any, events: Sequence[Event]) -> None:
+        self._runtime.forget_cancellations()
         for event in events:
             try:
                 if (value := self._codec.decode(event)) is not None:

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from rewind.aio.store import AsyncStore
 from rewind.blocking.store import Store
-from rewind.engine.clock import now_ns, time_limit
+from rewind.engine.cancellation import cancel_all, in_own_task, result_of
+from rewind.engine.clock import now_ns, sleep, time_limit_s
 from rewind.engine.thread_cleanup import close_thread_connections
 from rewind.errors import InvalidArgument
 from rewind.events import Event
@@ -67,6 +68,13 @@ class Blocking:
     def new_lock(self) -> Any:
         """Return a lock. Its class is looked up now, because gevent may have replaced it since the import."""
         return threading.Lock()
+
+    def forget_cancellations(self) -> None:
+        """Do nothing, because nothing is cancelled."""
+
+    async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine that uses a database. Nothing cancels it."""
+        return await coroutine
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""
@@ -119,6 +127,7 @@ class Asyncio:
     """An asyncio store, with tasks for concurrency."""
 
     new_lock = staticmethod(asyncio.Lock)
+    isolate = staticmethod(in_own_task)
 
     def __init__(self, store: AsyncStore) -> None:
         if not isinstance(store, AsyncStore):
@@ -126,18 +135,24 @@ class Asyncio:
         self.store = store
         self._lock_waiters = ThreadPoolExecutor(thread_name_prefix="rewind-app")
 
+    def forget_cancellations(self) -> None:
+        """Clear the mark that a handler's failed `TaskGroup` leaves on a task of ours.
+
+        Before Python 3.11.3, it would turn the next `asyncio.timeout` of a handler or a driver into a cancellation.
+        """
+        while (task := asyncio.current_task()) and task.cancelling():
+            task.uncancel()
+
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""
         with suppress(TimeoutError):
-            async with time_limit(int(timeout_s * 1e6)):
+            async with time_limit_s(timeout_s):
                 return bool(await lock.acquire())
         return False
 
     async def sleep(self, seconds: float) -> None:
         """Pause the caller."""
-        with suppress(TimeoutError):
-            async with time_limit(int(seconds * 1e6)):
-                await asyncio.Future()
+        await sleep(int(seconds * 1e6))
 
     async def consume(self, reader: Any, take: Callable[[Event], object]) -> None:
         """Pass a reader's events to `take`, until that returns true."""
@@ -151,12 +166,7 @@ class Asyncio:
         `takes_lock`: it may wait for another task's transaction, so it must not occupy a thread which that task needs.
         """
         executor = self._lock_waiters if takes_lock else None
-        future = asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
-        try:
-            return await asyncio.shield(future)
-        except asyncio.CancelledError:
-            await asyncio.wait([future])
-            raise
+        return await result_of(asyncio.get_running_loop().run_in_executor(executor, function, *arguments))
 
     async def map(self, work: Callable[[T], Coroutine[Any, Any, R]], items: Sequence[T]) -> list[R]:
         """Work on the items concurrently, and return the results in order."""
@@ -166,12 +176,14 @@ class Asyncio:
             async with slots:
                 return await work(item)
 
+        # A `TaskGroup` whose child fails can swallow a cancellation, or leave the caller marked as cancelled.
+        tasks = [asyncio.create_task(limited(item)) for item in items]
         try:
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(limited(item)) for item in items]
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-        return [task.result() for task in tasks]
+            if tasks:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            return [task.result() for task in tasks if task.done()]  # Unless all are done, one of them raises.
+        finally:
+            await cancel_all(tasks)
 
 
 Runtime = Blocking | Asyncio

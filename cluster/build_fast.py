@@ -32,7 +32,8 @@ def build(directory: Path, *flags: str) -> Path:
     """Build the module into a directory and return its file, or raise `NotBuiltError`. `flags`: the compiler's."""
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         raise NotBuiltError("it is not used on free-threaded Python")
-    usual_compiler, *linking = shlex.split(sysconfig.get_config_var("LDSHARED") or "cc -shared")
+    linker = os.environ.get("LDSHARED") or sysconfig.get_config_var("LDSHARED") or "cc -shared"
+    usual_compiler, *linking = shlex.split(linker)
     compiler = shlex.split(os.environ.get("CC") or usual_compiler)
     headers = Path(sysconfig.get_path("include"))
     if not shutil.which(compiler[0]) or not (headers / "Python.h").exists():

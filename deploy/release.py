@@ -50,7 +50,16 @@ def with_version(root: Path, version: str, today: str) -> dict[Path, str]:
     return texts | {root / "CHANGELOG.md": changelog}
 
 
-def build(output: Path, scratch: Path) -> None:
+def interpreters(root: Path) -> list[str]:
+    """Return the command of each supported Python. All are needed, because pip would silently take the pure wheel."""
+    versions = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', (root / "pyproject.toml").read_text("utf-8"))
+    commands = [f"python{version}" for version in versions]
+    if missing := [command for command in commands if not shutil.which(command)]:
+        raise ReleaseError(f"the wheels need {', '.join(missing)} on the PATH: `./run release` gets them")
+    return commands
+
+
+def build(output: Path, scratch: Path, pythons: list[str]) -> None:
     """Build the source archive, and all else from it, which proves that it is complete."""
     python = sys.executable, "-m"
     _run(*python, "build", "--sdist", "--outdir", output, ROOT)
@@ -58,8 +67,8 @@ def build(output: Path, scratch: Path) -> None:
     _run("tar", "-xf", archive, "--no-same-owner", "-C", scratch)
     (source,) = scratch.iterdir()
     _run(*python, "build", "--wheel", "--outdir", output, source, CC="none", REWIND_BUILD_NATIVE="")
-    _run(*python, "build", "--wheel", "--outdir", scratch, source, REWIND_BUILD_NATIVE="1")
-    _run(*python, "auditwheel", "repair", "--wheel-dir", output, *scratch.glob("*.whl"))
+    for each in pythons:
+        _run(sys.executable, source / "deploy/native_wheel.py", output, "--python", each)
     _run("npm", "install", "--include=dev", "--no-audit", "--no-fund", cwd=source / "client/typescript")
     _run("npm", "pack", "--pack-destination", output, cwd=source / "client/typescript")
     _run("helm", "package", source / "deploy/helm/rewind", "--destination", output)
@@ -72,13 +81,14 @@ def _run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> None:
 
 def release(version: str) -> None:
     """Set the version and build. The folder appears only when all packages are built."""
+    pythons = interpreters(ROOT)
     for file, text in with_version(ROOT, version, datetime.now(UTC).date().isoformat()).items():
         file.write_text(text, encoding="utf-8")
     _run(sys.executable, "deploy/helm/render.py")
     folder = ROOT / "dist" / version
     shutil.rmtree(folder, ignore_errors=True)
     with TemporaryDirectory() as output, TemporaryDirectory() as scratch:
-        build(Path(output), Path(scratch))
+        build(Path(output), Path(scratch), pythons)
         folder.mkdir(parents=True)
         built = [shutil.copy(file, folder) for file in sorted(Path(output).iterdir())]
     print("", *built, f"Nothing is published. Commit the changes, then: git tag v{version}", sep="\n")  # noqa: T201

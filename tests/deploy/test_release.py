@@ -1,6 +1,7 @@
 """A release sets every version, and `./run` refuses what it cannot do."""
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[2]
 CURRENT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -45,6 +47,25 @@ def test_a_release_changes_nothing_but_the_version_and_can_be_repeated(checkout)
 def test_a_wrong_version_is_refused(checkout, version):
     with pytest.raises(release.ReleaseError, match="give"):
         release.with_version(checkout, version, "2030-01-02")
+
+
+def test_a_release_and_the_hosted_workflow_build_a_wheel_for_each_supported_python(tmp_path, monkeypatch):
+    workflow = yaml.safe_load((ROOT / ".github/workflows/wheels.yml").read_text())
+    *older, newest = (f"python{each}" for each in workflow["jobs"]["build"]["strategy"]["matrix"]["python"])
+    monkeypatch.setenv("PATH", str(tmp_path))
+    for name in older:
+        (tmp_path / name).touch(0o755)
+
+    with pytest.raises(release.ReleaseError, match=f"need {newest} on the PATH"):
+        release.interpreters(ROOT)
+    (tmp_path / newest).touch(0o755)
+    assert release.interpreters(ROOT) == [*older, newest]
+
+
+def test_the_description_of_the_package_has_no_relative_link():
+    description = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["readme"]["text"]
+
+    assert not re.findall(r"\]\((?!https://)", description)
 
 
 @pytest.mark.parametrize(("task", "code", "text"), [("demo", 1, "false is not Python 3.11"), ("dmeo", 2, "./run demo")])

@@ -1,6 +1,7 @@
 """Rewind installs and runs without a matching native module."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -34,6 +35,12 @@ def test_the_build_fails_if_the_native_module_is_required_and_cannot_be_compiled
     assert built.returncode != 0
     assert "needs a C compiler" in built.stderr
     assert not list(tmp_path.iterdir())
+
+
+def test_the_module_needs_no_newer_glibc_than_the_wheels_promise(native) -> None:
+    needed = re.findall(rb"\0GLIBC_2\.(\d+)", Path(native.__file__).read_bytes())
+
+    assert max(map(int, needed)) <= 17
 
 
 @pytest.mark.parametrize("changed", [False, True])

@@ -6,10 +6,6 @@
 from cpython.exc cimport PyErr_CheckSignals
 from libc.errno cimport EAGAIN, EHOSTUNREACH, EINTR, errno
 from libc.stdint cimport uintptr_t
-from posix.dlfcn cimport RTLD_LAZY, dlopen, dlsym
-
-cdef extern from "<dlfcn.h>":
-    void *RTLD_DEFAULT
 
 cdef enum:  # The constants and the size of a frame are part of libzmq's ABI.
     ZMQ_DONTWAIT = 1
@@ -41,27 +37,38 @@ cdef object zmq_socket_class = None, zmq_error_class, underlying  # The first is
 cdef Py_ssize_t SENT_BYTES_MAX = 256 * 1024
 
 
+cdef void *find(library, str name) except? NULL:
+    """Return the address of a function in a library of `ctypes`, or null."""
+    from ctypes import c_void_p, cast
+
+    return <void *><uintptr_t>(cast(getattr(library, name, None), c_void_p).value or 0)
+
+
 def bind_libzmq(bytes extension):
     """Find libzmq's functions through the file of pyzmq's loaded extension, and return whether all are there."""
     global zmq_msg_init, zmq_msg_close, zmq_msg_more, zmq_msg_size, zmq_msg_data, zmq_msg_gets, zmq_msg_recv
     global zmq_send, zmq_getsockopt, zmq_socket_class, zmq_error_class, underlying
+    import os
     import zmq
 
-    cdef void *library = dlopen(extension, RTLD_LAZY)  # A lookup also searches the libraries that it needs.
     zmq_socket_class = None
-    if library == NULL:
+    try:
+        from ctypes import CDLL  # A call of `dlopen` from here would tie a wheel to glibc 2.34.
+
+        library, program = CDLL(os.fsdecode(extension)), CDLL(None)  # A lookup also searches what a library needs.
+    except (ImportError, OSError):
         return False
-    zmq_msg_init, zmq_msg_close = <FrameCall>dlsym(library, "zmq_msg_init"), <FrameCall>dlsym(library, "zmq_msg_close")
-    zmq_msg_more, zmq_msg_size = <FrameCall>dlsym(library, "zmq_msg_more"), <SizeCall>dlsym(library, "zmq_msg_size")
-    zmq_msg_data, zmq_msg_gets = <DataCall>dlsym(library, "zmq_msg_data"), <PropertyCall>dlsym(library, "zmq_msg_gets")
-    zmq_msg_recv, zmq_send = <ReceiveCall>dlsym(library, "zmq_msg_recv"), <SendCall>dlsym(library, "zmq_send")
-    zmq_getsockopt = <OptionCall>dlsym(library, "zmq_getsockopt")
+    zmq_msg_init, zmq_msg_close = <FrameCall>find(library, "zmq_msg_init"), <FrameCall>find(library, "zmq_msg_close")
+    zmq_msg_more, zmq_msg_size = <FrameCall>find(library, "zmq_msg_more"), <SizeCall>find(library, "zmq_msg_size")
+    zmq_msg_data, zmq_msg_gets = <DataCall>find(library, "zmq_msg_data"), <PropertyCall>find(library, "zmq_msg_gets")
+    zmq_msg_recv, zmq_send = <ReceiveCall>find(library, "zmq_msg_recv"), <SendCall>find(library, "zmq_send")
+    zmq_getsockopt = <OptionCall>find(library, "zmq_getsockopt")
     if not (zmq_msg_init and zmq_msg_close and zmq_msg_more and zmq_msg_size and zmq_msg_data and zmq_msg_gets):
         return False
     if not (zmq_msg_recv and zmq_send and zmq_getsockopt):
         return False
     # If the program has another libzmq in its global scope, pyzmq may be calling that one.
-    if dlsym(RTLD_DEFAULT, "zmq_send") not in (NULL, <void *>zmq_send):
+    if find(program, "zmq_send") not in (NULL, <void *>zmq_send):
         return False
     zmq_error_class, underlying = zmq.ZMQError, zmq.backend.Socket.underlying.__get__
     zmq_socket_class = zmq.Socket

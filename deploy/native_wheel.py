@@ -29,7 +29,7 @@ def build(python: str, output: Path) -> None:
         tag = f"{OLDEST_PLATFORM}_{platform.machine()}"
         _run(sys.executable, "-m", "auditwheel", "repair", "--plat", tag, "--wheel-dir", repaired, *built.iterdir())
         (wheel,) = repaired.iterdir()
-        _run(*isolated, "-m", "pip", "install", "--no-deps", "--no-compile", wheel)
+        _run(*isolated, "-m", "pip", "install", "--no-compile", wheel)
         _run(*isolated, "-c", LOADS)
         output.mkdir(parents=True, exist_ok=True)
         shutil.copy(wheel, output)

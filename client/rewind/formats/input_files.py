@@ -6,7 +6,6 @@ converts it. Memory does not grow with the file.
 
 import asyncio
 import codecs
-import gzip
 import io
 import os
 import re
@@ -18,13 +17,15 @@ from concurrent.futures import Future
 from json import detect_encoding
 from typing import Any, TypeVar
 
-from rewind.formats.json_objects import BadLineError
+from rewind.formats.json_objects import ZEROS_MAX, BadLineError
 
 READ_BYTES = 256 * 1024
 # An empty non-blocking pipe is polled at this interval. It holds 64 KiB, which take about as long to import.
 RETRY_S = 0.005
 HEAD_BYTES = 4  # UTF-32 is recognised by four bytes, all else by fewer
 GZIP = b"\x1f\x8b"
+GZIP_PADDING_BYTES = 10240  # tar and tapes fill their last record of this size with zeros.
+GZIP_WINDOW_BITS = 16 + zlib.MAX_WBITS  # This makes zlib read the header, and check the checksum.
 UNSUPPORTED = {  # the first bytes of other compressed files, and the command that decompresses them
     b"PK\x03\x04": "unzip -p",
     b"BZh": "bzip2 -dc",
@@ -72,6 +73,46 @@ class _BlockingFile(io.FileIO):
         return count
 
 
+def gunzip(file: io.BufferedReader) -> io.BufferedReader:
+    """Return a file's decompressed content. Reading it raises `EOFError` or `zlib.error`."""
+    return io.BufferedReader(_GzipMembers(file), READ_BYTES)
+
+
+class _GzipMembers(io.RawIOBase):
+    """The content of a gzip file. Python's own reader skips any number of zero bytes, which may be lost members."""
+
+    def __init__(self, file: io.BufferedReader) -> None:
+        self._file = file
+        self._member = zlib.decompressobj(GZIP_WINDOW_BITS)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        while True:
+            if self._member.eof:
+                if not (given := self._next_member()):
+                    return 0
+                self._member = zlib.decompressobj(GZIP_WINDOW_BITS)
+            else:
+                given = self._member.unconsumed_tail or self._file.read1(READ_BYTES)
+            if content := self._member.decompress(given, len(buffer)):
+                buffer[: len(content)] = content
+                return len(content)
+            if not given and not self._member.eof:
+                raise EOFError("it has no end")
+
+    def _next_member(self) -> bytes:
+        """Return the first bytes of the next member, or none at the end of the file."""
+        given = self._member.unused_data
+        while not given.strip(b"\0") and len(given) < GZIP_PADDING_BYTES and (more := self._file.read1(READ_BYTES)):
+            given += more
+        following = given.lstrip(b"\0")
+        if len(given) - len(following) > (ZEROS_MAX if following else GZIP_PADDING_BYTES - 1):
+            raise zlib.error("it has zero bytes in the place of its further content")
+        return following
+
+
 def read_pieces(raw: io.FileIO) -> Generator[bytes, None, None]:
     """Yield a file's text, like `read_text`, and close the file."""
     with io.BufferedReader(raw, READ_BYTES) as file:
@@ -79,13 +120,18 @@ def read_pieces(raw: io.FileIO) -> Generator[bytes, None, None]:
         if not magic:
             return
         try:
-            yield from _decode(gzip.GzipFile(fileobj=file) if GZIP.startswith(magic) else file)
+            yield from _decode(gunzip(file) if GZIP.startswith(magic) else file)
         except EOFError:
             raise BadLineError("its gzip data has no end: is the file cut off?") from None
-        except (gzip.BadGzipFile, zlib.error) as error:
+        except zlib.error as error:
             raise BadLineError(f"its gzip data is damaged: {error}") from None
         except UnicodeDecodeError as error:
             raise BadLineError(f"it begins as {error.encoding.upper()} but is malformed: {error.reason}") from None
+
+
+def encoding_of(head: bytes) -> str:
+    """Return the encoding of a text by its first bytes. Only zeros are damage, and no sign of UTF-32."""
+    return detect_encoding(head) if any(head[:HEAD_BYTES]) else "utf-8"
 
 
 def _decode(file: io.BufferedIOBase) -> Iterator[bytes]:
@@ -95,7 +141,7 @@ def _decode(file: io.BufferedIOBase) -> Iterator[bytes]:
     for magic, program in UNSUPPORTED.items():
         if chunk.startswith(magic):
             raise BadLineError(f"it is packed: unpack it with `{program} FILE | rewind import -`")
-    source: str = detect_encoding(chunk)
+    source = encoding_of(chunk)
     target = "utf-8"
     if source.startswith("utf-8"):
         source = target = "latin-1"  # passes every byte through, so that invalid UTF-8 is reported with its line

@@ -15,13 +15,16 @@ from rewind_cluster.names import DATA_BYTES_MAX
 OBJECT_BYTES_MAX = 16 * 1024 * 1024  # this fits the largest data, escaped, and the largest metadata
 TOKENS_MAX = 2 * ITEMS_MAX  # an object's brackets and comments are limited, because each costs a step in Python
 EXCERPT_BYTES = 30  # an error quotes this much of the invalid input
+# A few zero bytes may end a text. More are what a crash or an unfinished copy leaves in the place of lines.
+ZEROS_MAX = 15
+ZEROS_FAULT = "it has zero bytes in the place of text: the file is damaged or was not written to its end; copy it again"
 SPLIT_ADVICE = (
     "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them; "
     "use jq 1.7 or newer, because older ones round large numbers"
 )
 
 # Possessive quantifiers are used only on character classes, because Python before 3.11.5 mismatches them on groups.
-_BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # DOS end-of-file and NUL padding count as whitespace
+_BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # DOS end-of-file and NUL count as whitespace
 _BOM_PREFIXES = (b"\xef", b"\xef\xbb")  # concatenated files can have a byte-order mark anywhere
 # This matches the content of a string, up to its closing quote or a line break.
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\[^\n])*')
@@ -47,6 +50,7 @@ class JsonObjects:
         self._array_line = 0  # the line on which the enclosing array begins, 0 for none
         self._in_string = False  # the scan has stopped inside a string
         self._has_comments = False
+        self._zeros = 0  # the zero bytes since the last object
 
     def accept(self, chunk: bytes) -> Iterator[bytes]:
         """Yield the objects that this chunk completes. Raises `BadLineError` for text that cannot be an object."""
@@ -59,6 +63,8 @@ class JsonObjects:
             text = self._text[self._start : self._offset]
             yield text
             self._advance_to(self._offset)
+        if self._text.endswith(bytes(ZEROS_MAX + 1), self._start):  # within an object or a comment
+            self._count_zeros(len(self._text))
         if len(self._text) - self._start > OBJECT_BYTES_MAX:
             raise BadLineError(
                 f"line {self.line}: what begins here is longer than {OBJECT_BYTES_MAX} bytes, and no event is; "
@@ -69,6 +75,8 @@ class JsonObjects:
         """Handle the end of the text. Raises `BadLineError` if it seems to be truncated."""
         if self._depth or (self._start < len(self._text) and not self._text.startswith((b"//", b"#"), self._start)):
             raise BadLineError(f"line {self.line}: what begins here has no end: is the file cut off?")
+        if self._zeros and not self._tokens:  # There was no object.
+            raise BadLineError(f"line {self.line}: {ZEROS_FAULT}")
         if self._array_line:
             raise BadLineError(f"line {self._array_line}: the array that begins here has no end: is the file cut off?")
 
@@ -77,22 +85,32 @@ class JsonObjects:
         self.line += self._text.count(b"\n", self._start, end)
         self._start = self._offset = end
 
+    def _count_zeros(self, end: int) -> None:
+        """Raise `BadLineError` if there are too many zero bytes before `end`."""
+        if (first := self._text.find(0, self._start, end)) >= 0:
+            self._zeros += self._text.count(0, first, end)
+            if self._zeros > ZEROS_MAX:
+                self._advance_to(first)
+                raise BadLineError(f"line {self.line}: {ZEROS_FAULT}")
+
     def _find_start(self) -> bool:
         """Go to the beginning of the next object; return False if more text is needed."""
         while True:
             between = _BETWEEN.match(self._text, self._start)
             assert between is not None
+            self._count_zeros(between.end())
             self._advance_to(between.end())
             found = self._text[self._start : self._start + 1]
             if found == b"{":
                 self._has_comments = False
-                self._tokens = 0
+                self._tokens = self._zeros = 0
                 return True
             end = self._comment_end()
             # The chunk ends here, or inside a comment, or inside a byte-order mark.
             if not found or end is None or self._text[self._start : self._start + 3] in _BOM_PREFIXES:
                 return False
             if end > self._offset:  # A comment begins here.
+                self._count_zeros(end)
                 self._advance_to(end)
             elif found == b"[" and not self._array_line:
                 self._array_line = self.line

@@ -15,12 +15,13 @@ from rewind_cluster.util.formatting import ISO_TIME, parse_iso_time
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 # These would pass for times with an offset: a Unix time before a zone, and minutes behind a dash.
 _ONLY_LIKE_AN_OFFSET = re.compile(r"\d{9}.*|[-\d]{8,10}\D\d\d-\d+")
+_SPACE_BEFORE_OFFSET = re.compile(r"([.,]\d+) (?=[-+Z])")
 
 
 def parse_time(given: str) -> datetime:
     """Return the time that a text names, to the microsecond. Raises `InvalidArgument`."""
     try:
-        return parse_iso_time(given)
+        return parse_iso_time(_readable(given))
     except ValueError:
         raise _invalid_time(given) from None
 
@@ -29,7 +30,7 @@ def time_text(given: object) -> str:
     """Return a time as it is stored: unchanged if it has an offset, else in ISO with `Z`. Raises `InvalidArgument`."""
     if not isinstance(given, str):
         raise _invalid_time(given)
-    given = given.replace("z", "Z")
+    given = _readable(given.replace("z", "Z"))
     time = _from_iso(given)
     if time.tzinfo is not None and not _ONLY_LIKE_AN_OFFSET.fullmatch(given):
         return given
@@ -52,6 +53,15 @@ def is_stored_unchanged(value: object) -> bool:
 def cut_to_microseconds(text: str) -> str:
     """Cut a result of `time_text` to microseconds, as releases before 0.3.0 stored times without an offset."""
     return _BELOW_MICROSECONDS.sub(r"\1Z", text)
+
+
+def _readable(given: str) -> str:
+    """Remove the space before an offset where Python refuses it, which depends on the digits of the fraction."""
+    try:
+        datetime.fromisoformat(given)
+    except ValueError:
+        return _SPACE_BEFORE_OFFSET.sub(r"\1", given) if ISO_TIME.fullmatch(given) else given
+    return given
 
 
 def _from_iso(given: str) -> datetime:

@@ -34,6 +34,9 @@ SAVED = {
     "letter case": CLEAN.replace("stream,type", "STREAM,Type").encode(),
     "spaces": CLEAN.replace(",", ", ").encode(),
     "joined": CLEAN.replace("007,Paid", "stream,type,note\n007,Paid").encode(),
+    "joined in another order": CLEAN.replace("007,Paid,", "Type,NOTE,stream\nPaid,,007").encode(),
+    "zeros at the end": CLEAN.encode() + bytes(4),
+    "joined gzip": b"".join(gzip.compress(each.encode(), mtime=0) + b"\0" for each in CLEAN.partition("Paid")),
     "gzip": gzip.compress(CLEAN.encode(), mtime=0),
 }
 
@@ -86,6 +89,17 @@ def test_csv_as_people_save_it_gives_the_same_events(run, store, file, form):
         ("case;step\na;T\n", "give --column stream=NAME and --column type=NAME; the columns are 'case', 'step'"),
         ("stream,type,Type\na,T,U\n", "the name 'type' twice"),
         ("stream,type\n", "no rows"),
+        (CLEAN + "stream,type,remark\na,T,x\n", "line 5: it looks like a header with other columns"),
+        (CLEAN + "note,type,n,stream\n", "line 5: it looks like a header with other columns"),
+        ('stream\ttype\tn\na\tT\t"urgent\na\tU\t12"\n', "line 3: a quoted cell of 2 lines ends here"),
+        ('stream\tn\ttype\na\t"x\tT\na\ty\tU\na\t12"\tV\n', "line 4: a quoted cell of 3 lines ends here"),
+        (CLEAN + "\0" * 16, "line 5: it has zero bytes"),
+        (CLEAN + "a,T,cu" + "\0" * 16, "line 5: it has zero bytes"),
+        (CLEAN + "a,T,cu" + "\0" * 512 + "t\n", "line 5: it has zero bytes"),
+        ("\0" * 512 + CLEAN, "line 1: it has zero bytes"),
+        (gzip.compress(CLEAN.encode(), mtime=0) + bytes(10240), "it has zero bytes"),
+        ((gzip.compress(CLEAN.encode(), mtime=0) + bytes(100)) * 2, "it has zero bytes"),
+        (gzip.compress(CLEAN.encode(), mtime=0)[:-4], "cut off"),
         ("stream,type,time\na,T,04.03.2021\n", "row 1, stream 'a': column 'time': its time '04.03.2021' is not"),
         ("stream,type,data\na,T,\\x7b7d\n", "is not JSON"),
         ("stream,type,data,data_base64\na,T,1,Mg==\n", "differ"),
@@ -190,6 +204,162 @@ def test_a_parquet_directory_keeps_its_folders_columns_and_needs_an_order(run, s
     assert [json.loads(each.data) for each in store.read("a")] == [{"tenant": f"0/{each}"} for each in range(8, 12)]
 
 
+def test_folders_above_a_parquet_directory_are_no_columns(run, store, tmp_path, monkeypatch):
+    (folder := tmp_path / "job=1/export/year=2021/zone=a+b").mkdir(parents=True)
+    write_parquet("select 'a' as stream, 'T' as type, 1 as version", folder / "a")
+
+    run(tmp_path / "job=1/export")
+    run(folder / "a")
+    monkeypatch.chdir(folder)
+    run(".")
+
+    assert [json.loads(each.data) for each in store.read("a")] == [{"year": "2021", "zone": "a+b"}]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        ("12345::decimal(38,0)", "1.75::decimal(38,18)"),
+        ("16777217", "1.5::float"),
+        ("0.1", "1.5::float"),
+        ("[9007199254740993]", "[1.5::double]"),
+        ("1152921504606846976", "1.5::double"),
+        ("{a: 1}", "{A: 2}"),
+    ],
+)
+def test_a_column_that_two_files_would_change_is_refused_unless_it_is_left_out(run, store, tmp_path, values):
+    query = "select 'a' as stream, 'T' as type, {} as {}"
+    paths = [write_parquet(query.format(v, name), tmp_path / name) for v, name in zip(values, "nN", strict=True)]
+
+    assert "column 'n' would be rounded or changed" in run(*paths, code=1)
+    assert not list(store.read_all())
+    run(*paths, "--query", "select * exclude (n) from source")
+
+
+def test_files_with_different_types_are_imported_if_no_value_changes(run, store, tmp_path):
+    rows = "7 as stream, 3 as n, null as x, {a: 1} as s", "'7' as stream, 1.5::float as n, 'x' as x, {a: 2.5} as s"
+
+    run(*(write_parquet(f"select 'T' as type, {row}", tmp_path / str(len(row))) for row in rows))
+
+    found = [json.loads(each.data) for each in store.read("7")]
+    assert found == [{"n": 3, "x": None, "s": {"a": 1}}, {"n": 1.5, "x": "x", "s": {"a": 2.5}}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("columns", [{"v": [{"a": 1, "A": 2}]}, {"v": [1], "V": [2]}, {"v": [{"": 1}]}])
+def test_parquet_whose_fields_would_be_renamed_is_refused(run, tmp_path, columns):
+    import pyarrow as pa  # noqa: PLC0415 - the quick tests run without it
+    import pyarrow.parquet as pq  # noqa: PLC0415
+
+    pq.write_table(pa.table({"stream": ["a"], "type": ["T"], **columns}), tmp_path / "a")
+
+    assert "would be renamed" in run(tmp_path / "a", code=1)
+
+
+def test_texts_that_parquet_has_as_bytes_are_decoded_and_binary_ids_are_spelled(run, store, tmp_path):
+    streams = r"unnest([encode('Zoë'), '\xFF'::blob, '\x00\x01'::blob])"
+    query = rf"select {streams} as stream, encode('App\Paid') as type, map {{encode('ë'): 1}} as data"
+
+    run(write_parquet(query, tmp_path / "a"))
+
+    found = [(each.stream, each.type, each.data.decode()) for each in store.read_all()]
+    assert found == [(stream, r"App\Paid", '{"ë":1}') for stream in ("Zoë", r"\xFF", r"\x00\x01")]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("_delta_log/1.json", '{"remove": {"path": "data/a"}}'),
+        (
+            "_delta_log/1.json",
+            '{"remove": {"path": "data/a"}}\n{"add": {"path": "data/a", "deletionVector": {"a": 1}}}',
+        ),
+        ("_delta_log/2.json", "{}"),
+        ("_delta_log/1.json", "damaged"),
+        ("metadata/v1.metadata.json", "{}"),
+        (".hoodie/hoodie.properties", ""),
+    ],
+)
+def test_a_table_whose_log_may_have_deleted_rows_is_refused(run, file, tmp_path, name, content):
+    for folder in ("data", "_delta_log", name.partition("/")[0]):
+        (tmp_path / folder).mkdir(exist_ok=True)
+    path = write_parquet("select 'a' as stream, 'T' as type, 1 as version", tmp_path / "data/a")
+    file('{"add": {"path": "data/a"}}', "_delta_log/0.json")
+    file(content, name)
+
+    assert "rows that were deleted" in run(tmp_path, code=1)
+    assert "rows that were deleted" in run(tmp_path / "data", code=1)
+    run(path)
+
+
+def test_a_delta_table_that_was_only_appended_to_is_imported(run, file, tmp_path):
+    (tmp_path / "_delta_log").mkdir()
+    write_parquet("select 'a' as stream, 'T' as type, 1 as version", tmp_path / "a b")
+    file('{"add": {"path": "a%20b"}}', "_delta_log/0.json")
+
+    run(tmp_path)
+
+
+def test_an_index_a_spaced_offset_and_metadata_that_is_not_json_are_kept(run, store, file):
+    run(file(",stream,type,time,metadata\n0,a,T,2021-03-01 12:00:00.123 +01:00,{:user=>1}\n"))
+
+    (event,) = store.read("a")
+    assert event.data == b'{"column1":"0"}'
+    assert event.metadata == {"source_metadata": "{:user=>1}", "time": "2021-03-01 12:00:00.123+01:00"}
+
+
+def test_json_within_a_string_in_only_some_rows_is_refused_with_a_query_that_parses_it(run, store, file):
+    exact = '{"n":12345678901234567.80}'
+    path = file("".join(f'{{"s":"a","type":"T","data":{each}}}' for each in (exact, json.dumps(exact))), "a.json")
+
+    advice = run(path, "--column", "stream=s", code=1)
+    run(path, "--column", "stream=s", "--query", advice.split("`")[-2])
+
+    assert [each.data.decode() for each in store.read("a")] == [exact] * 2
+
+
+def test_a_check_tells_a_good_rehearsal_from_a_bad_one(cluster, context, file):
+    words = "--servers", cluster.url, "--context", context, "--json", "import", "--check"
+
+    good, bad = (command(*words, file(f"stream,type,time\na,T,{each}\n")) for each in ("2021-03-01", "yesterday"))
+
+    assert (good.code, json.loads(good.out)["kind"], bad.code, bad.out) == (1, "checked", 1, "")
+    assert "all 1 rows can be imported" in good.err
+    assert "stream 'a'" not in good.err
+
+
+@pytest.mark.parametrize("words", [(), ("--column", "stream=s")])
+@pytest.mark.parametrize("start", ["", '{"stream":"a","type":"T","data":1}\n', "\n# the e", '\n{"stream":"a'])
+def test_zero_bytes_in_the_place_of_lines_are_refused_at_once(run, file, start, words):
+    os.truncate(path := file(start, "a.jsonl"), 2**40)  # It is sparse, and could not be read within the time limit.
+
+    assert f"line {1 + bool(start)}: it has zero bytes" in run(path, *words, code=1)
+
+
+@pytest.mark.parametrize("content", [b"\0", gzip.compress(b"\n", mtime=0) + bytes(10240)])
+def test_a_short_or_compressed_file_of_zero_bytes_is_refused(run, file, content):
+    assert "it has zero bytes" in run(file(content, "a.jsonl"), code=1)
+
+
+def test_a_database_without_a_position_is_said_to_lose_the_order(run, sqlite):
+    assert "order across streams is not kept" in run(*sqlite[1])
+
+
+def test_a_wide_sqlite_table_with_floats_as_streams_is_imported_and_left_as_it_was(run, store, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "a.db")) as connection:
+        columns = ", ".join(f"0 as c{each}" for each in range(300))
+        connection.executescript(f"""
+            pragma journal_mode = wal;
+            create table t as select column1 as stream, 'T' as type, 1 as position, {columns}
+            from (values (0.3), (0.1 + 0.2))
+        """)  # noqa: S608
+
+    assert "order" not in run(tmp_path / "a.db", "--query", "select * from t")
+
+    assert sorted(store.streams()) == ["0.3", "0.30000000000000004"]
+    assert [each.name for each in tmp_path.iterdir()] == ["a.db"]
+
+
 def test_nested_values_of_parquet_stay_exact(run, store, tmp_path):
     nested = "{t: ['2021-03-01 12:00:00.123456789'::timestamp_ns], m: map {1: 12345678901234567.80}, j: '[1]'::json}"
     query = f"select 'a' as stream, 'T' as type, {nested} as data, '2021-03-01 12:00:00+01'::timestamptz as time"
@@ -238,6 +408,7 @@ def test_a_database_needs_a_context_of_its_own_and_a_file_does_not(run, store, s
     ("words", "error"),
     [
         (["--follow"], "needs PostgreSQL"),
+        (["--from", "rails"], "needs PostgreSQL"),
         (["--column", "name=x"], "FIELD=NAME"),
         (["--from", "eventsourcing", "--fill-gaps"], "cannot load aggregates"),
     ],

@@ -118,12 +118,36 @@ def test_a_signal_cancels_a_running_pass_and_a_second_one_aborts(run, server, da
 
 
 @pytest.mark.parametrize(
-    "value", ["'infinity'::float", "interval '1 month'", "'NaN'::numeric", "array['infinity'::date]", "int4range(1, 2)"]
+    "value", ["'infinity'::float", "interval '1 month'", "'NaN'::numeric", "array['infinity'::date]"]
 )
 def test_a_value_that_json_lacks_is_refused_with_its_row_and_column(run, source, value):
     output = run(source[0], "--query", f'select *, {value} as "a ""b" from events', code=1)
 
     assert "position -2000, stream 's0': column 'a \"b': JSON has no value like" in output
+
+
+def test_the_usual_timeouts_do_not_end_an_import(run, database, source, before):
+    others = "select pg_terminate_backend(pid, 60000) from pg_stat_activity where application_name = 'rewind import'"
+    before("_take_spool", lambda: database.execute(others))  # as `idle_session_timeout` does
+    names = "statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"
+    url = source[0] + ("&" if "?" in source[0] else "?") + "options=" + "%20".join(f"-c{n}%3D60s" for n in names)
+    are_off = " and ".join(f"current_setting('{name}') = '0'" for name in names)
+
+    assert "20 rows" in run(url, "--query", f"select * from events where {are_off}")
+
+
+def test_a_follower_goes_on_after_its_table_is_rewritten(run, server, database, source, before):
+    def commit_once_it_blocks():
+        eventually(lambda: database.execute("select 1 from pg_locks where not granted").fetchall(), "a query waits")
+        migration.commit()
+
+    with ThreadPoolExecutor() as pool, psycopg.connect(server.url) as migration:
+        passes = count()
+        before("follow", lambda: migration.execute("alter table events alter version type bigint"))
+        before("follow", lambda: pool.submit(commit_once_it_blocks))
+        before("_take_changes", lambda: next(passes) == 1 and end())
+
+        assert "20 rows" in run(*source, "--follow")
 
 
 def test_a_large_object_is_not_stored_as_its_number(run, source):

@@ -1,7 +1,7 @@
 """The presets: on rows that `eventsourcing` and Emmett have written, and on tables in the shape of the others'."""
 
 import json
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -10,6 +10,9 @@ from eventsourcing.persistence import IntegrityError, Tracking
 from eventsourcing.system import Follower
 
 from rewind import NewEvent
+from rewind.cli.moving.plan import Plan
+from rewind.cli.moving.selection import select
+from rewind.cli.moving.sources.postgresql import PostgreSQL
 
 pytestmark = pytest.mark.slow
 
@@ -165,6 +168,74 @@ def test_marten_separates_tenants_omits_tombstones_and_asks_about_skipped_rows(r
 
     found = [(each.stream[:6], each.metadata["is_skipped"]) for each in store.read_all()]
     assert found == [("777777", False), ("west/7", True)]
+
+
+def test_marten_takes_binary_events_from_their_own_column(run, store, server, database):
+    database.execute("""
+        create table mt_events as select n seq_id, n as version, '*DEFAULT*' tenant_id, 'a' stream_id, 'T' as type,
+            null::uuid id, null "timestamp", data::jsonb, bdata
+        from (values (1, '{"a": 1}', null), (2, '{}', decode(repeat('92', 40000), 'hex'))) rows (n, data, bdata)
+    """)
+    query = "select stream, version, type, data from source"
+
+    assert "position 2: its data is binary" in run(server.url, "--from", "marten", "--query", query, code=1)
+    run(server.url, "--from", "marten")
+
+    found = [(each.data, "bdata" in each.metadata) for each in store.read("a")]
+    assert found == [(b'{"a":1}', True), (b"\x92" * 40000, False)]
+
+
+AXON_JDBC = """
+    create table domainevententry as select n globalIndex, 'card' aggregateIdentifier, n - 1 sequenceNumber,
+        'Card' as type, 'e' eventIdentifier, ''::bytea metaData, n::text::bytea payload, '1' payloadRevision,
+        'T' payloadType, '2021-03-01T12:00:00Z' as timeStamp
+    from generate_series(1, 2) n
+"""
+AXON_5 = """
+    create table aggregate_event_entry as select n global_index, nullif(stream, '') aggregate_identifier,
+        nullif(n - 1, 2) aggregate_sequence_number, 'Card' aggregate_type, 'e' identifier, 'T' as type, '1' as version,
+        lo_from_bytea(0, '') metadata, lo_from_bytea(0, n::text::bytea) payload, '2021-03-01T12:00:00Z' as timestamp
+    from (values (1, 'card'), (2, 'card'), (3, '')) rows (n, stream)
+"""
+
+
+@pytest.mark.parametrize(("table", "others"), [(AXON_JDBC, []), (AXON_5, [("e", 1, b"3")])], ids=["jdbc", "5"])
+def test_axon_finds_the_tables_of_its_other_engines(run, store, server, database, table, others):
+    database.execute(f"create table domain_event_entry (); {table}")
+
+    run(server.url, "--from", "axon")
+
+    found = [(each.stream, each.version, each.data) for each in store.read_all()]
+    assert found == [("card", 1, b"1"), ("card", 2, b"2"), *others]
+
+
+def test_axon_leaves_no_second_table_behind_unasked(run, server, database):
+    database.execute(f"{AXON_JDBC}; {AXON_5}")
+
+    assert "domainevententry and aggregate_event_entry have events" in run(server.url, "--from", "axon", code=1)
+
+
+def test_the_newest_rows_of_axon_are_found_by_the_index(server, database):
+    database.execute(f"{AXON_5}; create index on aggregate_event_entry (global_index)")
+
+    with closing(PostgreSQL(server.url, must_be_primary=True)) as source:
+        query = select(source, Plan("axon"), "default").query
+
+    database.execute("set enable_seqscan = off")
+    assert "Index Cond" in str(database.execute(f"explain select * from ({query}) q where position >= 3").fetchall())  # noqa: S608
+
+
+def test_rails_numbers_a_stream_by_its_links(run, store, server, database):
+    database.execute("""
+        create table event_store_events as select id, id event_id, event_type, '{}' as data, null metadata,
+            now() created_at, null valid_at from (values (1, 'Paid'), (2, 'Placed')) rows (id, event_type);
+        create table event_store_events_in_streams as select id, 3 - id event_id, 'order' stream
+            from generate_series(1, 2) id
+    """)
+
+    run(server.url, "--from", "rails")
+
+    assert [each.type for each in store.read("order")] == ["Placed", "Paid"]
 
 
 @pytest.mark.parametrize("stored", ["lo_from_bytea(0, {})", "{}"])

@@ -30,6 +30,7 @@ from rewind_cluster.util.terminal import escape_error
 
 EXIT_STILL_WRITTEN = 3
 REPORT_INTERVAL_S = 2.0
+POSTGRESQL_PRESETS = ("message-db", "marten", "axon", "rails")
 
 
 async def import_table(options: Options, names: Sequence[str], plan: Plan, rate: float | None, in_order: bool) -> int:
@@ -67,7 +68,7 @@ def _open_source(names: Sequence[str], plan: Plan) -> Source:
         raise ExtraMissingError(text)
     from rewind.cli.moving.sources.files import Files  # noqa: PLC0415 - likewise
 
-    return Files(names, {plan.columns().get(field, field).lower() for field in ("stream", "type")})
+    return Files(names, plan)
 
 
 def _check_options(formats: set[Format], sources: int, plan: Plan) -> None:
@@ -76,6 +77,7 @@ def _check_options(formats: set[Format], sources: int, plan: Plan) -> None:
         (is_database and sources > 1, "name one database, and nothing else"),
         (is_database and not (plan.preset or plan.query), "say which rows to import, with --from or --query"),
         (plan.preset and not is_database, "--from needs a PostgreSQL URL, or an SQLite file that exists"),
+        (plan.preset in POSTGRESQL_PRESETS and Format.SQLITE in formats, "this --from needs PostgreSQL: use --query"),
         (Format.JSON in formats and not has_mapping, "JSON or a pipe is a table only with --column or --query"),
         (plan.follow and formats != {Format.POSTGRESQL}, "--follow needs PostgreSQL: stop the writers instead"),
         (plan.follow and plan.check, "give --follow or --check, not both"),
@@ -96,10 +98,12 @@ async def _run(
         raise InvalidArgument(f"positions are kept only in an ordered context: create {context.name!r} with --ordered")
     if not context.ordered and not in_order:
         _warn("the order across streams is not kept; if it matters, use an ordered context or --in-order")
+    elif "position" not in selection.fields and not source.has_row_order:
+        _warn("the order across streams is not kept; if it matters, give --column position=NAME")
     groups = await _warn_of_groups(store, set())
     with closing(Move(source, selection, plan, store, importer, _warn)) as move:
         report = _Reporter(move, as_json=options.as_json).report
-        await move.copy()
+        await move.copy(partial(report, "checked"))
         if plan.follow:
             ending = asyncio.Event()
             with _on_signal(ending.set):

@@ -5,6 +5,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import TypeVar
 
 from rewind.advice import NOTHING_SENT
@@ -15,7 +16,7 @@ from rewind.cli.moving.proof import Proof
 from rewind.cli.moving.rows import line_of, locate
 from rewind.cli.moving.selection import POSITION, STREAM, VERSION, Selection
 from rewind.cli.moving.sequencer import GAPS_STREAM, Sequencer, Sized
-from rewind.cli.moving.sources.source import Source, SourceLostError
+from rewind.cli.moving.sources.source import Source, SourceLostError, StaleSnapshotError
 from rewind.cli.moving.survey import FAULTS_SHOWN, refuse
 from rewind.cli.progress import showing_progress
 from rewind.cli.transfer.importer import GIVE_UP_S, Importer
@@ -26,6 +27,7 @@ POLL_S = 0.5
 WHOLE_PASS_PAUSE_FACTOR = 19  # Whole passes take a twentieth of the time.
 RECONNECT_S_MAX = 3600.0  # A follower waits so long for its source, which covers a failover or a maintenance window.
 ROWS_PER_TURN = 1024  # So many rows are converted before the event loop runs, which fills the appends.
+DIFFERS = "the context differs from the source; an import never changes events, so use a new context"
 
 T = TypeVar("T")
 
@@ -69,8 +71,11 @@ class Move:
             "checkpoint": proof.checkpoint,
         }
 
-    async def copy(self) -> None:
-        """Import all rows of one snapshot, or with `--check` only convert them, and compare."""
+    async def copy(self, report_checked: Callable[[], None]) -> None:
+        """Import all rows of one snapshot, or with `--check` only convert them, and compare.
+
+        `report_checked` is called if a check has converted all rows, but the context differs from them.
+        """
         async with showing_progress("reading", lambda: self._passes.spooled, None):
             await self._survey()
         label = "converting" if self._plan.check else "importing"
@@ -78,7 +83,14 @@ class Move:
             await self._take_spool()
         refuse(self._sequencer.missing_versions(), "the rows differ from those surveyed: is the query repeatable?")
         async with showing_progress("comparing", lambda: self._proof.compared, self._proof.expected):
-            await self.compare()
+            await self._proof.read_back()
+        if self._plan.check and (faults := list(islice(self._proof.differences(), FAULTS_SHOWN + 1))):
+            report_checked()
+            outcome = f"all {self._rows} rows can be imported, but the context"
+            if not self._proof.compared:
+                raise InvalidArgument(f"{outcome} has none of them; nothing was written")
+            refuse(faults, f"{outcome} differs from them; nothing was written")
+        refuse(self._proof.differences(), DIFFERS)
 
     async def _survey(self) -> None:
         found = await self._ask(partial(self._passes.read_all, fill_gaps=self._plan.fill_gaps))
@@ -97,10 +109,7 @@ class Move:
     async def compare(self) -> None:
         """Read back what is new in the context, and raise if a stream differs."""
         await self._proof.read_back()
-        outcome = "the context differs from the source; an import never changes events, so use a new context"
-        if self._plan.check:
-            outcome = f"all {self._rows} rows can be imported, but the context differs from them; nothing was written"
-        refuse(self._proof.differences(), outcome)
+        refuse(self._proof.differences(), DIFFERS)
 
     async def is_source_written(self) -> bool:
         """Return whether the source has changed since `copy`, or has an open write."""
@@ -159,12 +168,14 @@ class Move:
         refuse(faults, "the marks differ; an import raises them, but cannot lower them")
 
     async def _ask(self, work: Callable[[], T], until: asyncio.Event | None = None) -> T:
-        """Run work on the source. A follower repeats it while the connection is lost."""
+        """Run work on the source, again if its snapshot was stale. A follower repeats it while the source is lost."""
         lost_s = None
         while True:
             began_s = time.monotonic()
             try:
                 result = await self._source.run(work, until)
+            except StaleSnapshotError:
+                continue
             except SourceLostError as error:
                 if not self._plan.follow or began_s - (lost_s or began_s) > RECONNECT_S_MAX:
                     raise

@@ -94,10 +94,11 @@ class Passes:
                 )
 
     def _run_preset(self) -> dict[str, int]:
-        """Raise the preset's refusal if it applies, and return the marks."""
+        """Raise a refusal of the preset if one applies, and return the marks."""
         preset = self._selection.preset
-        if preset.refusal and (found := self._source.all(f"{preset.refusal[0]} limit 1")):
-            raise InvalidArgument(preset.refusal[1].format(*found[0]))
+        for query, error in preset.refusals:
+            if found := self._source.all(f"{query} limit 1"):
+                raise InvalidArgument(error.format(*found[0]))
         return {row[0]: row[1] for row in self._source.all(preset.marks)} if preset.marks else {}
 
     def _differing(self, first: int | None) -> Blocks:

@@ -18,6 +18,7 @@ class Plan:
     column: Sequence[str] = ()
     first_version: int | None = None
     fill_gaps: bool = False
+    omit_absent: bool = False
     follow: bool = False
     check: bool = False
 
@@ -30,3 +31,7 @@ class Plan:
                 raise click.UsageError(f"--column takes FIELD=NAME, once for each FIELD of: {', '.join(FIELDS)}")
             found[field] = name
         return found
+
+    def field_columns(self) -> dict[str, str]:
+        """Return the name, in lower case, of the column that each field is taken from if it exists."""
+        return {field: name.lower() for field in FIELDS if (name := self.columns().get(field, field))}

@@ -46,7 +46,13 @@ def line_of(row: Row, selection: Selection) -> Line:
             if value is not None:
                 _add(metadata, name, _convert(name, _plain, value))
     else:
-        data = _encode({name: _convert(name, _encodable, value) for name, value in others})
+        data = _encode(
+            {
+                name: _convert(name, _encodable, value)
+                for name, value in others
+                if value is not None or not selection.omits_absent
+            }
+        )
     if len(data) > DATA_BYTES_MAX:
         raise InvalidArgument(f"its data of {len(data)} bytes is over the limit of {DATA_BYTES_MAX}: cut it in --query")
     if given_time is not None:
@@ -95,13 +101,29 @@ def _encodable(value: Any) -> Any:
     elif isinstance(value, list | tuple):
         return list(map(_encodable, value))
     elif isinstance(value, dict):
-        return {key: _encodable(each) for key, each in value.items()}
+        return {_key(key): _encodable(each) for key, each in value.items()}
     elif isinstance(value, float | Decimal):
         if value.is_finite() if isinstance(value, Decimal) else math.isfinite(value):
             return value
     elif value is None or isinstance(value, str | int | bytes | UUID):
         return value
     raise InvalidArgument(f"JSON has no value like {shown(str(value))}: cast it to text in --query")
+
+
+def _key(key: str | bytes) -> str:
+    try:
+        return key.decode() if isinstance(key, bytes) else key
+    except UnicodeDecodeError:
+        raise InvalidArgument(f"the key {shown(key)} is not UTF-8: convert it to text in --query") from None
+
+
+def _check_decimals(value: Any) -> None:
+    """Refuse a decimal that metadata would hold as a double with other digits."""
+    if isinstance(value, list | dict):
+        for each in value.values() if isinstance(value, dict) else value:
+            _check_decimals(each)
+    elif isinstance(value, Decimal) and not str(value).lstrip("-").isdigit() and Decimal(repr(float(value))) != value:
+        raise InvalidArgument(f"the number {shown(str(value))[1:-1]} would lose digits: cast it to text in --query")
 
 
 def _minified(text: bytes | msgspec.Raw) -> bytes:
@@ -124,7 +146,10 @@ def _json(value: Any) -> bytes:
 def _plain(value: Any) -> Any:
     """Return a value as metadata holds it."""
     value = _encodable(value)
-    return value if isinstance(value, str | int) else load(_encode(value))
+    if isinstance(value, str | int):
+        return value
+    _check_decimals(value)
+    return load(_encode(value))
 
 
 def _data(value: Any) -> bytes:
@@ -144,11 +169,22 @@ def _tags(value: Any) -> tuple[str, ...]:
     return json_tags(value if isinstance(value, list) else load(_json(value)))
 
 
+def _is_json(text: bytes) -> bool:
+    try:
+        msgspec.json.format(text, indent=-1)
+    except ValueError:
+        return False
+    except RecursionError:
+        pass  # `load` refuses it.
+    return True
+
+
 def _metadata(value: Any) -> dict[str, Any]:
     text = _json(value)
     if text.strip() in (b"", b"null", b"{}"):
         return {}
-    if text.lstrip().startswith(b"{"):
+    if text.lstrip().startswith(b"{") and _is_json(text):
+        _check_decimals(value)
         return dict(load(text))
     try:
         return {"source_metadata": text.decode()}  # Axon has XML here, and Rails YAML.

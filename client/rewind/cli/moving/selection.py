@@ -1,6 +1,6 @@
 """The query of an import, with its columns mapped to the fields of an event. No column is left out."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rewind.cli.moving.plan import FIELDS, Plan
 from rewind.cli.moving.presets.presets import Preset, choose_preset
@@ -22,6 +22,7 @@ class Selection:
     fields: dict[str, str]
     others: list[str]
     preset: Preset
+    omits_absent: bool
 
 
 def select(source: Source, plan: Plan, context: str) -> Selection:
@@ -29,11 +30,14 @@ def select(source: Source, plan: Plan, context: str) -> Selection:
     with source.snapshot():
         preset = choose_preset(source, plan, context)
         query = (plan.query or "select * from source").rstrip("; \t\r\n") + "\n"  # It may end with a comment.
-        if preset.query:
-            query = f"with source as ({preset.query}) select * from ({query}) q"
+        if preset.query:  # PostgreSQL uses no index through a `with` that reads large objects.
+            query = f"with source as ({preset.query}) select * from ({query}) q" if plan.query else preset.query
         columns = source.columns(query)
     fields = _map_fields([name for name, _ in columns], plan)
     _check_fields(fields, source, plan, preset)
+    if preset.binary_rows and "data_base64" not in fields:
+        error = "position {}: its data is binary, and would be lost: select the column data_base64 too"
+        preset = replace(preset, refusals=(*preset.refusals, (preset.binary_rows, error)))
     kinds, others = dict(columns), [name for name, _ in columns if name not in fields.values()]
     selected = {field: quoted(fields[field]) if field in fields else "cast(null as bigint)" for field in FIELDS}
     for field, name in fields.items():
@@ -46,7 +50,7 @@ def select(source: Source, plan: Plan, context: str) -> Selection:
     selected |= {f"other_{number}": quoted(name) for number, name in enumerate(others)}
     selected["row_hash"] = source.row_hash([quoted(name) for name in kinds])
     listed = ", ".join(f"{expression} as {quoted(name)}" for name, expression in selected.items())
-    return Selection(f"select {listed} from ({query}) given", fields, others, preset)
+    return Selection(f"select {listed} from ({query}) given", fields, others, preset, plan.omit_absent)
 
 
 def _map_fields(names: list[str], plan: Plan) -> dict[str, str]:

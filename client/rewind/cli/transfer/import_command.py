@@ -42,6 +42,7 @@ class IncompleteError(RewindError):
 @click.option("--column", multiple=True, metavar="FIELD=NAME", help="Take a field from this column, or from none.")
 @click.option("--first-version", type=click.IntRange(0, 1), metavar="0", help="The source's streams begin at 0.")
 @click.option("--fill-gaps", is_flag=True, help="Put a tombstone in the place of each missing version.")
+@click.option("--omit-absent", is_flag=True, help="Leave the keys and values that a row lacks out of its data.")
 @click.option("--follow", is_flag=True, help="Take new rows too. To finish, stop the writers and press Ctrl-C.")
 @click.option("--check", is_flag=True, help="Convert and compare the rows, and write nothing.")
 @pass_options
@@ -173,7 +174,7 @@ def _count_lines(descriptor: int) -> int | None:
         return None
     start = os.lseek(descriptor, 0, os.SEEK_CUR)
     count, last = 0, b"\n"
-    while chunk := os.read(descriptor, READ_BYTES):
+    while (chunk := os.read(descriptor, READ_BYTES)) and chunk[-1]:  # The import stops at a run of zero bytes.
         # `last` is the previous chunk's final byte, so that a line which starts a chunk is counted too.
         count += (last + chunk).count(b"\n{") - chunk.count(b'\n{"mark":')
         last = chunk[-1:]

@@ -1,6 +1,7 @@
 """The choice of a preset, and what it does beyond the query in its `.sql` file."""
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.resources import files
 
@@ -12,19 +13,47 @@ from rewind.errors import InvalidArgument
 PARQUET_COPY_COLUMNS = {"stream", "version", "data_bytes", "timestamp", "partition", "position", "erased"}
 SNAPSHOTS_SUFFIX = ".snapshots"
 NO_EVENTS = "select '' as stream, '' as type, 1 as version, 1 as position where false"
+AXON_4 = {
+    "table": "domain_event_entry",
+    "stream": "aggregate_identifier",
+    "sequence_number": "sequence_number",
+    "global_index": "global_index",
+    "type": "payload_type",
+    "id": "event_identifier",
+    "time": "time_stamp",
+    "metadata": "meta_data",
+    "revision": "payload_revision",
+    "aggregate_type": "type",
+}
+AXON_5 = AXON_4 | {
+    "table": "aggregate_event_entry",
+    "stream": "coalesce(aggregate_identifier, identifier)",  # An event of no aggregate is a stream by itself.
+    "sequence_number": "coalesce(aggregate_sequence_number, 0)",
+    "type": "type",
+    "id": "identifier",
+    "time": '"timestamp"',
+    "metadata": "metadata",
+    "revision": "version",
+    "aggregate_type": "aggregate_type",
+}
+# The JDBC engine, and JPA without Spring's naming, join the words of each name.
+AXON_TABLES = [
+    {key: name.replace("_", joint) for key, name in names.items()} for names in (AXON_4, AXON_5) for joint in ("_", "")
+]
 
 
 @dataclass(frozen=True, slots=True)
 class Preset:
     """A preset, or with the defaults none.
 
-    `marks` is the query for the names and values of marks. `refusal` is a query that must find nothing, and the error
-    for what it finds.
+    `marks` is the query for the names and values of marks. Each of `refusals` is a query that must find nothing, and
+    the error for what it finds. `binary_rows` finds the rows whose data is only in the column `data_base64`.
     """
 
     query: str = ""
     marks: str = ""
-    refusal: tuple[str, str] | None = None
+    refusals: Sequence[tuple[str, str]] = ()
+    binary_rows: str = ""
     keeps_positions: bool = False
     keeps_reserved_types: bool = False
     may_be_empty: bool = False
@@ -34,12 +63,10 @@ def choose_preset(source: Source, plan: Plan, context: str) -> Preset:
     """Return the preset of `--from`, or that of Rewind's own Parquet copy."""
     if plan.preset == "eventsourcing":
         return _eventsourcing(source, context)
-    if plan.preset == "marten" and not plan.query and "is_skipped" in dict(source.columns("select * from mt_events")):
-        error = (
-            "position {}: Marten's projections skip this row; keep such rows with --query 'select * from source', or "
-            "leave them out with a condition on metadata->>'is_skipped' and --fill-gaps"
-        )
-        return Preset(_query("marten"), refusal=("select seq_id from mt_events where is_skipped", error))
+    if plan.preset == "marten":
+        return _marten(source, plan)
+    if plan.preset == "axon":
+        return _axon(source, plan)
     if plan.preset:
         return Preset(_query(plan.preset))
     if not source.is_database and dict(source.columns("from source")).keys() >= PARQUET_COPY_COLUMNS:
@@ -51,6 +78,33 @@ def _query(name: str) -> str:
     return (files(__package__) / f"{name}.sql").read_text("utf-8")
 
 
+def _marten(source: Source, plan: Plan) -> Preset:
+    columns = dict(source.columns("select * from mt_events"))
+    refusals = []
+    if "is_skipped" in columns and not plan.query:
+        error = (
+            "position {}: Marten's projections skip this row; keep such rows with --query 'select * from source', or "
+            "leave them out with a condition on metadata->>'is_skipped' and --fill-gaps"
+        )
+        refusals.append(("select seq_id from mt_events where is_skipped", error))
+    if "bdata" not in columns:
+        return Preset(_query("marten").format(bdata="null", binary_column=""), refusals=refusals)
+    query = _query("marten").format(bdata="bdata", binary_column=", encode(bdata, 'base64') as data_base64")
+    return Preset(query, refusals=refusals, binary_rows="select seq_id from mt_events where bdata is not null")
+
+
+def _axon(source: Source, plan: Plan) -> Preset:
+    """Find the table that has the events. An upgrade of Axon leaves the old one beside the new."""
+    found = [each for each in AXON_TABLES if source.all(f"select 1 where to_regclass('{each['table']}') is not null")]
+    filled = [each for each in found if source.all(f"select 1 from {each['table']} limit 1")]
+    if len(filled) > 1 and not plan.query:
+        raise InvalidArgument(
+            f"the tables {' and '.join(each['table'] for each in filled)} have events: take only the first with "
+            "--query 'select * from source', or select from all in a --query without --from"
+        )
+    return Preset(_query("axon").format_map((filled or found or AXON_TABLES)[0]))
+
+
 def _eventsourcing(source: Source, context: str) -> Preset:
     """Find an application's tables. Its context is called `PREFIX.NAME`, and that of its snapshots has a suffix."""
     application = context.removesuffix(SNAPSHOTS_SUFFIX).rpartition(".")[2]
@@ -59,7 +113,7 @@ def _eventsourcing(source: Source, context: str) -> Preset:
     def setting(name: str) -> str:
         return os.environ.get(f"{application.upper()}_{name}", os.environ.get(name, "")).strip()
 
-    stream, refusal = "e.originator_id", None
+    stream, refusals = "e.originator_id", []
     if isinstance(source, SQLite):
         table, tracking, position = f"stored_{purpose}", "tracking", "rowid"
         exists = "select 1 from sqlite_master where name = {}"
@@ -67,7 +121,7 @@ def _eventsourcing(source: Source, context: str) -> Preset:
             stream = f"hyphenated_uuid({stream})"
             no_uuid = "length(replace(originator_id, '-', '')) <> 32 or originator_id glob '*[^0-9a-f-]*'"
             error = "the ID {!r} is no UUID: set ORIGINATOR_ID_TYPE=text, as for the application"
-            refusal = f"select originator_id from {table} where {no_uuid}", error
+            refusals.append((f"select originator_id from {table} where {no_uuid}", error))
     else:
         schema, position = quoted(setting("POSTGRES_SCHEMA") or "public"), "notification_id"
         table, tracking = (f"{schema}.{quoted(f'{application.lower()}_{each}')}" for each in (purpose, "tracking"))
@@ -77,7 +131,7 @@ def _eventsourcing(source: Source, context: str) -> Preset:
         marks = _query("eventsourcing-tracking").format(table=tracking)
     if source.all(exists.format(literal(table))):
         query = _query(f"eventsourcing-{purpose}").format(table=table, position=position, stream=stream)
-        return Preset(query, marks, refusal, keeps_positions=purpose == "events", may_be_empty=True)
+        return Preset(query, marks, refusals, keeps_positions=purpose == "events", may_be_empty=True)
     if marks:  # A materialized view has only tracking.
         return Preset(NO_EVENTS, marks, may_be_empty=True)
     raise InvalidArgument(

@@ -6,8 +6,6 @@ file.
 
 import glob
 import io
-import re
-import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -18,39 +16,32 @@ from typing import Any
 import duckdb
 import msgspec
 
+from rewind.cli.moving.plan import Plan
 from rewind.cli.moving.sources.csv_rows import csv_rows
-from rewind.cli.moving.sources.formats import Format, can_read_twice, files_below, format_of
+from rewind.cli.moving.sources.formats import Format, can_read_twice, format_of
+from rewind.cli.moving.sources.parquet import parquet_query
 from rewind.cli.moving.sources.source import INTEGER, Row, Source, SourceError, TimeText, literal, quoted
 from rewind.cli.sql.database import MEMORY_LIMIT, SETTINGS
 from rewind.errors import InvalidArgument, RewindError
-from rewind.formats.input_files import read_pieces
-from rewind.formats.json_objects import JsonObjects
+from rewind.formats.input_files import READ_BYTES, read_pieces
+from rewind.formats.json_objects import ZEROS_MAX, JsonObjects
 from rewind.formats.json_values import field_texts, load_typed
 
 COLUMNS_MAX = 2000  # JSON whose keys are data would otherwise have a column for each row.
-FILE_COLUMN = "$file"
-NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
-# DuckDB reads these columns of Parquet as floats.
-ROUNDED_COLUMNS = """
-    select name from (
-        select name, max(precision) as digits, bool_and(type in ('FLOAT', 'DOUBLE')) as is_float,
-            bool_and(type = 'INT64' or coalesce(precision, 0) > 0) as is_exact
-        from parquet_schema([{}]) group by name, file_name
-    ) group by name having max(digits) > 38 or (bool_or(is_float) and bool_or(is_exact))
-"""
 
 Convert = Callable[[Any], Any]
 
 
 class Files(Source):
-    """Files of one format, which the first snapshot opens. `required` has the names that identify a CSV header."""
+    """Files of one format, which the first snapshot opens."""
 
     is_database = False
 
-    def __init__(self, names: Sequence[str], required: set[str]) -> None:
+    def __init__(self, names: Sequence[str], plan: Plan) -> None:
         self.has_row_order = not any(Path(name).is_dir() for name in names)
         self._names = names
-        self._required = required
+        self._plan = plan
+        self._fields = plan.field_columns()
         self._temporary = TemporaryDirectory(prefix="rewind-import-", ignore_cleanup_errors=True)
 
     def close(self) -> None:
@@ -76,8 +67,11 @@ class Files(Source):
         limits = {"memory_limit": MEMORY_LIMIT, "temp_directory": self._temporary.name}
         self.connection = duckdb.connect(config={"autoinstall_known_extensions": False, **limits})
         self.connection.execute(SETTINGS)
-        query = self._parquet(paths) if kind is Format.PARQUET else self._texts(paths, kind)
+        fields = set(self._fields.values())
+        query = parquet_query(self, paths, fields) if kind is Format.PARQUET else self._texts(paths, kind)
         self.connection.execute(f"create view source as {query}")
+        if kind is Format.JSON and not self._plan.query:
+            self._check_data()
 
     def _seekable(self, number: int, name: str) -> Path:
         """Return a file's path, or that of a pipe's copy."""
@@ -85,26 +79,11 @@ class Files(Source):
             return Path(name)
         copy = Path(self._temporary.name, f"pipe-{number}")
         with io.FileIO(sys.stdin.fileno() if name == "-" else name, closefd=name != "-") as pipe, copy.open("wb") as to:
-            shutil.copyfileobj(pipe, to)
+            while piece := pipe.read(READ_BYTES):
+                to.write(piece)
+                if to.tell() == len(piece) > ZEROS_MAX and not any(piece):
+                    break  # Its reader refuses this, and it may have no end.
         return copy
-
-    def _parquet(self, paths: list[Path]) -> str:
-        """Return the query of Parquet files, with a column of text for each `name=value` among their folders."""
-        files = [file for path in paths for file in files_below(path)]
-        listed = ", ".join(literal(glob.escape(file.absolute().as_posix())) for file in files)
-        if rounded := self.all(ROUNDED_COLUMNS.format(listed)):
-            raise InvalidArgument(
-                f"column {rounded[0][0]!r} would be rounded, because it has over 38 digits or is a float in only some "
-                "files: export it as text"
-            )
-        table = f"read_parquet([{listed}], union_by_name=true, hive_partitioning=false, filename='{FILE_COLUMN}')"
-        own = {name.lower() for name, _ in self.columns(f"from {table}")}
-        selected = [f"* exclude ({quoted(FILE_COLUMN)})"]
-        for key in sorted({each.partition("=")[0] for file in files for each in file.parent.parts if "=" in each}):
-            value = f"url_decode(regexp_extract({quoted(FILE_COLUMN)}, {literal(f'.*/{re.escape(key)}=([^/]*)/')}, 1))"
-            name = f"folder_{key}" if key.lower() in own else key
-            selected.append(f"nullif(nullif({value}, ''), '{NULL_FOLDER}') as {quoted(name)}")
-        return f"select {', '.join(selected)} from {table}"
 
     def _texts(self, paths: list[Path], kind: Format) -> str:
         """Return the query of CSV or JSON files. A column of JSON that has only strings is text."""
@@ -127,9 +106,10 @@ class Files(Source):
     def _text_rows(self, paths: list[Path], kind: Format) -> Iterator[dict[str, str | None]]:
         """Yield the rows of all files, with one spelling for each column, because SQL ignores letter case."""
         spellings: dict[str, str] = {}
+        required = {self._fields.get(field, "") for field in ("stream", "type")}
         for name, path in zip(self._names, paths, strict=True):
             try:
-                for row in csv_rows(path, self._required) if kind is Format.CSV else _json_rows(path):
+                for row in csv_rows(path, required) if kind is Format.CSV else self._json_rows(path):
                     respelled = {spellings.setdefault(key.lower(), key): text for key, text in row.items()}
                     if kind is Format.JSON and (others := row.keys() - respelled.keys()):
                         raise InvalidArgument(f"the key {min(others)!r} also comes in another letter case: rename it")
@@ -138,6 +118,33 @@ class Files(Source):
                     yield respelled
             except RewindError as error:
                 raise InvalidArgument(f"{name}: {error}") from None
+
+    def _json_rows(self, path: Path) -> Iterator[dict[str, str | None]]:
+        """Yield the text of each value. JSON's null is SQL's, unless it has to differ from an absent key."""
+        objects, fields = JsonObjects(), set(self._fields.values())
+        for piece in read_pieces(io.FileIO(path)):
+            for text in objects.accept(piece):
+                try:
+                    row = {key: bytes(raw).decode() for key, raw in field_texts(load_typed(text)[1]).items()}
+                except InvalidArgument as error:
+                    raise InvalidArgument(f"line {objects.line}: {error}") from None
+                kept = {key for key in row if key.lower() not in fields} if self._plan.omit_absent else ()
+                yield {key: None if value == "null" and key not in kept else value for key, value in row.items()}
+        objects.finish()
+
+    def _check_data(self) -> None:
+        """Refuse data that is JSON in some rows and JSON within a string in others, of which only one can be meant."""
+        for name, kind in self.columns("from source"):
+            if name.lower() == self._fields.get("data") and str(kind) == "JSON":
+                column = quoted(name)
+                is_wrapped = f"""regexp_matches({column}::varchar, '^" *[{{[]') and json_valid({column} ->> '$')"""
+                if self.all(f"select 1 from source where {is_wrapped} limit 1"):
+                    parsed = f"if(json_type({column}) = 'VARCHAR', {column} ->> '$', {column}::varchar)"
+                    raise InvalidArgument(
+                        f"column {name!r} has JSON within a string in only some rows: keep the strings with the "
+                        f"--query `select * from source`, or parse them with `select * replace ({parsed} as {column}) "
+                        "from source`"
+                    )
 
     def pages(self, query: str) -> Iterator[list[Row]]:
         """Yield a query's rows, with exact times and JSON."""
@@ -153,21 +160,12 @@ class Files(Source):
         return f"case when regexp_matches({text}, '{INTEGER}') then try_cast({text} as bigint) end"
 
     def as_text(self, column: str, kind: Any) -> str:
-        """Take a string of JSON without its quotes, and any other value as it is spelled."""
+        """Take a string of JSON without its quotes, readable bytes as UTF-8, and other values as they are spelled."""
         text = f"{column}::varchar"
+        if str(kind) == "BLOB":
+            decoded = f"try(decode({column}))"
+            return rf"if(not regexp_matches({decoded}, '\p{{Cc}}'), {decoded}, {text})"
         return f"""if({text} like '"%', ({column} ->> '$'), {text})""" if str(kind) == "JSON" else text
-
-
-def _json_rows(path: Path) -> Iterator[dict[str, str | None]]:
-    objects = JsonObjects()
-    for piece in read_pieces(io.FileIO(path)):
-        for text in objects.accept(piece):
-            try:
-                fields = field_texts(load_typed(text)[1])
-            except InvalidArgument as error:
-                raise InvalidArgument(f"line {objects.line}: {error}") from None
-            yield {key: None if bytes(raw) == b"null" else bytes(raw).decode() for key, raw in fields.items()}
-    objects.finish()
 
 
 def _exact(kind: Any) -> tuple[str, Convert | None]:
@@ -179,7 +177,8 @@ def _exact(kind: Any) -> tuple[str, Convert | None]:
         return f"{inner}[]", lambda items: [_converted(convert, each) for each in items]
     if kind.id == "map":
         inner, convert = _exact(kind.children[1][1])
-        return f"map(varchar, {inner})", lambda pairs: {key: _converted(convert, each) for key, each in pairs.items()}
+        keys = "blob" if kind.children[0][1].id == "blob" else "varchar"
+        return f"map({keys}, {inner})", lambda pairs: {key: _converted(convert, each) for key, each in pairs.items()}
     if kind.id == "struct":
         fields = {name: _exact(each) for name, each in kind.children}
         listed = ", ".join(f"{quoted(name)} {each}" for name, (each, _) in fields.items())

@@ -24,6 +24,7 @@ from rewind.cli.moving.sources.source import (
     Source,
     SourceError,
     SourceLostError,
+    StaleSnapshotError,
     TimeText,
     quoted,
 )
@@ -45,6 +46,10 @@ SETTINGS = {
     "standard_conforming_strings": "on",
     "cursor_tuple_fraction": "1",
     "jit": "off",
+    # A pass takes as long as the table needs, and waits for a change of its schema.
+    "statement_timeout": "0",
+    "lock_timeout": "0",
+    "idle_in_transaction_session_timeout": "0",
 }
 BEGIN = "begin isolation level repeatable read, read only" + "".join(
     f"; set local {name} = {value}" for name, value in SETTINGS.items()
@@ -59,6 +64,14 @@ OPEN_WRITES = """
     where datname = current_database() and relation::bigint = any(%s)
     and mode in ('RowExclusiveLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
 """
+# A table that ALTER TABLE has rewritten is empty for older snapshots. They still see its former file in the catalog.
+REWRITTEN = "select 1 from pg_class where oid = any(%s::oid[]) and relfilenode <> pg_relation_filenode(oid)"
+TRANSACTION_TIMEOUT_VERSION = 170000
+# psycopg would make objects of these that JSON lacks, or that hold less than their text.
+TEXT_TYPES = (
+    *("time", "timetz", "inet", "cidr"),
+    *(f"{of}{kind}" for of in ("int4", "int8", "num", "date", "ts", "tstz") for kind in ("range", "multirange")),
+)
 INTEGER_TYPES = {types[name].oid for name in ("int2", "int4", "int8")}
 JSON_TYPES = {types[name].oid for name in ("json", "jsonb")}
 
@@ -81,21 +94,21 @@ class PostgreSQL(Source):
         set_json_loads(msgspec.Raw, self.connection)
         for name in ("date", "timestamp", "timestamptz"):
             self.connection.adapters.register_loader(name, _TimeLoader)
-        for name in ("time", "timetz"):
+        for name in TEXT_TYPES:
             self.connection.adapters.register_loader(name, TextLoader)
 
     @contextmanager
     def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
         """Run a transaction. After an error the connection is closed, which ends it."""
         try:
-            if self.connection is None:
-                self._connect()
-            self.connection.execute(BEGIN)
+            self._begin()
             if self._must_be_primary and self.all("select 1 where pg_is_in_recovery()"):
                 raise SourceError("--follow needs the primary, because a standby does not show open transactions")
             yield
             if is_whole:
                 self._tables.update(table for (table,) in self.all(TABLES_READ))
+            if self._tables and self.connection.execute(REWRITTEN, [list(self._tables)]).fetchall():
+                raise StaleSnapshotError("a table was rewritten while it was read; run this again")
             self.connection.execute("rollback")
         except Exception as error:
             is_lost = self.connection is None or self.connection.broken
@@ -103,6 +116,21 @@ class PostgreSQL(Source):
             if isinstance(error, psycopg.Error):
                 raise (SourceLostError if is_lost else SourceError)(_describe(error)) from None
             raise
+
+    def _begin(self) -> None:
+        """Begin a transaction, on a new connection if the server has ended the idle one."""
+        if self.connection is not None:
+            try:
+                self.connection.execute(BEGIN)
+            except psycopg.Error:
+                if not self.connection.broken:
+                    raise
+                self.close()
+        if self.connection is None:
+            self._connect()
+            self.connection.execute(BEGIN)
+        if self.connection.info.server_version >= TRANSACTION_TIMEOUT_VERSION:
+            self.connection.execute("set local transaction_timeout = 0")
 
     def _cancel(self, connection: Any) -> None:
         with suppress(psycopg.Error):
@@ -117,7 +145,7 @@ class PostgreSQL(Source):
         """Refuse a large object, whose column has only its number."""
         columns = super().columns(query)
         for name, kind in columns:
-            if kind == types["oid"].oid:
+            if kind in (types["oid"].oid, types["oid"].array_oid):
                 advice = f"select lo_get({quoted(name)}) for a large object's content, or cast it to bigint"
                 raise SourceError(f"column {name!r} has only the numbers of objects: {advice}")
         return columns
@@ -159,6 +187,9 @@ def _describe(error: psycopg.Error) -> str:
     if isinstance(error, psycopg.errors.UndefinedTable):
         advice = "check the database and --from; for another schema, add ?options=-csearch_path%3DNAME to the URL"
     elif isinstance(error, psycopg.errors.InsufficientPrivilege):
-        advice = "connect as a user who may select all rows, with BYPASSRLS if the table has row security"
+        advice = (
+            "connect as a user who may select all rows; row security needs BYPASSRLS, and large objects need their "
+            "owner or GRANT SELECT ON LARGE OBJECT"
+        )
     text = error.diag.message_primary or " ".join(str(error).split())
     return f"PostgreSQL: {text}; {advice}" if advice else f"PostgreSQL: {text}"

@@ -32,6 +32,10 @@ class SourceLostError(SourceError):
     """A lost connection to the source. The next snapshot connects again."""
 
 
+class StaleSnapshotError(SourceError):
+    """A snapshot that may have missed rows, because a table was rewritten after it began. The next one has them."""
+
+
 def quoted(name: str) -> str:
     """Return a name as an identifier of SQL."""
     return '"' + name.replace('"', '""') + '"'

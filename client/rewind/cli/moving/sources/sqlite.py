@@ -15,6 +15,7 @@ from uuid import UUID
 from rewind.cli.moving.sources.source import INTEGER, Source, SourceError
 
 HASH_SHIFT = 20  # Hashes lose so many of their 64 bits, because SQLite's sums must not overflow.
+ARGUMENTS_MAX = 100  # of a function. SQLite's own limit depends on its version, and is never lower.
 NOT_UTF8 = "a text is not UTF-8: correct it, or keep its bytes with cast(NAME as blob) in --query"
 
 
@@ -22,14 +23,25 @@ class SQLite(Source):
     """A file that is open only during a snapshot."""
 
     def __init__(self, name: str) -> None:
-        self._uri = f"{Path(name).absolute().as_uri()}?mode=ro"
+        self._path = Path(name).resolve()
+
+    def _connect(self) -> sqlite3.Connection:
+        """Open the file so that it stays as it is.
+
+        A reader in WAL mode creates two files, which may lock out an application that runs as another user. Only a
+        connection that may write deletes them. That one would also apply a log that exists already.
+        """
+        has_log = any(Path(f"{self._path}-{suffix}").exists() for suffix in ("wal", "journal"))
+        connection = sqlite3.connect(f"{self._path.as_uri()}?mode={'ro' if has_log else 'rw'}", uri=True)
+        connection.execute("pragma query_only = on")
+        return connection
 
     @contextmanager
     def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
         """Run a transaction, on a temporary copy if it is whole."""
         with ExitStack() as stack:
             try:
-                connection = original = stack.enter_context(closing(sqlite3.connect(self._uri, uri=True)))
+                connection = original = stack.enter_context(closing(self._connect()))
                 original.execute("begin")
                 original.execute("select count(*) from sqlite_master")  # This takes the lock, with a timeout.
                 if is_whole:
@@ -38,6 +50,7 @@ class SQLite(Source):
                     original.close()
                 connection.create_function("hyphenated_uuid", 1, lambda text: str(UUID(text)))
                 connection.create_function("exact_integer", 1, _exact_integer, deterministic=True)
+                connection.create_function("exact_text", 1, repr, deterministic=True)
                 connection.create_function("row_hash", -1, lambda *row: hash(repr(row)) >> HASH_SHIFT)
                 self.connection = connection
                 yield
@@ -53,11 +66,16 @@ class SQLite(Source):
         return f"case typeof({column}) when 'integer' then {column} else exact_integer({column}) end"
 
     def as_text(self, column: str, kind: Any) -> str:  # noqa: ARG002 - likewise
-        """Cast the value. Texts are equal only if their bytes are, as Rewind's names."""
-        return f"cast({column} as text) collate binary"
+        """Cast the value, unless that rounds it. Texts are equal only if their bytes are, as Rewind's names."""
+        text = f"cast({column} as text)"
+        is_rounded = f"typeof({column}) = 'real' and cast({text} as real) <> {column}"
+        return f"(case when {is_rounded} then exact_text({column}) else {text} end) collate binary"
 
     def row_hash(self, columns: Sequence[str], /) -> str:
         """Hash the values in Python."""
+        if len(columns) > ARGUMENTS_MAX:
+            starts = range(0, len(columns), ARGUMENTS_MAX)
+            columns = [self.row_hash(columns[start : start + ARGUMENTS_MAX]) for start in starts]
         return f"row_hash({', '.join(columns)})"
 
 

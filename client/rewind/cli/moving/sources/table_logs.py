@@ -1,0 +1,49 @@
+"""The logs of Delta, Iceberg and Hudi tables, whose directories keep the files of deleted and replaced rows."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.parse import unquote
+
+from rewind.errors import InvalidArgument
+
+
+def check_table_log(path: Path, files: Sequence[Path]) -> None:
+    """Refuse a directory of such a table, unless its log shows that all rows of the `files` belong to it."""
+    if not path.is_dir():
+        return
+    resolved = [file.parent.resolve() / file.name for file in files]
+    for folder in sorted({folder for file in resolved for folder in file.parents}):
+        kind = None
+        if (folder / ".hoodie").is_dir():
+            kind = "Hudi"
+        elif folder.name == "data" and any(folder.parent.glob("metadata/*.metadata.json")):
+            kind = "Iceberg"
+        elif (folder / "_delta_log").is_dir() and {f for f in resolved if folder in f.parents} - _live_files(folder):
+            kind = "Delta"
+        if kind:
+            raise InvalidArgument(
+                f"{folder} is a table of {kind}, whose files may hold rows that were deleted or replaced: export the "
+                "table as plain Parquet, or name the files that are current"
+            )
+
+
+def _live_files(table: Path) -> set[Path]:
+    """Return the files that a Delta table has whole, by its plain commits. What is not understood counts as none."""
+    live: set[Path] = set()
+    try:
+        for number, commit in enumerate(sorted(table.glob("_delta_log/*.json"))):
+            if int(commit.stem) != number:
+                return set()
+            with commit.open("rb") as lines:
+                for action in map(json.loads, filter(bytes.strip, lines)):
+                    settings = action.get("metaData", {}).get("configuration", {})
+                    if settings.get("delta.columnMapping.mode", "none") != "none":
+                        return set()
+                    if removed := action.get("remove"):
+                        live.discard(table / unquote(removed["path"]))
+                    if (added := action.get("add")) and not added.get("deletionVector"):
+                        live.add(table / unquote(added["path"]))
+    except (ValueError, LookupError, TypeError, AttributeError):
+        return set()
+    return live

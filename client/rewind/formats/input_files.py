@@ -73,7 +73,7 @@ class _BlockingFile(io.FileIO):
         return count
 
 
-def gunzip(file: io.BufferedReader) -> io.BufferedReader:
+def gunzip(file: io.BufferedIOBase) -> io.BufferedReader:
     """Return a file's decompressed content. Reading it raises `EOFError` or `zlib.error`."""
     return io.BufferedReader(_GzipMembers(file), READ_BYTES)
 
@@ -81,7 +81,7 @@ def gunzip(file: io.BufferedReader) -> io.BufferedReader:
 class _GzipMembers(io.RawIOBase):
     """The content of a gzip file. Python's own reader skips any number of zero bytes, which may be lost members."""
 
-    def __init__(self, file: io.BufferedReader) -> None:
+    def __init__(self, file: io.BufferedIOBase) -> None:
         self._file = file
         self._member = zlib.decompressobj(GZIP_WINDOW_BITS)
 

@@ -256,6 +256,19 @@ def test_parquet_whose_fields_would_be_renamed_is_refused(run, tmp_path, columns
     assert "would be renamed" in run(tmp_path / "a", code=1)
 
 
+@pytest.mark.slow
+def test_a_time_of_day_in_utc_does_not_lose_its_nanoseconds(run, tmp_path):
+    import pyarrow as pa  # noqa: PLC0415 - the quick tests run without it
+    import pyarrow.parquet as pq  # noqa: PLC0415
+
+    pq.write_table(pa.table({"stream": ["a"], "type": ["T"], "v": pa.array([1], pa.time64("ns"))}), tmp_path / "a")
+    # Java's writers set the flag isAdjustedToUTC, which PyArrow cannot.
+    (tmp_path / "b").write_bytes((tmp_path / "a").read_bytes().replace(b"\x12\x1c\x3c", b"\x11\x1c\x3c"))
+
+    assert "column 'v' would be rounded" in run(tmp_path / "b", code=1)
+    run(tmp_path / "a")
+
+
 def test_texts_that_parquet_has_as_bytes_are_decoded_and_binary_ids_are_spelled(run, store, tmp_path):
     streams = r"unnest([encode('Zoë'), '\xFF'::blob, '\x00\x01'::blob])"
     query = rf"select {streams} as stream, encode('App\Paid') as type, map {{encode('ë'): 1}} as data"

@@ -150,6 +150,10 @@ def test_a_follower_goes_on_after_its_table_is_rewritten(run, server, database, 
         assert "20 rows" in run(*source, "--follow")
 
 
+def test_an_array_does_not_lose_its_bounds(run, source):
+    assert "index 1" in run(source[0], "--query", "select *, '[0:1]={7,8}'::int[] as a from events", code=1)
+
+
 def test_a_large_object_is_not_stored_as_its_number(run, source):
     assert 'lo_get("body")' in run(source[0], "--query", "select *, 16400::oid as body from events", code=1)
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rewind.cli.moving.sources.formats import files_below
 from rewind.cli.moving.sources.source import Source, literal, quoted
@@ -19,7 +19,7 @@ from rewind.cli.moving.sources.table_logs import check_table_log
 FILE_COLUMN = "$file"
 NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
 DECIMAL_DIGITS_MAX = 38  # DuckDB reads a wider decimal as a double.
-SCHEMA = "select name, num_children, precision, duckdb_type, repetition_type from parquet_schema({})"
+SCHEMA = "select name, num_children, precision, duckdb_type, logical_type, repetition_type from parquet_schema({})"
 LIST_TYPES = ("list", "array")
 NESTED_TYPES = (*LIST_TYPES, "struct", "map")
 FLOAT_TYPES = ("float", "double")
@@ -33,6 +33,17 @@ KINDS = (
 )
 # A field of an event is parsed from its text, and a time without a zone is in UTC. So these casts do it no harm.
 _CAST_OF_A_FIELD = re.compile(r".* to (VARCHAR|JSON|BLOB)|(DATE|TIMESTAMP.*) to TIMESTAMP.*")
+
+
+class _Node(NamedTuple):
+    """A row of `SCHEMA`: a column, or a part of one."""
+
+    name: str
+    children: int | None
+    precision: int | None
+    read_as: str | None
+    logical_type: str | None
+    repetition: str | None
 
 
 def parquet_query(source: Source, paths: Sequence[Path], fields: set[str]) -> str:
@@ -77,16 +88,20 @@ def _table(files: Iterable[Path]) -> str:
 
 def _faults(source: Source, files: list[Path], common: dict[str, Any], fields: set[str]) -> Iterator[tuple[str, str]]:
     """Yield the name in lower case, and the fault, of each column that would be changed. `common` has the types."""
-    by_schema: defaultdict[tuple[Any, ...], list[Path]] = defaultdict(list)
+    by_schema: defaultdict[tuple[_Node, ...], list[Path]] = defaultdict(list)
     for file in files:
-        by_schema[tuple(source.all(SCHEMA.format(_listed([file]))))].append(file)
+        by_schema[tuple(map(_Node._make, source.all(SCHEMA.format(_listed([file])))))].append(file)
     for schema, alike in by_schema.items():
         table, nodes_left = _table(alike), iter(schema[1:])
         for name, own in source.columns(f"select * exclude ({quoted(FILE_COLUMN)}) from {table}"):
             key, stored = name.lower(), list(_next_column(nodes_left))
-            names = [each[0] for each in stored]
-            if any((each[2] or 0) > DECIMAL_DIGITS_MAX for each in stored):
+            names = [each.name for each in stored]
+            if any((each.precision or 0) > DECIMAL_DIGITS_MAX for each in stored):
                 yield key, f"would be rounded, because it has over {DECIMAL_DIGITS_MAX} digits: export it as text"
+            elif any(
+                each.read_as == "TIME WITH TIME ZONE" and "NanoSeconds" in str(each.logical_type) for each in stored
+            ):
+                yield key, "would be rounded, because it has times of day in UTC with nanoseconds: export it as text"
             elif names[0] not in (name, "") or "" in names[1:] or not set(_field_names(own)).issubset(names):
                 yield key, "would be renamed, because a name is empty or differs from another only in case: rename it"
             elif str(own) != str(common[key]):
@@ -96,12 +111,12 @@ def _faults(source: Source, files: list[Path], common: dict[str, Any], fields: s
                     yield key, f"would be rounded or changed, because {cause}: export the files with one type"
 
 
-def _next_column(nodes: Iterator[Any]) -> Iterator[Any]:
+def _next_column(nodes: Iterator[_Node]) -> Iterator[_Node]:
     """Yield the next node of a schema and those below it. A schema lists its tree depth first."""
     left = 1
     while left:
         yield (node := next(nodes))
-        left += (node[1] or 0) - 1
+        left += (node.children or 0) - 1
 
 
 def _field_names(kind: Any) -> Iterator[str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import psycopg
-from psycopg.abc import Buffer
+from psycopg.abc import AdaptContext, Buffer
 from psycopg.adapt import Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.postgres import types
@@ -81,6 +81,21 @@ class _TimeLoader(Loader):
         return TimeText(data, "ascii")
 
 
+class _ArrayLoader(Loader):
+    """psycopg's loader of an array, which would drop bounds such as those of `[0:1]={7,8}`."""
+
+    def __init__(self, oid: int, context: AdaptContext | None = None) -> None:
+        super().__init__(oid, context)
+        usual = psycopg.adapters.get_loader(oid, self.format)
+        assert usual is not None
+        self._usual = usual(oid, context)
+
+    def load(self, data: Buffer) -> Any:
+        if data[:1] == b"[":
+            raise SourceError("an array does not begin at index 1, which JSON cannot say: cast it to text in --query")
+        return self._usual.load(data)
+
+
 class PostgreSQL(Source):
     """One connection at a time. If it `must_be_primary`, a standby is refused."""
 
@@ -96,6 +111,8 @@ class PostgreSQL(Source):
             self.connection.adapters.register_loader(name, _TimeLoader)
         for name in TEXT_TYPES:
             self.connection.adapters.register_loader(name, TextLoader)
+        for oid in {each.array_oid for each in types if each.array_oid}:
+            self.connection.adapters.register_loader(oid, _ArrayLoader)
 
     @contextmanager
     def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
@@ -119,16 +136,16 @@ class PostgreSQL(Source):
 
     def _begin(self) -> None:
         """Begin a transaction, on a new connection if the server has ended the idle one."""
-        if self.connection is not None:
-            try:
-                self.connection.execute(BEGIN)
-            except psycopg.Error:
-                if not self.connection.broken:
-                    raise
-                self.close()
-        if self.connection is None:
+        is_new = self.connection is None
+        if is_new:
             self._connect()
+        try:
             self.connection.execute(BEGIN)
+        except psycopg.Error:
+            if is_new or not self.connection.broken:
+                raise
+            self.close()
+            self._begin()
         if self.connection.info.server_version >= TRANSACTION_TIMEOUT_VERSION:
             self.connection.execute("set local transaction_timeout = 0")
 

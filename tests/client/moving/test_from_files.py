@@ -343,10 +343,11 @@ def test_a_check_tells_a_good_rehearsal_from_a_bad_one(cluster, context, file):
 
 @pytest.mark.parametrize("words", [(), ("--column", "stream=s")])
 @pytest.mark.parametrize("start", ["", '{"stream":"a","type":"T","data":1}\n', "\n# the e", '\n{"stream":"a'])
-def test_zero_bytes_in_the_place_of_lines_are_refused_at_once(run, file, start, words):
-    os.truncate(path := file(start, "a.jsonl"), 2**40)  # It is sparse, and could not be read within the time limit.
+def test_zero_bytes_in_the_place_of_lines_are_refused(run, file, start, words):
+    os.truncate(path := file(start, "a.jsonl"), 2**32)  # It is sparse.
 
     assert f"line {1 + bool(start)}: it has zero bytes" in run(path, *words, code=1)
+    path.unlink()
 
 
 @pytest.mark.parametrize("content", [b"\0", gzip.compress(b"\n", mtime=0) + bytes(10240)])

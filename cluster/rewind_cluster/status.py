@@ -50,6 +50,7 @@ class NodeStatus(TypedDict):
     room: int | None  # Free disk space in bytes, above the reserve.
     level: int  # The feature level that its program supports.
     version: str | None
+    native: bool | None  # It uses the native module.
     activity: ActivityStatus | None
 
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from planted.plant import Change, Plant, planted
 from simulator import liveness
-from simulator.faults.slowness import DISK, LINK, READER, SEEDS
-from simulator.findings import CONSUMER_BEHIND, READS_STARVE, WORK_AT_SLOW_NODE
+from simulator.faults.slowness import BUSY, DELAY, DISK, DISTANT, LINK, MIXES, READER, SEEDS
+from simulator.findings import CONSUMER_BEHIND, READS_STARVE, WORK_AT_SLOW_NODE, WRONGLY_SLOW
 from simulator.network import CALM
 from simulator.plan import Fault, Plan
 from simulator.profiles import draw_plan
@@ -18,12 +18,23 @@ from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.leader_transfer import LeaderBalancer
+from rewind_node.trackers.link_speed import LinkSpeed
 
-LIMITS_US = {READER: 3_000_000, DISK: 8_000_000, LINK: 14_000_000}  # Without other faults, less time is enough.
+# Without other faults, less time is enough.
+LIMITS_US = {
+    READER: 3_000_000,
+    DISK: 8_000_000,
+    LINK: 14_000_000,
+    DELAY: 8_000_000,
+    BUSY: 8_000_000,
+    DISTANT: 8_000_000,
+}
+SLOW = "state.disk_speed.is_slow or state.link_speed.is_slow"
 BUGS = {  # the fault, the finding, and the function with the condition that never holds
     "partitions read in a fixed order": (READER, READS_STARVE, Node.persist, "state.read_backlog"),
     "clients read in the order of arrival": (READER, READS_STARVE, Replica.serve_reads, "number"),
-    "slow node keeps leading": (DISK, WORK_AT_SLOW_NODE, LeaderBalancer.work, "state.disk_speed.is_slow"),
+    "slow node keeps leading": (DISK, WORK_AT_SLOW_NODE, LeaderBalancer.work, SLOW),
+    "node behind a slow link keeps leading": (DELAY, WORK_AT_SLOW_NODE, LeaderBalancer.work, SLOW),
     "slow node keeps subscribers": (DISK, WORK_AT_SLOW_NODE, Subscriptions.maintain, "self._state.disk_speed.is_slow"),
     "feed ignores the leader's position": (
         LINK,
@@ -40,7 +51,7 @@ def findings_under(kind, monkeypatch):
     monkeypatch.setattr(Verdict, "reach", lambda _: None)
     monkeypatch.setattr("simulator.run.check", lambda *_, **__: [])
     shape = replace(draw_plan(SEEDS[0]).shape, network=CALM, large=False, clients=1)
-    plan = Plan(SEEDS[0], shape, (Fault(shape.duration_us - 1, kind, (0,), 0, 1),), ())
+    plan = Plan(SEEDS[0], shape, (Fault(0 if kind == DISTANT else shape.duration_us - 1, kind, (0,), 0, 1),), ())
     return {finding.kind for finding in run(plan).findings}
 
 
@@ -57,15 +68,34 @@ def test_a_planted_bug_is_found(name, monkeypatch):
         assert finding in findings_under(kind, monkeypatch)
 
 
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        (BUSY, "- delay_us = trip_us - usual_us\n+ delay_us = trip_us - usual_us\n+ self.busy_us = lambda _: 0"),
+        (DISTANT, "- delay_us = trip_us - usual_us\n+ delay_us = trip_us"),
+    ],
+    ids=[BUSY, DISTANT],
+)
+def test_a_node_that_blames_its_link_for_its_load_or_its_distance_is_found(kind, change, monkeypatch):
+    monkeypatch.setattr("simulator.faults.slowness.BUSY_US", (120_000, 120_000))
+    monkeypatch.setattr("simulator.faults.slowness.DISTANCE_US", (120_000, 120_000))
+
+    with planted(Plant(kind, kind, WRONGLY_SLOW, 0, (), (Change(LinkSpeed.record, change),))):
+        assert findings_under(kind, monkeypatch) == {WRONGLY_SLOW}
+
+
 def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
     assert run(draw_plan(SEEDS[0])).findings == ()
 
 
-def test_the_end_of_another_fault_does_not_heal_a_degraded_disk():
+def test_the_end_of_another_fault_does_not_heal_a_degraded_disk(monkeypatch):
+    monkeypatch.setattr("simulator.faults.slowness.MIXES", MIXES[:5])  # The seed then draws that disk.
+
     assert run(draw_plan(801_222)).findings == ()
 
 
-def test_a_corrupt_replica_is_repaired_although_a_slow_link_prevents_an_election():
+def test_a_corrupt_replica_is_repaired_although_a_slow_link_prevents_an_election(monkeypatch):
+    monkeypatch.setattr("simulator.faults.slowness.MIXES", MIXES[:5])  # The seed then draws that link.
     plan = draw_plan(800_143)
     faults = sorted(
         [*plan.faults, Fault(1_292_320, "flip-record", (1,), 23_419, 3_726_092_368)], key=lambda each: each.at_us

@@ -98,13 +98,20 @@ def test_the_history_knows_every_outcome_and_both_contexts(outcome):
     assert any(read.version is not None for read in outcome.history.reads)
 
 
-def test_an_append_of_unknown_outcome_is_made_again_with_the_same_ids_and_expectations(outcome):
+def repeated_appends(outcome: Outcome) -> list[list[Answer]]:
     made: dict[tuple[object, ...], list[Answer]] = {}
     for append in sorted(outcome.history.appends, key=lambda append: append.begun_us):
         if "command" not in outcome.records.operations[append.client, append.number].arguments:
             made.setdefault(append.parts, []).append(append.outcome)
+    return [answers for answers in made.values() if len(answers) > 1]
 
-    again = [answers for answers in made.values() if len(answers) > 1]
+
+def test_an_append_of_unknown_outcome_is_made_again_with_the_same_ids_and_expectations(outcome):
+    # Not every run has such an append, so further seeds with cuts are tried if need be.
+    others = (run(draw_plan(CUTS_SEED + number * len(PROFILES))) for number in range(1, 6))
+
+    again = repeated_appends(outcome) or next(filter(None, map(repeated_appends, others)), [])
+
     assert again
     assert all(set(answers[:-1]) == {Answer.UNKNOWN} for answers in again)
 

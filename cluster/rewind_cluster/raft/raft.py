@@ -206,10 +206,13 @@ class Raft(Elector):
         self.has_output = True
         return self._leadership.rounds.request()
 
-    def transfer(self, to: ReplicaId | None, now_us: int) -> bool:
-        """Start a leadership transfer to `to`, or to the best voter; return False if that is not possible now."""
+    def transfer(self, to: ReplicaId | None, now_us: int, *, at_once: bool = False) -> bool:
+        """Start a leadership transfer to `to`, or to the best voter; return False if that is not possible now.
+
+        With `at_once` the target is told to campaign right behind the last entries, before it has acknowledged them.
+        """
         self._enter(now_us)
-        return self._leadership is not None and self._leadership.transfer(to, now_us)
+        return self._leadership is not None and self._leadership.transfer(to, now_us, at_once=at_once)
 
     def listen(self, until_us: int, now_us: int) -> None:
         """Ask the leader to send each new commit index at once until `until_us`, because a reader is waiting here.

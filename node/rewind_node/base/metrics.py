@@ -121,7 +121,10 @@ class Metrics:
     disk_wait_s: float = _counter(
         "disk_wait_seconds_total", "Time that work has waited for reads from the disk, added up.", default=0.0
     )
-    avoids_leading: int = _gauge("avoids_leading", "1 while this node's disk is much slower than the others, else 0.")
+    avoids_leading: int = _gauge("avoids_leading", "1 while this node's disk or network link is slow, else 0.")
+    link_delay_s: float | None = _gauge(
+        "link_delay_seconds", "How much longer than their shortest the round trips to most nodes take.", default=None
+    )
     leader_changes: int = _counter("leader_changes_total", "Times that this node saw a partition get another leader.")
     elections_started: int = _counter("elections_started_total", "Times that this node campaigned for a partition.")
     peer_disconnects: int = _counter("peer_disconnects_total", "Connections to other nodes that dropped.")
@@ -133,6 +136,9 @@ class Metrics:
     subscriptions: int = _gauge("subscriptions", "Partitions of subscriptions served by this node.")
     group_lag_events: dict[str, int] = _gauge(
         "group_lag_events", "Events that a consumer group has not settled, in partitions led here.", "group"
+    )
+    group_lag_s: dict[str, int] = _gauge(
+        "group_lag_seconds", "Age of the oldest event that a group has not settled, in partitions led here.", "group"
     )
     group_parked_events: dict[str, int] = _gauge(
         "group_parked_events", "Events that a consumer group has parked, in partitions led here.", "group"

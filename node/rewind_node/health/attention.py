@@ -114,6 +114,27 @@ def disk_notes(nodes: Sequence[NodeStatus], slow: Collection[str]) -> list[str]:
     ]
 
 
+def link_notes(nodes: Sequence[NodeStatus], slow: Collection[str]) -> list[str]:
+    """Return a line for each node behind a slow link (`slow`, by ID)."""
+    return [
+        f"node {row['name']} has a much slower network link than the others, and so avoids leading: check its network"
+        for row in nodes
+        if row["id"] in slow
+    ]
+
+
+def native_notes(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return one line that names the nodes without the native module."""
+    names = [_name(row) for row in nodes if row["native"] is False]
+    if not names:
+        return []
+    line = (
+        f"the native module is missing on {listed(names)}, which costs speed: install a wheel that has it, or "
+        "reinstall with a C compiler and Python's headers"
+    )
+    return [line]
+
+
 def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:
     """Return a note for a cluster of several nodes that is healthy although it cannot afford to lose one."""
     if replicas == 1 < len(nodes):

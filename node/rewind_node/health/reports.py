@@ -49,6 +49,9 @@ def report(state: State) -> PeerStatus:
         level_is_due=is_level_due(state),
         commit_us=state.disk_speed.commit_us,
         disk_is_slow=state.disk_speed.is_slow,
+        link_delay_us=state.link_speed.delay_us,
+        link_is_slow=state.link_speed.is_slow,
+        native=state.native,
     )
 
 
@@ -103,7 +106,7 @@ def _record_confirmations(state: State, rows: Sequence[ReplicaReport]) -> None:
 class Reporter:
     """Sends this node's reports."""
 
-    def __init__(self, state: State, send: Callable[[PeerStatus], None]) -> None:
+    def __init__(self, state: State, send: Callable[[PeerStatus, Collection[str]], None]) -> None:
         self._state = state
         self._send = send
         self._was_ready = False
@@ -116,24 +119,26 @@ class Reporter:
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
         _measure_disk_waits(state)
         _measure_disk_speed(state)
+        _measure_link_speed(state)
+        state.metrics.avoids_leading = int(state.disk_speed.is_slow or state.link_speed.is_slow)
         state.activity.advance(state.now_us)
         state.last_backup.observe_clock(state.wall_us)
         state.metrics.backup_age = state.last_backup.metric_age_s(state.wall_us)
         max_age_us = state.map.settings.backup_max_age_us if state.map else None
         state.metrics.backup_max_age = None if max_age_us is None else max_age_us // 1_000_000
         renew_without_quorum(state)
-        self._report()
+        self._report(state.link_speed.choose([link.last_node_id for link in state.peers.primary_links]))
 
     def send_if_changed(self) -> None:
         """Send a report now if something that other nodes wait for has changed since the last one."""
         if self._summarize() != self._summary or (not self._was_ready and not reasons_not_ready(self._state)):
             self._report()
 
-    def _report(self) -> None:
+    def _report(self, timed: Collection[str] = ()) -> None:
         message = report(self._state)
         _record_confirmations(self._state, message.replicas)
         self._was_ready, self._summary = not message.reasons, self._summarize()
-        self._send(message)
+        self._send(message, timed)
 
     def _summarize(self) -> object:
         """Return the facts whose change triggers an immediate report."""
@@ -157,15 +162,30 @@ def _measure_disk_waits(state: State) -> None:
 
 def _measure_disk_speed(state: State) -> None:
     speed, was_slow = state.disk_speed, state.disk_speed.is_slow
-    reports = state.peers.current_reports(state.now_us).values()
-    speed.sample(state.metrics.commit_seconds, [each.status.commit_us for each in reports], state.now_us)
-    state.metrics.avoids_leading = int(speed.is_slow)
+    reports = state.peers.current_reports(state.now_us)
+    reported_us = {node: each.status.commit_us for node, each in reports.items() if each.status.commit_us is not None}
+    rafts = {partition: replica.raft for partition, replica in state.replicas.items() if partition != CONTROL}
+    written = (
+        [member.node for member in rafts[partition].membership.members.values() if member.voter]
+        for partition in speed.written_partitions({number: raft.log.last_index for number, raft in rafts.items()})
+    )
+    speed.sample(state.metrics.commit_seconds, reported_us, written, state.now_us)
     if speed.is_slow and not state.storage_full:
         state.stored_clock.write()  # This causes a commit, so that an idle node notices its recovery too.
     if speed.is_slow and not was_slow:
         state.log.warning("this disk is much slower than the others: avoiding leadership", commit_us=speed.commit_us)
     elif was_slow and not speed.is_slow:
         state.log.info("this disk is no longer much slower than the others")
+
+
+def _measure_link_speed(state: State) -> None:
+    speed, was_slow = state.link_speed, state.link_speed.is_slow
+    speed.sample(each.status.link_delay_us for each in state.peers.current_reports(state.now_us).values())
+    state.metrics.link_delay_s = None if speed.delay_us is None else speed.delay_us / 1e6
+    if speed.is_slow and not was_slow:
+        state.log.warning("this node's network link has become slow: avoiding leadership", delay_us=speed.delay_us)
+    elif was_slow and not speed.is_slow:
+        state.log.info("this node's network link is no longer slow")
 
 
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:

@@ -22,7 +22,9 @@ from rewind_node.health.attention import (
     attention,
     disk_notes,
     domain_risks,
+    link_notes,
     lost_majority,
+    native_notes,
     redundancy_notes,
 )
 from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
@@ -101,6 +103,8 @@ def status(state: State) -> Status:
             *redundancy_notes(nodes, replicas),
             *risks.notes,
             *disk_notes(nodes, [node for node, each in reports.items() if each.status.disk_is_slow]),
+            *link_notes(nodes, [node for node, each in reports.items() if each.status.link_is_slow]),
+            *native_notes(nodes),
             *backup_notes(state),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],
@@ -210,6 +214,7 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionRepo
                 "room": fresh.status.room if fresh else None,
                 "level": info.level,
                 "version": (last.status.version if last else "") or RELEASES.get(info.level),
+                "native": fresh.status.native if fresh else None,
                 "activity": _activity(fresh.status.activity) if fresh and fresh.status.activity else None,
             }
         )

@@ -10,8 +10,8 @@ bootstrap order, evened out over the nodes; every node computes the same result,
 Leadership returns to the preferred leader once that has been connected and caught up for a while, because a node that
 has just restarted is busy. Partition 0 goes to one of its voters that leads fewer data partitions.
 
-A node with a slow disk (`rewind_node.trackers.disk_speed`) still serves. So it hands over only to a node that could
-take over at once, and it remains the last resort of a leader that has to go.
+A node with a slow disk or link (`disk_speed` and `link_speed` in `rewind_node.trackers`) still serves. So it hands over
+only to a node that could take over at once, and it remains the last resort of a leader that has to go.
 """
 
 from collections import Counter
@@ -22,6 +22,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.balancing import next_leader_transfers
 from rewind_cluster.raft.messages import ReplicaId
+from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import ProgressState
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
@@ -37,7 +38,7 @@ from rewind_node.placement.reporting import unheard_nodes
 from rewind_node.state import State
 
 STEADY_US = 60_000_000  # a node that is connected and caught up for this long counts as stable
-RETRY_US = 5_000_000  # after a failed transfer from a slow disk, which has stopped appends for an election timeout
+RETRY_US = 5_000_000  # after a failed transfer from a slow node, which has stopped appends for an election timeout
 INTERVAL_US = 1_000_000  # the minimum time between a node's transfers; each stalls its partition for about 10 ms
 
 
@@ -49,11 +50,11 @@ def keeps_leadership(state: State, node: str) -> bool:
 
 def _is_slow(state: State, raft: Raft, voter: ReplicaId) -> bool:
     report = state.peers.reports.get(raft.membership.members[voter].node)
-    return report is not None and report.status.disk_is_slow
+    return report is not None and (report.status.disk_is_slow or report.status.link_is_slow)
 
 
 def _drawbacks(state: State, raft: Raft, voter: ReplicaId) -> tuple[int, bool]:
-    """Return a sort key for transfer targets: how many replicas one cannot reach, and whether its disk is slow."""
+    """Return a sort key for transfer targets: how many replicas one cannot reach, and whether its node is slow."""
     return len(unreachable_from(state, raft, voter)), _is_slow(state, raft, voter)
 
 
@@ -112,7 +113,7 @@ class LeaderBalancer:
         self._next_us = 0
 
     def work(self) -> None:
-        """Compute preferred leaders step by step, then transfer one leadership a second, or all from a slow disk."""
+        """Compute preferred leaders step by step, then transfer one leadership a second, or all from a slow node."""
         state = self._state
         if state.map is None or state.now_us < self._next_us:
             return
@@ -123,7 +124,7 @@ class LeaderBalancer:
             return
         self._next_us = state.now_us + INTERVAL_US
         self._transfer_one()
-        if state.disk_speed.is_slow:
+        if state.disk_speed.is_slow or state.link_speed.is_slow:
             self._transfer_all()
 
     def _reset_order(self) -> None:
@@ -183,7 +184,9 @@ class LeaderBalancer:
             target = choose_transfer_target(state, replica.raft, number)
             if target is not None and not any(_drawbacks(state, replica.raft, target)):
                 node = state.node_of(replica, target)
-                if node in self._eligible_nodes(replica) and state.now_us >= self._retry_us.get(replica.partition, 0):
+                # Behind a slow link, even the best follower seems to lack all the entries of a round trip.
+                is_ready = self._is_up(node) if state.link_speed.is_slow else node in self._eligible_nodes(replica)
+                if is_ready and state.now_us >= self._retry_us.get(replica.partition, 0):
                     self._retry_us[replica.partition] = state.now_us + RETRY_US
                     self._transfer(replica, node)
 
@@ -228,5 +231,8 @@ class LeaderBalancer:
         members = replica.raft.membership.members
         # A node has two replicas for a while if one is recreated. The newer one has the higher ID.
         target = max(each for each, member in members.items() if member.node == node and member.voter)
-        state.touch(replica).raft.transfer(target, state.now_us)
+        # Over a very slow link, the transfer would time out before the target's acknowledgement arrives.
+        delay_us = (state.link_speed.delay_us or 0) if state.link_speed.is_slow else 0
+        at_once = 2 * delay_us > state.options.election_timeout_ms * US_PER_MS
+        state.touch(replica).raft.transfer(target, state.now_us, at_once=at_once)
         state.log.info("handing over to the node that should lead", partition=replica.partition, to=state.name_of(node))

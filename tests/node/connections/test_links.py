@@ -110,7 +110,7 @@ def test_a_leader_that_dies_with_both_connections_is_replaced_at_once(doubled):
 def test_a_node_receives_everything_once_however_often_it_is_dialled(doubled):
     host = doubled.hosts[0]
 
-    host.core.peer_protocol.report(report(host.state))
+    host.core.peer_protocol.report(report(host.state), ())
     to_links, _ = host.state.peers.drain()
 
     assert len(to_links) == 2

@@ -230,8 +230,9 @@ def test_leaders_of_older_versions_are_judged_by_the_match_indexes_that_they_rep
     monkeypatch.setattr(
         old.core._reporter,
         "_send",
-        lambda message: send(
-            replace(message, replicas=[replace(row, voters=None, in_sync=None) for row in own_replicas(old.state)])
+        lambda message, timed: send(
+            replace(message, replicas=[replace(row, voters=None, in_sync=None) for row in own_replicas(old.state)]),
+            timed,
         ),
     )
     assert all(is_well(observer) for _ in during(cluster, 4000, step=200))

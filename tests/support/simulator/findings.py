@@ -24,6 +24,7 @@ SURPRISE = "error without a reason"
 # While something is slow.
 READS_STARVE = "reads are not served"
 WORK_AT_SLOW_NODE = "work stays at a slow node"
+WRONGLY_SLOW = "node is called slow without reason"
 # Of an elastic cluster.
 REPLICA_ID_TWICE = "replica ID used twice"
 WITHDRAWN_TOO_SOON = "replica withdrawn too soon"

@@ -61,6 +61,7 @@ class Host(Machine):
     def __init__(self, world: "World", number: int, name: str, *, is_seed: bool) -> None:
         super().__init__(world, number, name)
         self.read_us = 0  # A turn that reads for clients takes this much longer.
+        self.load_us = 0  # Each turn takes this much longer, before it sends anything.
         self.is_seed = is_seed
         self.place = name  # where it is reached
         self.moves = 0
@@ -332,6 +333,7 @@ class Host(Machine):
         self.engine.settle(begun_us)
         transport.steps_us.clear()
         now_us, commits = self.clock.monotonic_us(begun_us), len(self.engine.commits)
+        watch.now_us += self.load_us
         try:
             if now_us >= self._space_us:
                 space = self.reserve.measure()

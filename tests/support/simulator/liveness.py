@@ -1,10 +1,12 @@
 """The progress checker: what a cluster must do while the faults of `simulator.faults.slowness` last.
 
 All other faults are healed first. In each *round*, every partition gets an append and a read. A round is good if by its
-end the reads are answered, a subscriber has all that the leaders had at its start, and a node with a slow disk has no
-work that others could do. Several rounds in a row must be good, within a time limit.
+end the reads are answered, a subscriber has all that the leaders had at its start, a node with a slow disk has no
+work that others could do, and one behind a slow link leads nothing and says why. Several rounds in a row must be good,
+within a time limit. At no time may another node begin to call itself slow, or a slow one name the wrong cause.
 
-A leader behind a slow link keeps its partitions. Their reads must be served too, but may wait for that link.
+A node notices a slow link by comparing it with its usual round trips. So the links are fast for a moment first, because
+all nodes may have restarted while one was slow.
 """
 
 from collections.abc import Iterator
@@ -13,10 +15,11 @@ from functools import partial
 from rewind.core.base.requests import Call
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.errors import RewindError
+from rewind_node.trackers.slow_score import SLOW_US
 from simulator.clients.workload import Workload
 from simulator.faults import slowness
 from simulator.faults.kinds import apply, heal_all
-from simulator.findings import CONSUMER_BEHIND, NO_SERVICE, READS_STARVE, WORK_AT_SLOW_NODE, Finding
+from simulator.findings import CONSUMER_BEHIND, NO_SERVICE, READS_STARVE, WORK_AT_SLOW_NODE, WRONGLY_SLOW, Finding
 from simulator.host import Host
 from simulator.network import QUEUE_US_MAX
 from simulator.plan import Plan
@@ -24,7 +27,7 @@ from simulator.world import World
 
 ROUND_US = 1_000_000
 GOOD_ROUNDS = 2
-SLOW_READ_US = 2 * QUEUE_US_MAX + 2 * ROUND_US  # the read-index round under way, and the read's own
+HARMLESS_US = 6_000_000  # twice as long as a node needs to call itself slow in these runs
 FEEDS = 2  # for each partition
 # Restarts and elections (10 s), a context's lookup over a slow link (10 s), and a few of a feed's probes (7 s each).
 LIMIT_US = 40_000_000
@@ -64,21 +67,28 @@ class Observer(slowness.ExtraClient):
 def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding]:
     """Leave only the slowness in place, and return the findings of the last bad round if the time runs out."""
     faults = [fault for fault in plan.faults if fault.kind in slowness.SLOW_FAULTS]
-    queues = dict(world.network.queueing_since_us)
+    kinds = {fault.kind for fault in faults}
+    slow_disks = [world.hosts[fault.nodes[0]] for fault in faults if fault.kind == slowness.DISK]
+    slow_links = [world.hosts[fault.nodes[0]] for fault in faults if fault.kind in slowness.LINKS]
     heal_all(world)
     workload.resume()
+    if slow_links:
+        world.run_while(lambda: not all(map(_has_timed_its_links, slow_links)), world.now_us + LIMIT_US)
     for fault in faults:
         apply(world, fault)
-    world.network.queueing_since_us.update(queues)
-    queues_full_us = max((since_us + QUEUE_US_MAX for since_us in queues.values()), default=0)
-    slow_disks = [world.hosts[fault.nodes[0]] for fault in faults if fault.kind == slowness.DISK]
+    wrongly_slow = _watch_verdicts(world, slow_disks, slow_links)
+    until_us = world.now_us + max(
+        QUEUE_US_MAX if slowness.LINK in kinds else 0, HARMLESS_US if kinds & {slowness.BUSY, slowness.DISTANT} else 0
+    )
     observer, limit_us, good = Observer(world), world.now_us + LIMIT_US, 0
     try:
         if not world.run_while(lambda: observer.calls is None, limit_us):
             return [Finding(NO_SERVICE, "a new client cannot open the default context")]
         observer.subscribe()
-        while good < GOOD_ROUNDS or world.now_us < queues_full_us:
-            findings = list(_round(world, workload, observer, slow_disks))
+        while good < GOOD_ROUNDS or world.now_us < until_us:
+            findings = [*_round(world, workload, observer), *_misplaced_work(world, slow_disks, slow_links)]
+            if wrongly_slow:
+                return wrongly_slow[:1]
             if findings and world.now_us >= limit_us:
                 return findings
             good = 0 if findings else good + 1
@@ -87,21 +97,53 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
         observer.stop()
 
 
-def _round(world: World, workload: Workload, observer: Observer, slow_disks: list[Host]) -> Iterator[Finding]:
+def _has_timed_its_links(host: Host) -> bool:
+    """Return whether a node has had a fast echo from each other node, and is not about to restart."""
+    others = [each.node_id for each in host.world.hosts if each.up and each is not host]
+    if host.node is None or host._stopping.requested:
+        return False
+    return all((host.node.state.link_speed.shortest_us(each) or SLOW_US) < SLOW_US for each in others)
+
+
+def _watch_verdicts(world: World, slow_disks: list[Host], slow_links: list[Host]) -> list[Finding]:
+    """Return a list that gets a finding whenever a node begins to call a sound disk or link slow."""
+    findings: list[Finding] = []
+    causes = {"this disk is much slower": slow_disks, "network link has become slow": slow_links}
+    # Samples from before the healing may still complete a score.
+    from_us = world.now_us + 2 * ROUND_US
+
+    def listen(host: Host, event: str, _facts: object) -> None:
+        if world.now_us >= from_us and any(text in event and host not in hosts for text, hosts in causes.items()):
+            findings.append(Finding(WRONGLY_SLOW, f"{host.name} logs: {event}"))
+
+    world.listeners.append(listen)
+    return findings
+
+
+def _round(world: World, workload: Workload, observer: Observer) -> Iterator[Finding]:
     heads = {each: workload.head(each, observer.calls.origin.context) or 0 for each in observer.calls.partitions}
-    slow_links = world.network.queueing_since_us
-    timeouts_us = {each: SLOW_READ_US if world.leader(each) in slow_links else ROUND_US for each in heads}
-    for partition, timeout_us in timeouts_us.items():
-        observer.on_done(observer.read(partition, timeout_us), partial(observer.answered, partition))
+    for partition in heads:
+        observer.on_done(observer.read(partition, ROUND_US), partial(observer.answered, partition))
     workload.probe(ROUND_US)
     world.run_until(world.now_us + ROUND_US)
-    for partition, timeout_us in timeouts_us.items():
-        if observer.served_us.get(partition, -timeout_us) < world.now_us - timeout_us:
-            yield Finding(READS_STARVE, f"partition {partition} has answered no read within {timeout_us / 1e6} s")
+    for partition in heads:
+        if observer.served_us.get(partition, -ROUND_US) < world.now_us - ROUND_US:
+            yield Finding(READS_STARVE, f"partition {partition} has answered no read within {ROUND_US / 1e6} s")
     for (partition, _), position in observer.positions.items():
         if position < heads[partition]:
             yield Finding(CONSUMER_BEHIND, f"a feed of partition {partition} is at {position} of {heads[partition]}")
+
+
+def _misplaced_work(world: World, slow_disks: list[Host], slow_links: list[Host]) -> Iterator[Finding]:
     for host in slow_disks:
         if host.node is not None and (host.node.leads or len(host.node.subscriptions)):
             text = f"{host.name} leads {host.node.leads} partitions and serves {len(host.node.subscriptions)} feeds"
             yield Finding(WORK_AT_SLOW_NODE, text)
+    for host in world.hosts:
+        if host.node is None:
+            continue
+        says_so = host.node.state.link_speed.is_slow
+        if host in slow_links and (host.node.leads or not says_so):
+            yield Finding(WORK_AT_SLOW_NODE, f"{host.name} leads {host.node.leads} partitions; slow link: {says_so}")
+        elif says_so and host not in slow_links:
+            yield Finding(WRONGLY_SLOW, f"{host.name} still says that its link is slow")

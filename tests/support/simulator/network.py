@@ -52,6 +52,8 @@ class Network:
         self.slowness = 1
         self.connections: dict[int, Connection] = {}
         self.queueing_since_us: dict[Machine, int] = {}  # the hosts whose link from the other nodes is too slow
+        self.added_us: dict[Machine, int] = {}  # what a host's link adds to each message between nodes
+        self.distance_us: dict[Machine, int] = {}  # the same for a host in a distant region, which is never healed
         self._usual = profile
         self._world = world
         self._random = random
@@ -83,6 +85,7 @@ class Network:
         """Make the network faultless from now on."""
         self._usual = CALM
         self.queueing_since_us.clear()
+        self.added_us.clear()
         self.restore()
 
     def delay_us(self) -> int:
@@ -344,7 +347,11 @@ class Network:
         self, connection: Connection, end: int, frames: Frames | None, now_us: int, resend_us: int = 0
     ) -> None:
         """Schedule a message, or None for a close notice, to arrive after all earlier ones."""
-        at_us = max(connection.clock_us[end], now_us + self.delay_us() + resend_us)
+        at_us = now_us + self.delay_us() + resend_us
+        if (self.added_us or self.distance_us) and connection.port == "peer":
+            for machine in (connection.machine(DIALLER), connection.machine(LISTENER)):
+                at_us += self.added_us.get(machine, 0) + self.distance_us.get(machine, 0)
+        at_us = max(connection.clock_us[end], at_us)
         if self.queueing_since_us and connection.port == "peer":
             since_us = self.queueing_since_us.get(connection.machine(1 - end), now_us)
             at_us = max(at_us, now_us + min(now_us - since_us, QUEUE_US_MAX))

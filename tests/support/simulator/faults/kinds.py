@@ -132,7 +132,7 @@ def heal_all(world: World) -> None:
     for host in world.hosts:
         host.resume()
         host.spare()
-        host.read_us = 0
+        host.read_us = host.load_us = 0
         engine = host.engine
         engine.slowness, engine.slowness_min, engine.stuck_until_us, engine.failing = 1, 1, 0, False
         engine.give_space()

@@ -1,6 +1,7 @@
-"""Slowness: short runs with a slow disk, a slow link or a greedy reader, among ordinary faults.
+"""Slowness: short runs with a slow disk, a slow link, a greedy reader, a busy or a distant node, among other faults.
 
-These faults last until they are healed, and `simulator.liveness` demands progress under them.
+These faults last until they are healed, and `simulator.liveness` demands progress under them. A distant node is distant
+for the whole run.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -13,7 +14,7 @@ from rewind.core import subscriptions
 from rewind.core.base.request_types import ReadConsistency, read_chunk
 from rewind.core.base.requests import Request
 from rewind_node.partition import data_partition
-from rewind_node.trackers import disk_speed
+from rewind_node.trackers import slow_score
 from simulator.clients.client_machine import ClientMachine
 from simulator.faults.fault_actions import ActiveFault
 from simulator.plan import Fault, Shape
@@ -23,8 +24,13 @@ SEEDS = range(800_001, 900_001)
 DURATION_US = 3_500_000
 BEGIN_US = (1_500_000, 3_000_000)
 DISK, LINK, READER = "degraded-disk", "slow-link", "greedy-reader"
+DELAY, BUSY, DISTANT = "delayed-link", "busy-node", "distant-node"
+LINKS = (LINK, DELAY)
 # With both a slow disk and a slow link, three nodes would have no fast majority.
-MIXES = ((DISK, READER), (DISK,), (LINK,), (READER,), (LINK, READER))
+MIXES = ((DISK, READER), (DISK,), (LINK,), (READER,), (LINK, READER), (DELAY,), (DELAY, READER), (BUSY,), (DISTANT,))
+DELAY_US = (200_000, 400_000)  # in each direction
+BUSY_US = (30_000, 120_000)  # for each turn
+DISTANCE_US = (40_000, 100_000)  # in each direction
 DISK_SLOWNESS = (80, 250)  # Commits take 0.13 to 0.4 s on average.
 READ_US = 60_000
 GREEDY_READS = 40  # They take a node over two seconds.
@@ -45,8 +51,9 @@ def draw_slow_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> lis
     mix = random.choice(MIXES)
     if LINK in mix:  # Some repairs need a leader, which cannot be elected over that link.
         ordinary = [fault for fault in ordinary if fault.kind != "flip-record"]
+    begin_us = (0, 0) if DISTANT in mix else BEGIN_US
     return ordinary + [
-        Fault(random.randint(*BEGIN_US), kind, (random.randrange(shape.nodes),), 0, random.getrandbits(32))
+        Fault(random.randint(*begin_us), kind, (random.randrange(shape.nodes),), 0, random.getrandbits(32))
         for kind in mix
     ]
 
@@ -56,7 +63,7 @@ def slow_run_limits() -> Iterator[None]:
     """Let one read fill a turn, and judge disks and replicas sooner, within the block."""
     with (
         patch.object(data_partition, "TURN_ANSWER_BYTES_MAX", 1),
-        patch.object(disk_speed, "SCORE_MAX", 3),
+        patch.object(slow_score, "SCORE_MAX", 3),
         patch.object(subscriptions, "IDLE_CHECK_US", 4_000_000),
     ):
         yield
@@ -96,6 +103,21 @@ def slow_link(it: ActiveFault) -> None:
     it.world.network.queueing_since_us[it.host] = it.world.now_us
 
 
+def delay_link(it: ActiveFault) -> None:
+    """Delay all messages between a host and the other nodes."""
+    it.world.network.added_us[it.host] = it.random.randint(*DELAY_US)
+
+
+def keep_busy(it: ActiveFault) -> None:
+    """Make each of a host's turns long, as a lack of CPU time does."""
+    it.host.load_us = it.random.randint(*BUSY_US)
+
+
+def move_far_away(it: ActiveFault) -> None:
+    """Put a host into a distant region, for good."""
+    it.world.network.distance_us.setdefault(it.host, it.random.randint(*DISTANCE_US))
+
+
 def read_greedily(it: ActiveFault) -> None:
     """Keep many reads waiting in one partition of the node that leads the most."""
     world, healings = it.world, it.world.healings
@@ -117,4 +139,11 @@ def read_greedily(it: ActiveFault) -> None:
     refill([])
 
 
-SLOW_FAULTS: Mapping[str, Callable[[ActiveFault], None]] = {DISK: degrade_disk, LINK: slow_link, READER: read_greedily}
+SLOW_FAULTS: Mapping[str, Callable[[ActiveFault], None]] = {
+    DISK: degrade_disk,
+    LINK: slow_link,
+    READER: read_greedily,
+    DELAY: delay_link,
+    BUSY: keep_busy,
+    DISTANT: move_far_away,
+}

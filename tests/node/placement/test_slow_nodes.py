@@ -1,4 +1,4 @@
-"""A node with a much slower disk than the others avoids leading. Only the simulator's commits take time."""
+"""A node with a much slower disk or link than the others avoids leading. Only in the simulator do they take time."""
 
 from itertools import pairwise
 
@@ -47,9 +47,9 @@ def terms(world):
     return [world.replica(world.leads(partition), partition).raft.term for partition in range(4)]
 
 
-def named(host):
-    """Return the nodes that a host's status calls slow."""
-    return [line.split()[1] for line in status(host.node.state)["notes"] if "slower disk" in line]
+def named(host, part="disk"):
+    """Return the nodes of which a host's status calls that part slow."""
+    return [line.split()[1] for line in status(host.node.state)["notes"] if f"slower {part}" in line]
 
 
 def test_a_slow_node_leads_nothing_until_its_commits_are_fast_again(world):
@@ -57,7 +57,7 @@ def test_a_slow_node_leads_nothing_until_its_commits_are_fast_again(world):
 
     other, _ = slow_down(world, slow)
     handed_over = terms(world)
-    assert (slow.node.leads, named(other)) == (0, [slow.name])
+    assert (slow.node.leads, named(other), named(other, "network")) == (0, [slow.name], [])
     assert [host.node.state.metrics.avoids_leading for host in (slow, other)] == [1, 0]
     write(world, 8)
     world.wait(15 * SECOND_US)  # being idle is no recovery
@@ -151,3 +151,85 @@ def test_a_slow_node_is_only_the_last_resort_of_drained_leaders(world):
     write(world, 8)
 
     assert slow.node.leads == 4
+
+
+def test_the_disks_of_a_hot_partition_are_not_called_slow_but_a_slow_one_among_them_is():
+    world = SmallWorld(keep_trace=False, nodes=7, partitions=7, elastic=True).bootstrap()
+    hot = [host for host in world.hosts if host.up and 1 in host.node.state.replicas]
+
+    def write_everywhere(seconds):
+        for _ in range(seconds):
+            for partition in range(1, 8):
+                world.begin(world.stream_in(partition))
+            world.wait(SECOND_US)
+
+    for host in hot:
+        host.engine.slowness = SLOWNESS  # as if their commits were large
+    write_everywhere(12)
+    assert named(hot[0]) == []
+    for host in hot[1:]:
+        host.engine.slowness = 1
+    write_everywhere(12)
+
+    assert named(hot[0]) == [hot[0].name]
+
+
+@pytest.mark.parametrize("added_us", [200_000, 600_000])  # the second is too slow for an ordinary transfer
+def test_a_node_behind_a_slow_link_hands_over_without_a_failed_append_and_leads_again_later(world, added_us):
+    slow, calls = world.leads(1), []
+    other = next(host for host in world.hosts if host.up and host is not slow)
+
+    world.network.added_us[slow] = added_us
+    for _ in range(70):
+        calls.append(world.begin(world.stream_in(1)))
+        world.wait(SECOND_US // 5)
+    assert (slow.node.leads, named(other, "network"), named(other)) == (0, [slow.name], [])
+    assert (slow.node.state.metrics.avoids_leading, slow.node.state.metrics.link_delay_s > 0.3) == (1, True)
+    world.network.added_us.clear()
+    world.wait(15 * SECOND_US)
+
+    assert all(call.result is not None for call in calls)
+    assert (world.leader(1), named(other, "network")) == (slow, [])
+
+
+def test_a_leader_with_hundreds_of_entries_on_its_slow_link_hands_over(world, monkeypatch):
+    monkeypatch.setattr("rewind_node.placement.replica_progress.CAUGHT_UP_LAG_MAX", 0)  # One entry stands for those.
+    slow = world.leads(1)
+
+    world.network.added_us[slow] = 400_000
+    write(world, 14)
+
+    assert slow.node.leads == 0
+
+
+@pytest.mark.parametrize(("labels", "is_named"), [({}, True), ({"zone": "far"}, False)])
+def test_a_node_that_restarts_behind_a_slow_link_is_named_unless_it_has_moved(world, labels, is_named):
+    slow, other, _ = world.hosts[:3]
+
+    slow.crash()
+    slow.labels, world.network.added_us[slow] = labels, 200_000
+    slow.start()
+    world.wait(16 * SECOND_US)
+
+    assert named(other, "network") == [slow.name] * is_named
+
+
+def test_no_leadership_moves_if_the_whole_network_slows_down(world):
+    before = terms(world)
+
+    world.network.added_us.update(dict.fromkeys(world.hosts, 100_000))
+    write(world, 12)
+
+    assert (terms(world), named(world.hosts[0], "network")) == (before, [])
+
+
+def test_the_status_names_the_nodes_without_the_native_module_in_a_note(world):
+    first, second, _ = world.hosts[:3]  # The third says nothing, like an older version.
+
+    first.node.state.native, second.node.state.native = True, False
+    world.wait(2 * SECOND_US)
+
+    found = status(first.node.state)
+    assert [node["native"] for node in found["nodes"]] == [True, False, None]
+    assert [note.partition(",")[0] for note in found["notes"]] == [f"the native module is missing on {second.name}"]
+    assert found["well"]

@@ -167,7 +167,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a avoids leading: check its slow disk, or drain the node"}
+            exp_annotations: {summary: "a avoids leading: check its disk and its network link, or drain the node"}
 
   - name: a disk that fills up is told a day before
     interval: 10m
@@ -264,6 +264,21 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
             exp_annotations: {summary: "the consumer group default/mailer has parked (dead-lettered) events: `rewind group parked`"}
+
+  - name: a group is behind by its oldest event on any node, and not by the sum of their ages
+    interval: 1m
+    input_series:
+      - {series: 'rewind_group_lag_seconds{job="rewind", instance="a", group="default/mailer"}', values: "0+60x30"}
+      - {series: 'rewind_group_lag_seconds{job="rewind", instance="b", group="default/mailer"}', values: "0x30"}
+      - {series: 'rewind_group_lag_seconds{job="rewind", instance="a", group="default/batch"}', values: "600x30"}
+      - {series: 'rewind_group_lag_seconds{job="rewind", instance="b", group="default/batch"}', values: "600x30"}
+    alert_rule_test:
+      - {alertname: RewindGroupBehind, eval_time: 19m, exp_alerts: []}
+      - alertname: RewindGroupBehind
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, group: default/mailer}
+            exp_annotations: {summary: "the consumer group default/mailer is over 15 minutes behind: `rewind group show`"}
 
   - name: consumers that are gone are told once for the group, and their restart is not
     interval: 1m

@@ -707,6 +707,10 @@ class Store:
         """Serve `rewind group show`. It is apart from `group_status`, which needs no permission to read events."""
         return run_steps(GroupAdmin(self._calls, None).oldest_unsettled(status), self._engine)
 
+    def _beyond_retention(self, status: GroupStatus) -> Mapping[int, tuple[int, int]]:
+        """Serve `rewind group show`, as `_oldest_unsettled` does."""
+        return run_steps(GroupAdmin(self._calls, None).beyond_retention(status), self._engine)
+
     def reset_group(self, name: str, after: After | Now, *, timeout: float | None = None) -> bool:
         """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
 

@@ -20,6 +20,7 @@ from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.core.feed import Now
 from rewind.core.groups.requests import read_event
 from rewind.core.reading.rereader import Missing
+from rewind.core.reading.seek import seek_oldest
 from rewind.engine.thread import now_us
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event
@@ -192,6 +193,19 @@ class GroupAdmin:
         lagging = {number: row.checkpoint + 1 for number, row in status.partitions.items() if row.lag}
         return dict((yield {each: read_event(self._origin, each, at, self._left_us) for each, at in lagging.items()}))
 
+    def beyond_retention(self, status: GroupStatus) -> Steps[dict[int, tuple[int, int]]]:
+        """Return how many of a group's lagging events exceed the retention, and how many of those have expired.
+
+        Both are lower bounds if the group has settled events beyond its checkpoint, whose positions are not known here.
+        """
+        newest = ReadConsistency(fresh=True, at_least=0)
+        rows = {number: row for number, row in status.partitions.items() if row.lag}
+        found = yield {each: seek_oldest(self._origin, each, newest, self._left_us) for each in rows}
+        return {
+            each: (_unsettled_through(rows[each], due), _unsettled_through(rows[each], expired))
+            for each, (due, _, expired) in found.items()
+        }
+
     def reset(self, name: str, after: After | Now) -> Steps[bool]:
         """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
         checked = arguments.check_group(name)
@@ -316,6 +330,11 @@ def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], u
             for each in members
         ),
     )
+
+
+def _unsettled_through(row: GroupPartition, position: int) -> int:
+    """Return how many events up to a position are certainly unsettled. The one after the checkpoint is."""
+    return max(1, row.lag - max(0, row.head - position)) if position > row.checkpoint else 0
 
 
 def _by_partition(events: object) -> dict[int, set[int]]:

@@ -91,9 +91,14 @@ def show(options: Options, name: str) -> None:
     with options.store() as store:
         state = store.group_status(name)
         oldest = _oldest_unsettled(store, state)
+        lost = store._beyond_retention(state)  # noqa: SLF001 - It exists for this command.
     labels = {member.id: member.label for member in state.members}
     rows = [
-        {**_row_fields(partition, row, labels), "oldest_unsettled": oldest.get(partition)}
+        {
+            **_row_fields(partition, row, labels),
+            **dict(zip(("beyond_retention", "expired"), lost.get(partition, (0, 0)), strict=True)),
+            "oldest_unsettled": oldest.get(partition),
+        }
         for partition, row in state.partitions.items()
     ]
     members = [_member_fields(member) for member in state.members]
@@ -104,6 +109,12 @@ def show(options: Options, name: str) -> None:
     console.print(_table(rows, plain=not console.is_terminal))
     for partition, fields in oldest.items():
         click.echo(f"oldest unsettled in partition {partition}: {_unsettled_text(fields)}")
+    if due := sum(row["beyond_retention"] for row in rows):
+        click.echo(
+            f"at least {due:,} of the {state.lag:,} lagging events are beyond the context's retention, and "
+            f"{sum(row['expired'] for row in rows):,} of those have expired; members stop at an expired event unless "
+            "they have skip_expired"
+        )
     for member in members:
         has = ",".join(map(str, member["holds"])) or "nothing"
         wants = f", wants {escape_text(member['wanted'])}" if member["wanted"] else ""

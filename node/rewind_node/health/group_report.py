@@ -2,12 +2,14 @@
 
 from collections.abc import Iterable
 
+from rewind_cluster.clock import microseconds
 from rewind_cluster.protocol.group_messages import NO_MEMBER
 from rewind_cluster.protocol.peer_messages import GroupReport, MembersReport
 from rewind_cluster.status import GroupSummary
 from rewind_node.connections.peers import PeerReport
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
+from rewind_node.storage.base.page_cache import Waiting
 
 # A report has at most this many rows. That is enough for forty partitions with the most groups allowed, and takes at
 # most a fifth of the size limit of a message header.
@@ -26,6 +28,34 @@ def measure_groups(state: State) -> None:
             (metrics.group_partitions_idle, int(row.idle)),
         ):
             gauge[name] = gauge.get(name, 0) + value
+
+
+def measure_group_ages(state: State) -> None:
+    """Set each group's lag in seconds: the highest of the partitions that this node leads. This reads their logs."""
+    before, ages = state.metrics.group_lag_s, dict[str, int]()
+    time_us = state.clocks.agreed_us(state.now_us)
+
+    def measure(replica: DataPartition) -> None:
+        for (context, group), group_state in replica.index.groups.items():
+            name, age_s = f"{_context_name(state, context)}/{group}", 0
+            if group_state.lag(replica.index.position(context)) > 0:
+                owner, position = ("age", replica.partition, context, group), group_state.settled_through + 1
+                stamp = state.store.engine.cache.attempt(owner, _timestamp_at, state, replica, context, position)
+                age_s = before.get(name, 0) if isinstance(stamp, Waiting) else (time_us - microseconds(stamp)) // 10**6
+            ages[name] = max(ages.get(name, 0), age_s)
+
+    for replica in _led(state):
+        if not replica.guard(measure, replica):
+            state.touch(replica)  # the replica has found corruption
+    state.metrics.group_lag_s = ages
+
+
+def _timestamp_at(state: State, replica: DataPartition, context: int, position: int) -> int:
+    """Return a position's timestamp. For one that has expired, only that of the newest expired event is known."""
+    watermark = replica.index.deletions.watermark(context)
+    if position <= watermark.position:
+        return watermark.timestamp
+    return state.ranges.timestamp_at(replica.index, context, position)
 
 
 def groups_led(state: State) -> list[GroupReport]:

@@ -103,6 +103,23 @@ def test_a_group_shows_which_event_waits_and_for_how_long(run, store):
     assert "position 2, deleted or expired" in run("group show mailer")[1]
 
 
+def test_a_group_shows_how_many_of_its_events_have_expired(run, store, monkeypatch):
+    monkeypatch.setattr("rewind_node.core.retention.STEP_US", 50_000)
+    store.append("order-1", NewEvent("Placed", b""))
+    with store.group("mailer") as group:
+        next(group).ack()
+    for _ in range(5):
+        store.append("order-1", NewEvent("Changed", b""))
+
+    assert "expired" not in run("group show mailer")[1]
+    store.set_retention(store.open_context().name, max_events=2)
+
+    eventually(lambda: "3 of the 5 lagging events are beyond" in run("group show mailer")[1], "they are due")
+    eventually(lambda: "and 3 of those have expired" in run("group show mailer")[1], "they have expired")
+    states = json.loads(run("group show mailer --json")[1])["states"]
+    assert max((each["beyond_retention"], each["expired"]) for each in states) == (3, 3)
+
+
 @pytest.mark.slow  # The help of `bench` needs matplotlib.
 def test_no_summary_of_a_command_is_cut_off():
     groups = [

@@ -22,7 +22,7 @@ from rewind_cluster.protocol.group_messages import (
 )
 from rewind_cluster.records import iterate_body, unpack_record
 from rewind_node.connections.clients import Client, Outbox
-from rewind_node.health.group_report import measure_groups
+from rewind_node.health.group_report import measure_group_ages, measure_groups
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.storage.base.layout import CONTEXT_KEY, group_key, pack_group
@@ -389,6 +389,31 @@ def test_leaders_measure_group_lag_and_parked_events(cluster, partition, member)
     assert leader.state.metrics.group_partitions_idle == {"default/mailer": 1}
     followers = [host.state.metrics for host in cluster.hosts if host is not leader]
     assert all(not metrics.group_lag_events for metrics in followers)
+
+
+def test_a_group_s_lag_in_seconds_is_the_age_of_its_oldest_unsettled_event(cluster, partition, client, member):
+    member.claim()
+    cluster.turns(2000)
+    append_parts(client, partition, [(STREAM, [("Happened", "later")])])
+    cluster.turns(1000)
+    state, ages = cluster.await_leader(partition).state, []
+
+    for settled in [(2, EVENTS), (1, 1), (EVENTS + 1, EVENTS + 1)]:
+        member.settle(settled)
+        measure_group_ages(state)
+        ages.append(state.metrics.group_lag_s["default/mailer"])
+
+    assert ages == [3, 1, 0]
+
+
+def test_a_group_s_lag_in_seconds_is_not_negative_if_the_clocks_go_back(cluster, partition, member, monkeypatch):
+    member.claim()
+    state = cluster.await_leader(partition).state
+    monkeypatch.setattr(type(state.clocks), "agreed_us", lambda *_: 0)
+
+    measure_group_ages(state)
+
+    assert state.metrics.group_lag_s == {"default/mailer": 0}
 
 
 def test_a_request_during_a_leadership_transfer_is_refused_or_accepted_and_never_lost(cluster, partition, member):

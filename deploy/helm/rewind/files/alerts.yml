@@ -111,12 +111,12 @@ groups:
           summary: "the disk of {{ $labels.instance }} takes over 0.1 s for a commit, and appends wait for it"
 
       - alert: RewindNodeAvoidsLeading
-        # The window covers the pauses of a disk that is slow only while its node leads.
+        # The window covers the pauses of a disk or link that is slow only while its node leads.
         expr: max_over_time(rewind_avoids_leading[5m]) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} avoids leading: check its slow disk, or drain the node"
+          summary: "{{ $labels.instance }} avoids leading: check its disk and its network link, or drain the node"
 
       - alert: RewindDiskFillsUp
         # The forecast needs five hours of history, because a new cluster's first minutes always trend downwards.
@@ -152,3 +152,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "partitions are unassigned in the consumer group {{ $labels.group }}: are its members running?"
+
+      - alert: RewindGroupBehind
+        # A group that retries an event for longer, or works through a history, fires this too.
+        expr: max by (job, group) (rewind_group_lag_seconds) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the consumer group {{ $labels.group }} is over 15 minutes behind: `rewind group show`"

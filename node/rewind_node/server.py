@@ -18,6 +18,7 @@ from pathlib import Path
 import structlog
 
 from rewind_cluster import fast, feature_levels
+from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.admin.lookup_scheduler import LookupScheduler
@@ -29,7 +30,7 @@ from rewind_node.config.options import Bootstrap, NodeOptions, Plan, http_option
 from rewind_node.config.watched_files import WatchedFiles
 from rewind_node.core.node import Node
 from rewind_node.exits import RemovedNodeError
-from rewind_node.health.group_report import measure_groups
+from rewind_node.health.group_report import measure_group_ages, measure_groups
 from rewind_node.health.self_check import SelfCheck
 from rewind_node.keys.key_file import KeyFile
 from rewind_node.keys.keyring import Keyring
@@ -37,7 +38,7 @@ from rewind_node.loop import SNAPSHOT_INTERVAL_US, Stopping, monotonic_us, run, 
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.clone_detection import clear_clone_mark
 from rewind_node.peers.other_clusters import BootstrapRevoked
-from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.data_directory import DataDirectory, mark_as_holding_instances
 from rewind_node.storage.log.prepared import BOOTSTRAP_RECORD_KEY, NODE_ID_KEY
 from rewind_node.storage.log.store import Store
 from rewind_node.transport import Transport
@@ -64,6 +65,8 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
     descriptors = DescriptorReserve()
     key_file = KeyFile(options.key) if options.key else None
     directory = DataDirectory.open(options.data_dir)
+    if options.instance is not None:
+        mark_as_holding_instances(options.data_dir.parent)
     transport = admin = None
     try:
         is_new = directory.store.node_value(BOOTSTRAP_RECORD_KEY) is None
@@ -72,6 +75,7 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         transport = Transport(options.listen, options.peer_listen, descriptors.queue_max, keyring)
         admin = AdminProcess(*split(options.http_listen), http_options(options))
         node = _make_node(options, directory, keyring, log)
+        node.state.native = fast.NATIVE is not None
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: setattr(stopping, "requested", True))
         _log_start(node, options)
@@ -194,11 +198,15 @@ def _publish(admin: AdminProcess, node: Node, directory: DataDirectory, *, with_
     metrics.uncommitted_tail_bytes = sum(
         replica.tail_bytes for replica in node.state.replicas.values() if isinstance(replica, DataPartition)
     )
+    for partition in node.state.replicas.keys() - {CONTROL}:
+        metrics.partition_events.setdefault(partition, 0)  # A query for an increase would miss the first events.
     metrics.stream_cache_reads = {"hit": node.state.stream_cache.hits, "miss": node.state.stream_cache.misses}
     metrics.log_lines_lost = lines_lost()
     node.state.activity.cpu_s = time.process_time()
     node.state.activity.memory_bytes = _memory_bytes()
     measure_groups(node.state)
+    if with_status:  # Each scrape asks for the status.
+        measure_group_ages(node.state)
     admin.publish(snapshot(node.state, with_status=with_status))
 
 

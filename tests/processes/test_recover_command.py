@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from real_nodes.cluster import RealCluster
 from real_nodes.keyed_cluster import command
+from real_nodes.program import flags_of
 
 import rewind
 from rewind import NewEvent
@@ -70,6 +71,24 @@ def test_a_dry_run_changes_nothing_and_prints_a_command_that_works(directory, ol
 
     assert (before, program, suggested.code) == (None, "rewind-node", 0)
     assert (prepared(directory).source_cluster, prepared(directory).recovery.lost) == (old_id, ("n2",))
+
+
+def test_instances_mark_their_machine_s_directory_and_are_not_suggested_as_lost(start_program, tmp_path):
+    base, machine = free_port_base(2), tmp_path / "machine"
+    flags = flags_of(base, machine, "a", seeds=f"127.0.0.1:{base + 1},127.0.0.1:{base + 101}")
+    programs = [start_program(*flags, "--instance", number) for number in ("0", "10")]
+    programs[0].wait_until(None)
+    for program in programs:
+        program.kill()
+
+    *_, first, second = recover(machine, "--instance", 0).out.splitlines()
+    suggested = command(*first.split()[1:], program=execute)
+    shutil.rmtree(machine / "10")
+    recover(machine, "--instance", 0, "--undo")
+
+    assert (suggested.code, "--lost" in first, second) == (0, False, first.replace("--instance 0", "--instance 10"))
+    assert recover(machine, "--instance", 0).out.endswith("--lost a-10\n")
+    assert (machine / "shard-0.new").is_file()  # Version 0.5.0 fails to make a directory of that name.
 
 
 def test_json_describes_the_survivors_and_the_logs(directory, old_id):

@@ -7,11 +7,13 @@ inherit: in a damaged log, none behind the damage.
 """
 
 import json
+import os
 import shlex
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import click
@@ -23,7 +25,7 @@ from rewind_cluster.settings import UNITS_US
 from rewind_cluster.util.formatting import listed, partition_list, shown_time
 from rewind_cluster.util.terminal import escape_lines
 from rewind_node.config.offline import check_owner, parse_time_us
-from rewind_node.config.options import NodeOptions
+from rewind_node.config.options import INSTANCE_MAX, NodeOptions
 from rewind_node.exits import UsageError
 from rewind_node.health.origin import entry_time
 from rewind_node.recovery import preparation
@@ -239,11 +241,31 @@ def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -
     if document["prepared"]:
         yield "prepared. Run the same command on every other node, list all of them in --seeds, and start them"
         return
-    lost = report.lost or [name for name in document["survivors"] if name != document["node"]]
+    yield from _suggestion(document, report, options)
+
+
+def _suggestion(document: dict[str, Any], report: LogReport, options: NodeOptions) -> Iterator[str]:
+    """Yield the commands that prepare this machine's nodes, as if all others were lost."""
+    here = _instances_here(document, options.data_dir)
+    lost = report.lost or [name for name in document["survivors"] if name != document["node"] and name not in here]
     reason = f"--lost {','.join(lost)}" if lost else "--verify"
     yield "nothing was changed. Name only the nodes whose data is gone for good, and run on every node:"
-    directory = shlex.quote(str(options.data_dir))
-    yield f"  rewind-node recover --data-dir {directory} --cluster {report.source_cluster} {reason}"
+    directory = shlex.quote(str(options.data_dir.parent if here else options.data_dir))
+    for instance in [f" --instance {number}" for number in here.values()] or [""]:
+        yield f"  rewind-node recover --data-dir {directory}{instance} --cluster {report.source_cluster} {reason}"
+
+
+def _instances_here(document: dict[str, Any], directory: Path) -> dict[str, int]:
+    """Return the numbers of the surviving instances whose data is in or beside a directory, by name."""
+    machine, _, own = (document["node"] or "").rpartition("-")
+    if own != directory.name:
+        return {}
+    return {
+        name: number
+        for number in range(INSTANCE_MAX + 1)
+        if (name := f"{machine}-{number}") in document["survivors"]
+        and os.path.lexists(f"{directory.parent}/{number}/{SHARD}")
+    }
 
 
 def _retention_command(policy: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@
     DATA-DIR/shard-0/data.mdb   the LMDB environment, see `layout`; lock.mdb beside it is LMDB's own
     DATA-DIR/shard-0/journal    the commits that LMDB does not have yet, see `journal`
     DATA-DIR/shard-0.defrag/    the new database during a defragmentation, see `defrag`; deleted at every start
+    DATA-DIR/shard-0.new        a new `shard-0` while it is created; or a file, see `mark_as_holding_instances`
 
 `shard-0` is renamed into place only once its database exists. A `shard-0` without a database has therefore lost it, and
 is never treated as new, because the node would forget its votes. It may be a symbolic link or a mount point.
@@ -150,6 +151,17 @@ class DataDirectory:
         self._lock.release()
 
 
+def mark_as_holding_instances(path: Path) -> None:
+    """Keep versions that know no instances from starting as an empty node in the directory above an instance's.
+
+    They fail to create their database, because a file has the name of its draft. The name `shard-0` would also stop the
+    instances of 0.6.0. Where this node may not write the file, those versions could not write their database either.
+    """
+    with suppress(OSError), (path / DRAFT).open("x") as marker:
+        marker.write("The folders 0, 1, ... hold the data of instances. This file keeps Rewind 0.5.0 from starting.\n")
+        sync_directory(path)
+
+
 def init_or_check_format(engine: Tables, version: int = WHOLE_ENTRIES) -> None:
     """Write the format into an empty database, or refuse an existing one whose format this program does not know."""
     if engine.tables():
@@ -222,6 +234,7 @@ def _create_shard(path: Path) -> None:
     draft = path / DRAFT
     with _creating(path):
         shutil.rmtree(draft, ignore_errors=True)
+        draft.unlink(missing_ok=True)  # The options were refused if an instance still has data here.
         draft.mkdir(mode=DIRECTORY_MODE)
         LmdbEngine.open(draft).close()
         draft.rename(path / SHARD)

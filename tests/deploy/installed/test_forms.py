@@ -59,6 +59,16 @@ def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> N
     run("systemd-analyze", "verify", "--recursive-errors=no", tmp_path / name)  # so, a warning about it is an error
 
 
+def test_an_instance_waits_for_a_disk_at_its_own_directory(tmp_path: Path) -> None:
+    (tmp_path / "rewind-node@.service").write_text(UNIT.read_text("utf-8").replace("/opt/rewind/bin", str(PROGRAMS)))
+    variables = os.environ | {"SYSTEMD_LOG_LEVEL": "debug", "SYSTEMD_UNIT_PATH": f"{tmp_path}:"}
+    words = ["systemd-analyze", "verify", "--man=no", "rewind-node@3.service"]
+
+    dump = subprocess.run(words, env=variables, capture_output=True, text=True, check=False).stdout
+
+    assert "/var/lib/rewind/3" in re.findall(r"RequiresMountsFor: (\S+)", dump)
+
+
 @pytest.mark.parametrize(
     "name", sorted(file.name for file in UNIT.parent.iterdir() if file.suffix in (".service", ".timer"))
 )

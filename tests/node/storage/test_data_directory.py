@@ -308,3 +308,12 @@ def test_a_directory_on_a_full_disk_is_locked_though_nobody_can_be_named(
     with pytest.raises(DataDirectoryInUseError, match="process unknown"):
         DataDirectoryLock(tmp_path, create=True)
     lock.release()
+
+
+def test_a_directory_whose_instances_are_gone_can_hold_a_new_node(tmp_path: Path) -> None:
+    for _ in range(2):
+        data_directory.mark_as_holding_instances(tmp_path)
+
+    DataDirectory.open(tmp_path).close()
+
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["lock", "shard-0"]

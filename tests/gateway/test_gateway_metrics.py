@@ -20,6 +20,7 @@ def test_responses_are_counted_by_known_route_under_the_names_that_grafana_asks_
     values = {(each.name, *each.labels.values()): each.value for family in families for each in family.samples}
     counted = {key[1:]: value for key, value in values.items() if key[0].endswith("_total") and value}
     assert counted == {("/v1/append", "200"): 1, ("/v1/read", "400"): 1, ("other", "404"): 2}
+    assert values["rewind_gateway_responses_total", "/v1/append", "503"] == 0  # so that the first one is an increase
     assert values["rewind_gateway_request_seconds_bucket", "/v1/append", "+Inf"] == 1
     assert values["rewind_gateway_request_seconds_sum", "/v1/append"] > 0
     assert set() < set(re.findall(r"rewind_gateway\w+", str(grafana_dashboard()))) <= {key[0] for key in values}

@@ -4,6 +4,8 @@ import json
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from time import monotonic
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 from uuid import uuid4
 
@@ -16,6 +18,7 @@ from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 import rewind
 from rewind import NewEvent
 from rewind.credentials import file_text
+from rewind.gateway.stores import Stores
 from rewind_cluster.access.keys import KeyPair
 
 pytestmark = pytest.mark.processes
@@ -118,6 +121,33 @@ def test_the_metrics_need_the_key_of_any_user(keyed, url):
     assert [Caller(url).get("/metrics").status, Caller(url, key=STRANGER).get("/metrics").status] == [401, 403]
     with urlopen(Request(f"{url}/metrics", headers=headers)) as response:  # noqa: S310 - the test's own gateway
         assert b'{route="/metrics",status="401"} 1' in response.read()
+
+
+def test_scrapes_keep_their_key_s_connections_for_an_outage_until_the_user_is_removed(keyed, monkeypatch):
+    headers, callers = {"Authorization": f"Bearer {key_in(keyed.user('prometheus'))}"}, []
+    keyed.wait_map_known()
+    find = Stores.caller
+
+    async def record(stores, key):
+        callers.append(await find(stores, key))
+        return callers[-1]
+
+    def scrape():
+        try:
+            with urlopen(Request(f"{url}/metrics", headers=headers)) as response:  # noqa: S310 - the test's own gateway
+                return response.status
+        except HTTPError as error:
+            with error:
+                return error.code
+
+    monkeypatch.setattr(Stores, "caller", record)
+    with in_thread(keyed.servers, credentials=keyed.directory / "gateway.rewind") as url:
+        assert scrape() == 200
+        between_s = monotonic()
+        assert scrape() == 200
+        assert callers[0].used_s >= between_s  # `close_idle` goes by this time.
+        keyed.admin("user", "remove", "prometheus")
+        eventually(lambda: scrape() == 403, "the removed user is refused")
 
 
 def test_a_missing_key_is_401_and_an_unknown_one_403(url):

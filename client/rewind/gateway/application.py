@@ -118,7 +118,10 @@ class Application:
 
     async def _send_metrics(self, request: Request, send: Send) -> None:
         if key := self._key(request):
-            await self._stores.caller(key)  # Any user may see them, as any may see the cluster's status.
+            # Any user may see them, as any may see the cluster's status. A scrape counts as a use of the key, because
+            # its connections could not be opened again during an outage.
+            with (await self._stores.caller(key)).in_use():
+                pass
         body = "".join(self._metrics.lines()).encode()
         headers = ((b"content-type", metrics.CONTENT_TYPE), (b"content-length", b"%d" % len(body)))
         await send({"type": "http.response.start", "status": 200, "headers": headers})

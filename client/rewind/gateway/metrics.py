@@ -11,6 +11,8 @@ from itertools import accumulate
 CONTENT_TYPE = b"text/plain; version=0.0.4; charset=utf-8"
 RESPONSES, SECONDS = "rewind_gateway_responses_total", "rewind_gateway_request_seconds"
 BOUNDS = tuple(0.0004 * 2**power for power in range(16))  # The last is beyond the default timeout of 10 s.
+# These are exposed from the start as 0, because a query for an increase misses the error that begins a series.
+KNOWN_STATUSES = (200, 500, 503, 504)
 
 
 class Metrics:
@@ -18,7 +20,7 @@ class Metrics:
 
     def __init__(self, routes: Iterable[str], timed: Iterable[str]) -> None:
         self._routes = frozenset(routes)
-        self._responses = Counter({(route, 200): 0 for route in self._routes})
+        self._responses = Counter({(route, status): 0 for route in self._routes for status in KNOWN_STATUSES})
         self._buckets = {route: [0] * (len(BOUNDS) + 1) for route in timed}
         self._seconds = dict.fromkeys(self._buckets, 0.0)
 

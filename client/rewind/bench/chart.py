@@ -13,6 +13,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from rewind.bench.figures import RATE, Findings
 from rewind.bench.fleet import BenchError
 from rewind.bench.latencies import Histogram
+from rewind.bench.steps import Step
 from rewind.bench.timeline import Point
 
 if TYPE_CHECKING:
@@ -37,8 +38,8 @@ def check_path(path: Path) -> None:
         raise BenchError(f"the chart {path} has no directory to be written to; create {path.absolute().parent}")
 
 
-def draw(found: Findings, path: Path) -> None:
-    """Write the chart."""
+def draw(found: Findings, path: Path, steps: Sequence[Step] = ()) -> None:
+    """Write the chart. With `steps`, `found` has the figures of one of them, and the timeline of all."""
     rows = 2 if found.timeline else 1
     figure = Figure(figsize=(WIDTH_INCHES, rows * ROW_INCHES), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
@@ -51,8 +52,11 @@ def draw(found: Findings, path: Path) -> None:
         left.set_xlabel(f"share of {operations_word}")
     _draw_bars(figure.add_subplot(grid[0, -1]), _bars(found), run)
     if found.timeline:
-        _draw_timeline(figure.add_subplot(grid[1, :]), found.timeline)
-    figure.suptitle(f"rewind bench {found.workload}")
+        over_time = figure.add_subplot(grid[1, :])
+        _draw_timeline(over_time, found.timeline)
+        _label_steps(over_time, steps)
+    shown = f": latencies and runs at {found.settings['rate']:,g} a second, and all steps over time" if steps else ""
+    figure.suptitle(f"rewind bench {found.workload}{shown}")
     settings = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
     figure.supxlabel(settings, fontsize="small", color="#666666", wrap=True)
     figure.savefig(path)
@@ -120,6 +124,17 @@ def _draw_timeline(rates: "Axes", timeline: Sequence[Point]) -> None:
     rates.set_xlabel("seconds")
     rates.set_xlim(left=0)
     rates.grid(visible=True, alpha=0.25)
+
+
+def _label_steps(axes: "Axes", steps: Sequence[Step]) -> None:
+    """Name each step above its part of the time axis, and shade those that did not hold."""
+    began_s = 0.0
+    for step in steps:
+        if points := step.found.timeline:
+            ended_s, label = points[-1].seconds, f"{step.rate:,g} a second{': not held' if step.objection else ''}"
+            axes.axvspan(began_s, ended_s, facecolor="#f3e3df" if step.objection else "none", edgecolor="#999999")
+            axes.text((began_s + ended_s) / 2, 1.02, label, transform=axes.get_xaxis_transform(), ha="center")
+            began_s = ended_s
 
 
 def _colours(count: int) -> list[str]:

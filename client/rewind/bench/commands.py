@@ -334,7 +334,7 @@ def _carry_out(
         if steps:
             report.show_steps(steps, result_console())
     if drawn is not None:
-        chart.draw(found, drawn)
+        chart.draw(found, drawn, steps)
         _say(f"the chart is in {drawn}")
     if bench.stopped_by:
         raise bench.stopped_by

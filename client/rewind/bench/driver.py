@@ -48,7 +48,8 @@ class RunStats:
     """The statistics of a run's operations: latencies, counts and failures.
 
     `done` and `events` count the successful operations and their events, by kind. `not_begun`: the operations that the
-    rate called for, but that could not start before the run was over.
+    rate called for, but that could not start before the run was over. `held_back`: those that started late,
+    because the limit in flight was reached.
     """
 
     def __init__(self, pace: Pace, recorder: Recorder | None = None) -> None:
@@ -60,6 +61,7 @@ class RunStats:
         self.events: dict[str, int] = defaultdict(int)
         self.failures: Counter[str] = Counter()
         self.not_begun = 0
+        self.held_back = 0
         self.began_s = pace.begin_s
         self.ended_s = pace.begin_s
 
@@ -112,6 +114,7 @@ class RunStats:
             latencies={kind: latencies.histogram().encoded() for kind, latencies in self.latencies.items()},
             failures=dict(self.failures),
             not_begun=self.not_begun,
+            held_back=self.held_back,
             by_partition={str(partition): each.counts() for partition, each in by_partition.items()},
         )
 
@@ -137,7 +140,7 @@ class Driver:
         await self._sleep_until(pace.begin_s)
         stats.began_s = self._loop.time()
         due_times_s = None if pace.rate is None else pace.due_times_s()
-        due_s = 0.0
+        due_s = full_until_s = 0.0
         for number in range(pace.operations):
             if due_times_s is not None:
                 due_s = next(due_times_s)
@@ -146,12 +149,15 @@ class Driver:
                 await self._sleep_until(due_s)
             while self._in_flight >= pace.in_flight:
                 await self._wait_for_one()
+                full_until_s = self._loop.time()
             now_s = self._loop.time()
             if now_s >= self._last_start_s or stats.is_over:
                 stats.give_up(number, now_s)
                 break
             if due_times_s is None:
                 due_s = now_s
+            elif due_s < full_until_s:
+                stats.held_back += 1
             kind, events, begin = operation(number)
             future = await begin
             self._in_flight += 1

@@ -19,6 +19,7 @@ from rewind.bench.timeline import Point
 MIB = 1 << 20
 US = 1_000_000
 RATE = "a second"  # The names of all rate figures end with this.
+HELD_BACK_SHARE_MAX = 0.01  # With a greater share of late starts, these can decide a p99.
 SPREAD_MAX = 0.2  # A warning is given if the runs differ by more than this share of their median.
 NO_ONE_LEADER = "(changed or unknown)"
 
@@ -216,18 +217,18 @@ def findings_of(
         for name in rates or [f"{workload if workload in ('command', 'read') else 'append'}s {RATE}"]:
             each.setdefault(name, 0.0)
     spreads = spreads_of(figures)
-    per_run = [run.latencies() for run in runs]
+    per_run, leaders = [run.latencies() for run in runs], _by_leader(runs)
     return Findings(
         workload=workload,
         settings=settings,
         machine=machine,
-        warnings=[*warnings, *_warnings(spreads, failures)],
+        warnings=[*warnings, *_warnings(spreads, failures), *_full_window_warnings(runs, leaders)],
         runs=figures,
         spreads=spreads,
         latencies=totals(per_run),
         per_run=per_run,
         failures=failures,
-        leaders=_by_leader(runs),
+        leaders=leaders,
         timeline=[point for run in runs for point in run.timeline],
     )
 
@@ -247,3 +248,15 @@ def _warnings(spreads: Mapping[str, Spread], failures: Mapping[str, int]) -> lis
     if failures.get("not begun in time"):
         warnings.append("the rate was not reached: what was not begun in time is in no latency; lower --rate")
     return warnings
+
+
+def _full_window_warnings(runs: Sequence[MeasuredRun], leaders: Mapping[str, LeaderFigures]) -> list[str]:
+    """Return a warning if one slow leader may have delayed the operations for the others, in the shared window."""
+    held_back = sum(each.held_back for run in runs for each in run.outcomes)
+    if len(leaders) <= 1 or held_back <= HELD_BACK_SHARE_MAX * sum(run.done.total() for run in runs):
+        return []
+    line = (
+        f"{held_back:,} operations started late, because the limit in flight was reached. All leaders share that "
+        "limit, so a slow one raises the p99 of the others too: raise --in-flight to tell them apart"
+    )
+    return [line]

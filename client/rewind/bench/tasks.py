@@ -183,6 +183,7 @@ class TaskResult:
     latencies: dict[str, str]
     failures: dict[str, int] = field(default_factory=dict)
     not_begun: int = 0
+    held_back: int = 0  # operations that started after their time, because the limit in flight was reached
     heads: dict[str, int] = field(default_factory=dict)
     position_times: dict[str, list[str]] = field(default_factory=dict)
     by_partition: dict[str, Counts] = field(default_factory=dict)  # the latencies of all kinds

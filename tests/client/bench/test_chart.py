@@ -1,6 +1,7 @@
 """Charts of what was found."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,8 @@ import pytest
 from rewind.bench import chart
 from rewind.bench.figures import Findings, spreads_of, totals
 from rewind.bench.latencies import Histogram, Latencies
+from rewind.bench.steps import Step
+from rewind.bench.timeline import Point
 
 
 def findings(per_run: list[dict[str, Histogram]], runs: list[Mapping[str, float]]) -> Findings:
@@ -44,3 +47,17 @@ def test_a_curve_ends_with_the_longest() -> None:
     assert latencies_ms[0] == pytest.approx(1, rel=0.01)
     assert latencies_ms[-1] == pytest.approx(100, rel=0.01)
     assert nines[-1] == pytest.approx(2)
+
+
+def test_a_chart_of_steps_names_each_and_the_one_whose_figures_it_shows(tmp_path: Path) -> None:
+    found = replace(findings([{"append": histogram(1, 2)}], [{"appends a second": 5.0}]), settings={"rate": 100})
+    points = [Point(1, 2.0, 100, 1.0, 0), Point(2, 4.0, 150, 9.0, 0)]
+    steps = [
+        Step(100, 100, 1.0, "", replace(found, timeline=points[:1])),
+        Step(200, 150, 9.0, "the rate was not reached", replace(found, timeline=points[1:])),
+    ]
+
+    chart.draw(replace(found, timeline=points), tmp_path / "chart.svg", steps)
+
+    drawn = (tmp_path / "chart.svg").read_text()
+    assert all(text in drawn for text in ("runs at 100 a second", "- 100 a second -", "200 a second: not held"))

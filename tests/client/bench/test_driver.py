@@ -114,3 +114,12 @@ def test_an_unacknowledged_operation_counts_only_as_a_failure(error: RewindError
 def test_an_error_that_is_the_benchmarks_own_ends_it() -> None:
     with pytest.raises(InvalidArgument):
         drive(Pace(begin_s=0.0, seconds=1e9, operations=5, in_flight=2), lambda _: 0.01, InvalidArgument("wrong"))
+
+
+@pytest.mark.parametrize(("in_flight", "rate", "held_back"), [(1, 10.0, 9), (20, 10.0, 0), (1, None, 0)])
+def test_operations_that_wait_for_the_limit_in_flight_are_counted(in_flight, rate, held_back) -> None:
+    pace = Pace(begin_s=0.0, seconds=2.0, operations=20, in_flight=in_flight, rate=rate)
+
+    stats = drive(pace, lambda number: 0.95 if number == 0 else 0.001)
+
+    assert stats.held_back == held_back

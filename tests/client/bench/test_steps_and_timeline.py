@@ -77,3 +77,12 @@ def test_intervals_are_reported_while_the_load_is_blocked(monkeypatch):
 
     with recorder.reporting(monotonic(), sent.put):
         assert [sent.get()[2:] for _ in range(2)] == [([(2000, 1)], 1), ([], 0)]
+
+
+@pytest.mark.parametrize(("held_back", "is_warned"), [(1, False), (2, True)])
+def test_rows_by_leader_get_a_warning_if_the_shared_window_was_full(held_back, is_warned):
+    by_partition = {"1": [(1000, 50)], "2": [(1000, 50)]}
+
+    found = findings(one_second(100, {1: "a", 2: "b"}, by_partition=by_partition, held_back=held_back))
+
+    assert any("--in-flight" in line for line in found.warnings) == is_warned

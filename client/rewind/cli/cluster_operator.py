@@ -69,6 +69,13 @@ class ClusterOperator(Store):
                     return other
         return status
 
+    def status_with_metrics(self, node_id: str) -> Status:
+        """Return one node's own status. It has the key `metrics` if the node gives them."""
+        request = get_status(self._calls.timeout_us, with_metrics=True)
+        request.node_id = node_id
+        status = self._engine.execute(request)
+        return dict(status)
+
     def _status_of(self, node_id: str) -> Status | None:
         request = get_status(OTHER_NODE_US)
         request.node_id = node_id

@@ -30,6 +30,7 @@ from rewind.cli.partitions import balance, partition
 from rewind.cli.settings import settings
 from rewind.cli.sql.command import sql
 from rewind.cli.status import status
+from rewind.cli.support_bundle import support_bundle
 from rewind.cli.terminal import escaped_output
 from rewind.cli.transfer.export import export
 from rewind.cli.transfer.import_command import import_events
@@ -48,7 +49,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Events": (append, read, tail, streams, marks, sql, import_events, export),
     "Applications": (context, group, gateway),
     "Deleting events": (delete, truncate, erase),
-    "Cluster": (status, node, partition, balance, settings, backup, deletions, bench),
+    "Cluster": (status, node, partition, balance, settings, backup, deletions, bench, support_bundle),
     "Security": (user, token, unsecure),
 }
 

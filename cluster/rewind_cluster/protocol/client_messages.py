@@ -446,9 +446,14 @@ class StreamsAre:
 
 @message(CLIENT_CODEC, 40)
 class GetStatus:
-    """Asks for the status document, as served by `/api/status`."""
+    """Asks for the status document, as served by `/api/status`.
+
+    `with_metrics`: add the node's metrics under the key `metrics`, if the user may do everything. Nodes before 0.7.0
+    ignore it.
+    """
 
     request: int
+    with_metrics: bool = False
 
 
 @message(CLIENT_CODEC, 41)

@@ -143,9 +143,14 @@ def key_attention(state: State) -> list[str]:
     return lines
 
 
+def sees_everything(user: User | None) -> bool:
+    """Return whether nothing in the status or the metrics is hidden from a user."""
+    return user is None or EVERYTHING in user.grants
+
+
 def status_for(user: User | None, status: Status) -> Status:
     """Return the status without the parts that a user has no permission to see."""
-    if user is None or EVERYTHING in user.grants:
+    if user is None or sees_everything(user):
         return status
     groups = [
         row for row in status["groups"] if any(each.allows(Permission.READ, row["context"]) for each in user.grants)

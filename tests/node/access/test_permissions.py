@@ -152,13 +152,14 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
     existing, _ = user.ask(host, FindContext, "salaries", user.deadline_us)
     reported = [
         user.ask(host, ListContexts, user.deadline_us),
-        user.ask(host, GetStatus),
+        user.ask(host, GetStatus, True),
         user.ask(host, GetVersion, partition=1, context=number, stream="a", fresh=True, at_least=0),
     ]
 
     assert (existing.code, existing.text) == (missing.code, missing.text)
     assert "salaries" not in str(reported)
     assert "payroll" not in str(reported)
+    assert ["metrics" in each.ask(host, GetStatus, True)[0].status for each in (admin, user)] == [True, False]
 
 
 def test_a_cut_of_whole_logs_needs_more_than_permissions_in_contexts(keyed):

@@ -132,13 +132,19 @@ def get_map(timeout_us: int) -> Request[None]:
     )
 
 
-def get_status(timeout_us: int) -> Request[Status]:
+def get_status(timeout_us: int, *, with_metrics: bool = False) -> Request[Status]:
     """Return a request for a node's view of the cluster: the dict of `/api/status`."""
 
     def accept(message: StatusIs, _: Frames) -> Status:
         return cast("Status", message.status)
 
-    return Request("asking for the cluster's status", timeout_us, lambda number, _: GetStatus(number), StatusIs, accept)
+    return Request(
+        "asking for the cluster's status",
+        timeout_us,
+        lambda number, _: GetStatus(number, with_metrics),
+        StatusIs,
+        accept,
+    )
 
 
 def find_context(name: str, timeout_us: int) -> Request[Context]:

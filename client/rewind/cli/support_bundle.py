@@ -1,0 +1,195 @@
+"""`rewind support-bundle`: one archive with what a bug report needs, also from a cluster that is unwell.
+
+It holds only each node's status and metrics, in which nodes put no key, token or event. Whatever is missing is named in
+the archive and on the screen, and makes the exit code 1. Each request has a time limit, and all run at once.
+"""
+
+import json
+import os
+import platform
+import re
+import threading
+import zipfile
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from importlib.metadata import version
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+
+import click
+
+from rewind.advice import message_for
+from rewind.cli.cluster_operator import ClusterOperator, Status
+from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.output import escape_text
+from rewind.errors import RewindError
+from rewind.urls import Target
+from rewind_cluster.access.keys import without_secrets
+
+NODES_AT_ONCE = 128  # each takes a thread; with a hundred silent nodes, the command still waits for them only once
+METRICS_BYTES_MAX = 16 * 1024 * 1024  # a hundred times the metrics of a node with a few hundred groups
+FILE_MODE = 0o600
+EXIT_INCOMPLETE = 1
+LOCAL_ADDRESS = re.compile(r"(127\.[\d.]+|localhost|\[::1\]):\d+")
+
+
+@dataclass(slots=True)
+class _Node:
+    """What one node has answered. `row` is its row in the cluster's status, and `missing` says what it has not."""
+
+    row: Mapping[str, Any]
+    status: Status | None = None
+    metrics: str | None = None
+    missing: list[str] = field(default_factory=list)
+
+
+@click.command("support-bundle")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@pass_options
+def support_bundle(options: Options, file: Path) -> int:
+    """Write what a bug report needs into a new ZIP file. Needs no quorum.
+
+    FILE gets the settings, and each node's version, status, metrics and recent changes. It has the names and addresses
+    of nodes and the names of contexts, groups and users, but no key, token or event. If a node does not answer, the
+    file is written with the rest, and the exit code is 1.
+    """
+    try:
+        opened = open(file, "xb", opener=partial(os.open, mode=FILE_MODE))  # noqa: SIM115 - it is closed below
+    except FileExistsError:
+        raise click.UsageError(f"{file} exists: name a new file") from None
+    try:
+        with opened, zipfile.ZipFile(opened, "w", zipfile.ZIP_DEFLATED) as archive:
+            status, nodes, missing = _collect(options.target)
+            for name, text in _files(status, nodes, missing):
+                archive.writestr(name, without_secrets(text))
+    except BaseException:
+        file.unlink(missing_ok=True)
+        raise
+    answered = [node.row["name"] for node in nodes if node.status is not None]
+    if options.as_json:
+        print_json({"file": str(file), "answered": answered, "missing": missing})
+    else:
+        share = f"{len(answered)} of {len(nodes)} nodes" if nodes else "no node"
+        click.echo(escape_text(f"wrote {file}, with the status of {share}"))
+    for line in missing:
+        click.echo(escape_text(f"rewind: {line}"), err=True)
+    return EXIT_INCOMPLETE if missing else 0
+
+
+def _collect(target: Target) -> tuple[Status, list[_Node], list[str]]:
+    """Return the cluster's status, which is empty if no node gives one, the nodes' answers, and what is missing."""
+    with ThreadPoolExecutor(NODES_AT_ONCE) as pool, ClusterOperator(target) as operator:
+        try:
+            status = operator.health()
+        except RewindError as error:
+            return {}, [], [f"no status: {message_for('cli', error)}"]
+        nodes = list(pool.map(partial(_ask, operator, target), status["nodes"]))
+    return status, nodes, [f"{node.row['name']}: {line}" for node in nodes for line in node.missing]
+
+
+def _ask(operator: ClusterOperator, target: Target, row: Mapping[str, Any]) -> _Node:
+    """Ask a node for its status and metrics.
+
+    HTTP is the second choice for the metrics, because it may need a token. It helps with a node before 0.7.0, and with
+    one whose loop hangs.
+    """
+    node = _Node(row)
+    try:
+        node.status = operator.status_with_metrics(row["id"])
+    except RewindError as error:
+        node.missing.append(f"no status: {message_for('cli', error)}")
+    if node.status is not None and (metrics := node.status.pop("metrics", None)):
+        node.metrics = "".join(_metric_lines(metrics))
+        return node
+    try:
+        node.metrics = _scrape(row, target.timeout_us / 1e6)
+    except (OSError, HTTPException, ValueError) as error:
+        reason = str(error) or "no answer in time"
+        hint = "; without HTTP, only a node of 0.7.0 or later gives them, to an administrator" if node.status else ""
+        node.missing.append(f"no metrics over HTTP: {reason}{hint}")
+    return node
+
+
+def _scrape(row: Mapping[str, Any], timeout_s: float) -> str:
+    """Return a node's `/metrics`, asked for without a token, a proxy or redirects."""
+    address = row.get("http_address")
+    if not address or (LOCAL_ADDRESS.fullmatch(address) and not LOCAL_ADDRESS.fullmatch(row["address"])):
+        raise ValueError("the node has named no HTTP address for other machines")
+    result: Future[str] = Future()
+
+    def get() -> None:
+        try:
+            result.set_result(_get_metrics(address, timeout_s))
+        except (OSError, HTTPException, ValueError) as error:
+            result.set_exception(error)
+
+    # A socket's timeout limits neither the lookup of a name nor an answer that trickles in.
+    threading.Thread(target=get, daemon=True).start()
+    return result.result(timeout_s)
+
+
+def _get_metrics(address: str, timeout_s: float) -> str:
+    connection = HTTPConnection(address, timeout=timeout_s)
+    try:
+        connection.request("GET", "/metrics")
+        with connection.getresponse() as response:
+            body = response.read(METRICS_BYTES_MAX)
+            if response.status != HTTPStatus.OK:
+                raise ValueError(f"{address} answers with {response.status}")
+            if response.length or response.read(1) or b"\nrewind_" not in body:
+                raise ValueError(f"{address} answers with something other than a node's whole metrics")
+    finally:
+        connection.close()
+    return body.decode()
+
+
+def _metric_lines(metrics: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the metrics of a status in the text format of Prometheus."""
+    for name, value in {**metrics["counters"], **metrics["gauges"]}.items():
+        for labels, number in value if isinstance(value, list) else [({}, value)]:
+            pairs = ",".join(f"{key}={json.dumps(text, ensure_ascii=False)}" for key, text in labels.items())
+            yield f"{name}{{{pairs}}} {number}\n" if pairs else f"{name} {number}\n"
+    for name, value in metrics["histograms"].items():
+        for bound, count in zip([*value["buckets"], "+Inf"], accumulate(value["counts"]), strict=True):
+            yield f'{name}_bucket{{le="{bound}"}} {count}\n'
+        yield f"{name}_count {sum(value['counts'])}\n{name}_sum {value['sum']}\n"
+
+
+def _files(status: Status, nodes: list[_Node], missing: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each file of the archive."""
+    # Names come from the network and need not be unique, so they are numbered, and cannot name another folder.
+    folders = [f"nodes/{at}-{re.sub(r'[^A-Za-z0-9._-]', '_', node.row['name'])}" for at, node in enumerate(nodes, 1)]
+    summary = {
+        "time": datetime.now(UTC).isoformat(timespec="seconds"),
+        "client": {
+            "version": version("rewind-eventstore"),
+            "python": platform.python_version(),
+            "platform": platform.platform(),
+        },
+        "missing": missing,
+        **{key: status.get(key) for key in ("cluster_id", "level", "attention", "notes", "settings")},
+        "nodes": [
+            {
+                **{key: node.row.get(key) for key in ("name", "state", "version")},
+                "native": (node.status or node.row).get("native"),  # An older node does not know it of the others.
+                "folder": folder,
+            }
+            for node, folder in zip(nodes, folders, strict=True)
+        ],
+    }
+    yield "summary.json", _as_json(summary)
+    for node, folder in zip(nodes, folders, strict=True):
+        if node.status is not None:
+            yield f"{folder}/status.json", _as_json(node.status)
+        if node.metrics is not None:
+            yield f"{folder}/metrics.txt", node.metrics
+
+
+def _as_json(document: object) -> str:
+    return json.dumps(document, indent=2, ensure_ascii=False) + "\n"

@@ -174,7 +174,7 @@ def test_the_disks_of_a_hot_partition_are_not_called_slow_but_a_slow_one_among_t
     assert named(hot[0]) == [hot[0].name]
 
 
-@pytest.mark.parametrize("added_us", [200_000, 600_000])  # the second is too slow for an ordinary transfer
+@pytest.mark.parametrize("added_us", [200_000, 600_000])  # The second does not wait for acknowledgements.
 def test_a_node_behind_a_slow_link_hands_over_without_a_failed_append_and_leads_again_later(world, added_us):
     slow, calls = world.leads(1), []
     other = next(host for host in world.hosts if host.up and host is not slow)

@@ -98,10 +98,11 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
 
 
 def _has_timed_its_links(host: Host) -> bool:
-    """Return whether a node has had a fast echo from each other node, and is not about to restart."""
-    others = [each.node_id for each in host.world.hosts if each.up and each is not host]
-    if host.node is None or host._stopping.requested:
+    """Return whether a node has had a fast echo from each other node, and none is in the midst of a restart."""
+    started = [each for each in host.world.hosts if each.starts and not each._retired]
+    if host.node is None or any(not each.up or each._stopping.requested for each in started):
         return False
+    others = [each.node_id for each in started if each is not host]
     return all((host.node.state.link_speed.shortest_us(each) or SLOW_US) < SLOW_US for each in others)
 
 

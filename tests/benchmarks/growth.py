@@ -214,7 +214,7 @@ def contexts(size: int) -> Figures:
                 tenant.append("s", NewEvent("Measured", bytes(EVENT_BYTES)))
 
         def entries() -> int:
-            return int(max(each["commit"] for each in status_of(cluster)["partitions"][1]["replicas"]))
+            return int(status_of(cluster)["partitions"][1]["commit"])
 
         lap()
         time.sleep(2)
@@ -321,10 +321,13 @@ def repaired_events(size: int) -> Figures:
 
 
 def _has_applied_all(cluster: LocalCluster, node: LocalNode) -> bool:
-    rows = ((cluster.status_of(node) or {}).get("partitions") or [{}])[-1].get("replicas", [])
-    own = [row.get("applied") or 0 for row in rows if row["node"] == node.name]
-    commit = max((row.get("commit") or 0 for row in rows), default=0)
-    return len(rows) > 1 and commit > 1 and max(own, default=0) >= commit
+    """Return whether the process that now runs on a node has applied the whole log of partition 1."""
+    status = cluster.status_of(node)
+    if status is None or len(status["partitions"]) < 2:
+        return False
+    partition = status["partitions"][1]
+    own = [row["applied"] or 0 for row in partition["replicas"] if row["node_id"] == status["node_id"]]
+    return max(own, default=0) >= (partition["commit"] or 0) > 1
 
 
 class Axis(NamedTuple):

@@ -6,7 +6,9 @@ import pytest
 
 import rewind
 from rewind import NewEvent, TooLarge
+from rewind.core.appends.writer import Writer
 from rewind.core.appends.writers import CONTEXTS_WITH_OWN_SESSIONS
+from rewind_node.partition.applied import sessions
 from rewind_node.partition.applied.sessions import SessionTable
 from rewind_node.testing import MemoryCluster
 
@@ -36,3 +38,20 @@ def test_an_endless_generator_of_large_events_is_refused_at_the_limit_of_bytes(e
         store.append("s", (taken.append(each) or each for each in repeat(event)))
 
     assert len(taken) < 200
+
+
+def test_a_client_does_not_try_its_evicted_sessions_one_by_one(monkeypatch):
+    taken, take_session = [], Writer.take_session
+    monkeypatch.setattr(Writer, "take_session", lambda *given: taken.append(given) or take_session(*given))
+    with MemoryCluster(partitions=1) as cluster, rewind.connect(cluster.url) as store:
+        tenants = [store.with_context(store.create_context(f"tenant-{number}").name) for number in range(12)]
+        for _ in range(2):
+            for future in [tenant.submit("s", NewEvent("T", b"")) for tenant in tenants]:
+                future.result()
+        monkeypatch.setattr(sessions, "SESSIONS_MAX", 1)
+        with rewind.connect(cluster.url) as other:
+            other.append("s", NewEvent("T", b""))
+        taken.clear()
+
+        assert tenants[0].append("s", NewEvent("T", b"")).version == 3
+        assert len(taken) <= 1

@@ -131,6 +131,7 @@ class Writers:
             if not writer.settle_lost_session(completed):
                 return
             self._by_session.pop((writer.partition, old or 0), None)
+            self._idle.pop(writer.partition, None)  # The node has probably evicted those sessions too.
         target = writer.target or self._begin_epoch(writer, now_us)
         if target is None:
             return

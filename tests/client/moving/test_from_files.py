@@ -20,6 +20,7 @@ from rewind import EventsDeleted, NewEvent
 from rewind.app import Codec, Commands
 from rewind.cli.moving import sequencer
 from rewind.cli.moving.sources import formats
+from rewind.cli.moving.sources.sqlite import SQLite
 from rewind.cli.transfer.importer import Importer
 
 CLEAN = 'stream,type,note\n007,Geprüft,"one\ntwo"\n007,Paid,\n'
@@ -372,6 +373,36 @@ def test_a_wide_sqlite_table_with_floats_as_streams_is_imported_and_left_as_it_w
 
     assert sorted(store.streams()) == ["0.3", "0.30000000000000004"]
     assert [each.name for each in tmp_path.iterdir()] == ["a.db"]
+
+
+def test_a_log_that_the_application_writes_during_a_snapshot_is_not_applied_to_its_file(tmp_path):
+    path = tmp_path / "a.db"
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript("pragma journal_mode = wal; create table t(a)")
+    before = path.read_bytes()
+
+    with SQLite(str(path)).snapshot(), closing(sqlite3.connect(path)) as application:
+        application.executescript("insert into t values (1)")
+
+    assert path.read_bytes() == before
+    with closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("select a from t").fetchall() == [(1,)]
+
+
+def test_json_that_is_indented_with_tabs_is_one_cell(run, store, file):
+    run(file('stream\ttype\tdata\na\tT\t"{\n\t""a"": {\n\t\t""b"": 1\n\t}\n}"\n', "events.tsv"))
+
+    assert [json.loads(event.data) for event in store.read("a")] == [{"a": {"b": 1}}]
+
+
+def test_text_in_one_parquet_file_and_bytes_in_another_arrive_alike(run, store, tmp_path):
+    for number, data in enumerate(("""'{"x":1}'""", """encode('{"x":2}')"""), 1):
+        row = f"select 'a' as stream, 'T' as type, {number} as position, {data} as data"
+        duckdb.sql(f"copy ({row}) to '{tmp_path}/{number}.parquet'")
+
+    run(tmp_path)
+
+    assert [event.data for event in store.read("a")] == [b'{"x":1}', b'{"x":2}']
 
 
 def test_nested_values_of_parquet_stay_exact(run, store, tmp_path):

@@ -99,7 +99,8 @@ def _is_header(cells: list[str], header: list[str], required: set[str]) -> bool:
 def _check_quotes(cells: list[str]) -> None:
     """Refuse a row whose lines are whole rows by themselves. Many writers of tabs take a quote for plain text."""
     lines = _LINE_BREAK.split("\t".join(cells))
-    if sum(line.count("\t") == len(cells) - 1 for line in lines) > 1:
+    # JSON that is indented with tabs has lines that begin with them, and hold no others.
+    if sum(line.count("\t") == len(cells) - 1 and "\t" in line.lstrip("\t") for line in lines) > 1:
         raise InvalidArgument(
             f"a quoted cell of {len(lines)} lines ends here, but they look like rows: if its quotes are text, or the "
             "lines are one cell, export the file as CSV with commas"

@@ -141,6 +141,8 @@ def _changes(value: str, own: Any, common: Any, *, is_field: bool = False) -> st
     if not is_alike and not is_harmless:
         return f"{value} is not null"
     cast = f"try_cast({value} as {common})"
+    if (own.id, common.id) == ("varchar", "blob"):  # A cast back would escape quotes.
+        return f"{cast} is distinct from encode({value})"
     if common.id in FLOAT_TYPES and own.id not in FLOAT_TYPES:
         # An event has the shortest text of the double, so that text must name the same number.
         is_nearest = f"{cast}::double is not distinct from {value}::varchar::double"

@@ -7,7 +7,7 @@ queries the copy.
 import re
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -25,29 +25,38 @@ class SQLite(Source):
     def __init__(self, name: str) -> None:
         self._path = Path(name).resolve()
 
-    def _connect(self) -> sqlite3.Connection:
+    @contextmanager
+    def _connect(self) -> Iterator[sqlite3.Connection]:
         """Open the file so that it stays as it is.
 
         A reader in WAL mode creates two files, which may lock out an application that runs as another user. Only a
-        connection that may write deletes them. That one would also apply a log that exists already.
+        connection that may write deletes them. That one would also apply a log that has content, if it closed last.
         """
         has_log = any(Path(f"{self._path}-{suffix}").exists() for suffix in ("wal", "journal"))
         connection = sqlite3.connect(f"{self._path.as_uri()}?mode={'ro' if has_log else 'rw'}", uri=True)
-        connection.execute("pragma query_only = on")
-        return connection
+        with ExitStack() as closed_last, closing(connection):
+            connection.execute("pragma query_only = on")
+            try:
+                yield connection
+            finally:
+                with suppress(OSError, sqlite3.Error):
+                    if not has_log and Path(f"{self._path}-wal").stat().st_size:  # The application has written.
+                        reader = sqlite3.connect(f"{self._path.as_uri()}?mode=ro", uri=True)
+                        closed_last.enter_context(closing(reader)).execute("select count(*) from sqlite_master")
 
     @contextmanager
     def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
         """Run a transaction, on a temporary copy if it is whole."""
         with ExitStack() as stack:
             try:
-                connection = original = stack.enter_context(closing(self._connect()))
+                source = stack.enter_context(ExitStack())
+                connection = original = source.enter_context(self._connect())
                 original.execute("begin")
                 original.execute("select count(*) from sqlite_master")  # This takes the lock, with a timeout.
                 if is_whole:
                     connection = stack.enter_context(closing(sqlite3.connect("")))  # an unlinked file
                     original.backup(connection)
-                    original.close()
+                    source.close()
                 connection.create_function("hyphenated_uuid", 1, lambda text: str(UUID(text)))
                 connection.create_function("exact_integer", 1, _exact_integer, deterministic=True)
                 connection.create_function("exact_text", 1, repr, deterministic=True)

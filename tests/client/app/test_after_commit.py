@@ -4,7 +4,7 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
-from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, commands_on, logged, record, refuse, stored
+from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, commands_on, logged, record, refuse, stored, until
 
 import rewind
 from rewind.app import AsyncProjection, Memory, Projection, ProjectionFailed, Timer, sqlite
@@ -83,6 +83,28 @@ async def test_it_may_be_a_coroutine_that_reads_and_waits_for_its_own_projection
         await view.catch_up()
 
     assert seen == [Added(1)]
+
+
+@pytest.mark.asyncio
+async def test_awaiting_a_cancelled_task_is_a_failure_like_any_other(store, url, caplog):
+    append(store, "s", 1)
+
+    async def hook(_):
+        departed = asyncio.create_task(asyncio.Event().wait())
+        departed.cancel()
+        await departed
+
+    async with rewind.connect_async(url) as awaited:
+        await AsyncProjection(awaited, "log", CODEC, Memory(list), lambda *_: None, after_commit=hook).catch_up()
+
+    assert "after_commit of projection 'log' has failed" in caplog.text
+
+
+def test_a_projection_that_was_stopped_within_its_block_is_not_running(make):
+    with make(None) as view:
+        view.stop()
+
+        until(lambda: not view.is_running)
 
 
 @pytest.mark.parametrize("hook", [asyncio.sleep, "text", lambda _: (yield)], ids=["async", "text", "generator"])

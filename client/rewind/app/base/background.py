@@ -28,6 +28,7 @@ class _Stoppable:
     def __init__(self, runner: Worker) -> None:
         self._runner = runner
         self._is_running = False
+        self._has_ended = False  # Its thread or task can end before the `with` block does.
         self._ended_by: Exception | None = None
 
     @property
@@ -38,7 +39,7 @@ class _Stoppable:
     @property
     def is_running(self) -> bool:
         """Whether it was started in this process, and has not ended. One that retries after a failure is running."""
-        return self._is_running and not self._ended_by
+        return self._is_running and not self._has_ended
 
     def stop(self) -> None:
         """Make it end after the current batch. This is safe in any thread, and in a signal handler."""
@@ -50,6 +51,7 @@ class _Stoppable:
         if self._runner.is_stopping:  # The flag stays, because a signal may come just before `run`.
             log.warning("%r does not start, because `stop` was called before: start it again", self._runner.name)
         self._is_running, self._ended_by, self._runner.error = True, None, None
+        self._has_ended = False
 
     def _finish(self) -> None:
         self._is_running = self._runner.is_stopping = False
@@ -74,6 +76,8 @@ class _Stoppable:
                 log.error("%s", describe(self._ended_by))
             if isinstance(self, InTask):
                 raise
+        finally:
+            self._has_ended = True
 
 
 class InThread(_Stoppable):

@@ -72,6 +72,10 @@ class Blocking:
     def forget_cancellations(self) -> None:
         """Do nothing, because nothing is cancelled."""
 
+    def is_cancelled(self) -> bool:
+        """Return False, for the same reason."""
+        return False
+
     async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that uses a database. Nothing cancels it."""
         return await coroutine
@@ -142,6 +146,11 @@ class Asyncio:
         """
         while (task := asyncio.current_task()) and task.cancelling():
             task.uncancel()
+
+    def is_cancelled(self) -> bool:
+        """Return whether somebody has cancelled the current task."""
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""

@@ -1,5 +1,6 @@
 """The worker of a projection: it hands decoded events to the handler, and says how far the read model is."""
 
+import asyncio
 import inspect
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -165,7 +166,9 @@ class ProjectionWorker(Runner):
     async def _notify(self, after_commit: Callable[[Sequence[Event]], object], events: Sequence[Event]) -> None:
         try:
             await resolve(after_commit(events))
-        except Exception as error:  # noqa: BLE001 - the batch is committed, so there is nothing to retry
+        except (Exception, asyncio.CancelledError) as error:  # The batch is committed, so there is nothing to retry.
+            if not isinstance(error, Exception) and self._runtime.is_cancelled():
+                raise  # Otherwise the hook has only awaited something else that was cancelled.
             text = "after_commit of projection %r has failed, and is not called again for this batch: %s"
             log.error(text, self.name, describe(error))
 

@@ -78,10 +78,18 @@ class DeclaredTypes:
     async def obstacles(self, events: Iterable[Event]) -> dict[Event, RewindError]:
         """Return an error for each event whose type the codec lacks, unless no version has declared that type."""
         unknown = [event for event in events if self.is_unknown(event)]
-        try:
-            for event_type in {event.type for event in unknown} - self._declared_by_others:
+        failures: dict[str, RewindError] = {}
+
+        async def look_up(event_type: str) -> None:
+            try:
                 if await self._is_declared(event_type):
                     self._declared_by_others.add(event_type)
-        except RewindError as error:
-            return dict.fromkeys(unknown, error)
-        return {event: OtherVersionsEvent.of(event) for event in unknown if event.type in self._declared_by_others}
+            except RewindError as error:
+                failures[event_type] = error
+
+        await self._runtime.map(look_up, sorted({event.type for event in unknown} - self._declared_by_others))
+        return {
+            event: failures.get(event.type) or OtherVersionsEvent.of(event)
+            for event in unknown
+            if event.type in failures or event.type in self._declared_by_others
+        }

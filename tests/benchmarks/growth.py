@@ -262,7 +262,11 @@ def deleted_contexts(size: int) -> Figures:
 
 def _compaction_s(node: LocalNode, delete: Callable[[], object]) -> float:
     """Return the CPU time of a deletion and its compaction, with that of the idle node meanwhile."""
-    return cpu_s_for(node, lambda: (delete(), time.sleep(SNAPSHOT_PAUSE_S), settle(node)))
+    began_s = cpu_s_of(node)
+    delete()
+    time.sleep(SNAPSHOT_PAUSE_S)
+    settle(node)
+    return cpu_s_of(node) - began_s
 
 
 def parked_events(size: int) -> Figures:

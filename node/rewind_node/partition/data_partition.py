@@ -352,10 +352,11 @@ class DataPartition(Replica):
     def request_snapshot(self) -> bool:
         """Request a snapshot if deletions await compaction and the pause is over; return whether that needs a turn."""
         if self.leading and self.index.snapshots.is_due and self._now() >= self._next_snapshot_us:
-            if not self.guard(self._prepare_snapshot) or not self._is_snapshot_prepared:
-                return True  # A replica that `guard` has quarantined needs a turn too.
             # A snapshot may use the disk reserve, because it is the way to free space.
-            self._snapshot_requested = not self.raft.storage_full and not self.raft.quorum_full()
+            has_room = not self.raft.storage_full and not self.raft.quorum_full()
+            if has_room and (not self.guard(self._prepare_snapshot) or not self._is_snapshot_prepared):
+                return True  # A replica that `guard` has quarantined needs a turn too.
+            self._snapshot_requested = has_room
         return self._snapshot_requested
 
     def _prepare_snapshot(self) -> None:

@@ -25,7 +25,7 @@ from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import ProgressState
 from rewind_cluster.raft.raft import Raft
-from rewind_node.partition.replica import Replica
+from rewind_node.partition.replica import BEHIND_ENTRIES_MAX, Replica
 from rewind_node.placement.replica_progress import (
     CAUGHT_UP_LAG_MAX,
     answering_replicas,
@@ -49,8 +49,13 @@ def keeps_leadership(state: State, node: str) -> bool:
 
 
 def _is_slow(state: State, raft: Raft, voter: ReplicaId) -> bool:
+    """Return whether a voter's node is slow, or its replica has much to apply, as it has after a repair."""
     report = state.peers.reports.get(raft.membership.members[voter].node)
-    return report is not None and (report.status.disk_is_slow or report.status.link_is_slow)
+    if report is None:
+        return False
+    status = report.status
+    unapplied = next((row.commit - row.applied for row in status.replicas if row.partition == raft.partition), 0)
+    return status.disk_is_slow or status.link_is_slow or unapplied > BEHIND_ENTRIES_MAX
 
 
 def _drawbacks(state: State, raft: Raft, voter: ReplicaId) -> tuple[int, bool]:

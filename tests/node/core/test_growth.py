@@ -31,6 +31,7 @@ from rewind_node.partition.groups import parked_reasons
 from rewind_node.partition.groups.parked_reasons import ParkedReasons
 from rewind_node.partition.indexes import deletion_table, position_index
 from rewind_node.partition.indexes.deletion_table import DeletionTable
+from rewind_node.placement import leader_transfer
 from rewind_node.storage.log.store import Store
 
 CONTEXTS = 300
@@ -161,9 +162,7 @@ def test_a_snapshot_after_a_restart_reads_the_positions_of_many_contexts_in_slic
     assert max(reads.values()) <= position_index.HEADS_AT_ONCE + 1
 
 
-def test_parked_events_are_looked_up_once_and_only_those_of_deleted_streams_are_examined(
-    alone, named, counted, monkeypatch
-):
+def test_parked_events_are_looked_up_once_and_a_deletion_examines_only_its_own(alone, named, counted, monkeypatch):
     monkeypatch.setattr(parked_reasons, "LOOKUPS_MAX", 16)
     names = (f"s{number}" for number in count())
     busy, quiet, other = (
@@ -176,7 +175,7 @@ def test_parked_events_are_looked_up_once_and_only_those_of_deleted_streams_are_
     member.await_claim()
     for first in range(1, 202, 3):
         member.settle(parks=[Park(position, 2, "quoted") for position in range(first, first + 3)])
-    lookups, examined = counted(alone, ParkedReasons, "_look_up"), counted(alone, ParkedReasons, "_is_gone")
+    lookups, examined = counted(alone, ParkedReasons, "_look_up"), counted(alone, DeletionTable, "of_streams")
 
     delete(alone, other, DeletionRequest(Tombstone.DELETED))
     delete(alone, quiet, DeletionRequest(Tombstone.DELETED))
@@ -184,7 +183,7 @@ def test_parked_events_are_looked_up_once_and_only_those_of_deleted_streams_are_
     ((_, group),) = alone.hosts[0].state.replicas[1].index.groups.items()
     assert [position for position, each in group.parked.items() if each.reason == ERASED_REASON] == [1]
     assert lookups.total() <= 21
-    assert examined.total() <= 2
+    assert examined.total() <= 50
 
 
 def test_a_further_truncation_does_not_look_up_what_earlier_ones_have_removed(alone, named, monkeypatch):
@@ -232,9 +231,9 @@ def test_a_replica_that_has_left_service_is_freed_without_the_garbage_collector(
 
 
 class Damaged:
-    """A follower of partition 1 whose last entry of 60 is corrupt. Each slice handles one entry, and takes 4 ms."""
+    """A replica of partition 1 whose last entry of 60 is corrupt. Each slice handles one entry, and takes 4 ms."""
 
-    def __init__(self, cluster, named, monkeypatch):
+    def __init__(self, cluster, named, monkeypatch, *, is_leader=False):
         self.cluster, self._named, self._client, self.slices = cluster, named, cluster.client(), 0
         self._streams = {cluster.partition_of(f"s{number}"): f"s{number}" for number in range(20)}
         monkeypatch.setattr(repair, "SLICE_BYTES", 1)
@@ -242,7 +241,7 @@ class Damaged:
         for _ in range(60):
             self.append(1)
         cluster.turns(300)
-        self.host = next(host for host in cluster.hosts if host is not cluster.leader(1))
+        self.host = next(host for host in cluster.hosts if (host is cluster.leader(1)) == is_leader)
         self.last = self.host.state.replicas[1].raft.log.last_index
         flip(self.host, "log:1", self.last.to_bytes(8))
         turn_took = BackgroundThrottle.turn_took
@@ -291,3 +290,23 @@ def test_a_repair_and_its_rebuild_beside_appends_take_their_share_of_the_time(cl
 
     assert damaged.slices >= 120
     assert damaged.slices * 4000 / took_us == pytest.approx(percent / 100, rel=0.2)
+
+
+@pytest.mark.slow
+def test_leadership_does_not_return_to_a_replica_that_is_still_rebuilding(cluster, named, monkeypatch):
+    monkeypatch.setattr(leader_transfer, "STEADY_US", 1_000_000)
+    monkeypatch.setattr(leader_transfer, "BEHIND_ENTRIES_MAX", 5)
+    damaged = Damaged(cluster, named, monkeypatch, is_leader=True)
+    host = damaged.host
+    host.state.map.settings = replace(host.state.map.settings, copy_share=4)
+    unapplied = []
+
+    def meanwhile():
+        damaged.append(2)
+        cluster.turns(40)
+        if (replica := host.state.replicas.get(1)) and replica.raft.led_term and damaged.slices:
+            unapplied.append(damaged.last - replica.applied)
+
+    assert damaged.repair(meanwhile) > 8_000_000
+    assert max(unapplied, default=0) <= 5
+    cluster.until(lambda: cluster.leader(1) is host)

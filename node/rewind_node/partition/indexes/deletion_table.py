@@ -58,6 +58,10 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
         number = bisect_right(self.erased, version, key=itemgetter(0))
         return number > 0 and version <= self.erased[number - 1][1]
 
+    def hides(self, version: int) -> bool:
+        """Return whether the content of a version's event is gone, because it is deleted or erased."""
+        return version < self.first_version or self.is_erased(version)
+
     def includes(self, deletion: Deletion) -> bool:
         """Return whether all events that a deletion names are deleted or erased already."""
         repeated = self.after(deletion, self.index)
@@ -109,6 +113,7 @@ class DeletionTable:
     def __init__(self, partition: int, store: Store) -> None:
         self.watermarks: dict[int, LowWatermark] = {}
         self.contexts: set[int] = set()
+        self.on_deletion: Callable[[int, str, StreamDeletions], None] = lambda *_: None  # with the stream's new row
         self._partition = partition
         self._engine = store.engine
         self._last_indexes: dict[int, int] = {}  # the entry of each context's newest deletion
@@ -219,6 +224,7 @@ class DeletionTable:
             before = replace(before, expired_version=first - 1)
         self._fresh[context, deletion.stream] = before.after(deletion, index)
         self._record(context, deletion.stream, index)
+        self.on_deletion(context, deletion.stream, self._fresh[context, deletion.stream])
 
     def _record(self, context: int, stream: str, index: int) -> None:
         self.contexts.add(context)

@@ -64,6 +64,7 @@ nav:
       - develop/tags.md
       - develop/idempotency.md
       - develop/deletion.md
+      - develop/long-streams.md
       - develop/sql.md
       - develop/testing.md
       - develop/deploying.md

@@ -28,9 +28,8 @@ def example(name):
 
 def test_the_snapshot_recipe_survives_each_deletion_of_snapshots(store):
     names = {"store": store, "NewEvent": NewEvent}
-    recipe = re.search(
-        r"# Snapshots.*?```python(.*?)```", (CLIENT.parent / "docs/develop/recipes.md").read_text("utf-8"), re.DOTALL
-    )
+    page = (CLIENT.parent / "docs/develop/long-streams.md").read_text("utf-8")
+    recipe = re.search(r"# Snapshots.*?```python(.*?)```", page, re.DOTALL)
     exec(recipe[1], names)  # noqa: S102 - our own guide
     for _ in range(2):
         store.append("cart", [NewEvent("ItemAdded", b"")] * 100)

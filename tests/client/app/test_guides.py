@@ -18,7 +18,8 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.slow
 def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
-    pages = [(ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in ("commands", "projections", "timers")]
+    names = ("commands", "long-streams", "projections", "timers")
+    pages = [(ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in names]
     blocks = re.findall(r"```python.*?\n(.*?)```", "".join(pages), re.DOTALL)
     deleted = (ROOT / "docs/reference/deleted-events.md").read_text("utf-8")
     blocks.append(re.search(r'title="projection"\n(.*?)```', deleted, re.DOTALL)[1])
@@ -27,7 +28,7 @@ def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 7
+        assert len(list(store.streams())) == 8
 
 
 def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):

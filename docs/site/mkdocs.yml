@@ -55,7 +55,8 @@ nav:
       - develop/events.md
       - develop/commands.md
       - develop/projections.md
-      - develop/django-and-sqlalchemy.md
+      - develop/django.md
+      - develop/sqlalchemy.md
       - develop/timers.md
       - develop/reactors.md
       - develop/subscriptions.md

@@ -47,7 +47,7 @@ def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_the_django_test_of_the_manual_passes(tmp_path):
-    page = (ROOT / "docs/develop/testing.md").read_text("utf-8")
+    page = (ROOT / "docs/develop/django.md").read_text("utf-8")
     files = dict(re.findall(r'title="shop/(.*?)"\n(.*?)```', page, re.DOTALL)) | {
         "__init__.py": "",
         "models.py": "from django.db.models import *\nclass Invoice(Model): cents = IntegerField()",

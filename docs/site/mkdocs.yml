@@ -113,11 +113,8 @@ nav:
       - performance/index.md
       - performance/other-stores.md
       - performance/scale-out.md
-      - performance/partitions.md
+      - performance/costs.md
       - performance/large-store.md
-      - performance/gateway.md
-      - performance/backup.md
-      - performance/moving.md
   - Internals:
       - internals/index.md
       - internals/node.md

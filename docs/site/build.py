@@ -50,7 +50,8 @@ def as_page(file: Path) -> tuple[str, set[Path]]:
 
 def gather(pages: Path) -> None:
     """Write the manual, and every file that its links reach, into a folder."""
-    found, written = set(MANUAL.rglob("*.md")), set[Path]()
+    # The folder's README would take the place of index.md.
+    found, written = set(MANUAL.rglob("*.md")) - {MANUAL / "README.md"}, set[Path]()
     while left := found - written:
         file = min(left)
         written.add(file)

@@ -55,7 +55,8 @@ nav:
       - develop/events.md
       - develop/commands.md
       - develop/projections.md
-      - develop/django-and-sqlalchemy.md
+      - develop/django.md
+      - develop/sqlalchemy.md
       - develop/timers.md
       - develop/reactors.md
       - develop/subscriptions.md
@@ -64,6 +65,7 @@ nav:
       - develop/tags.md
       - develop/idempotency.md
       - develop/deletion.md
+      - develop/long-streams.md
       - develop/sql.md
       - develop/testing.md
       - develop/deploying.md
@@ -111,11 +113,8 @@ nav:
       - performance/index.md
       - performance/other-stores.md
       - performance/scale-out.md
-      - performance/partitions.md
+      - performance/costs.md
       - performance/large-store.md
-      - performance/gateway.md
-      - performance/backup.md
-      - performance/moving.md
   - Internals:
       - internals/index.md
       - internals/node.md

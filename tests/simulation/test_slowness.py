@@ -51,13 +51,25 @@ def findings_under(kind, monkeypatch):
     monkeypatch.setattr(Verdict, "reach", lambda _: None)
     monkeypatch.setattr("simulator.run.check", lambda *_, **__: [])
     shape = replace(draw_plan(SEEDS[0]).shape, network=CALM, large=False, clients=1)
-    plan = Plan(SEEDS[0], shape, (Fault(0 if kind == DISTANT else shape.duration_us - 1, kind, (0,), 0, 1),), ())
+    fault = Fault(0 if kind == DISTANT else shape.duration_us - 1, kind, (0,), 0, 1)
+    plan = Plan(SEEDS[0], shape, (fault,), ())
     return {finding.kind for finding in run(plan).findings}
 
 
 @pytest.mark.parametrize("kind", LIMITS_US)
 def test_the_cluster_makes_progress(kind, monkeypatch):
     assert findings_under(kind, monkeypatch) == set()
+
+
+def test_a_subscriber_with_a_short_timeout_is_given_the_round_trips_to_a_distant_leader(monkeypatch):
+    monkeypatch.setattr("simulator.faults.slowness.DISTANCE_US", (100_000, 100_000))
+    drawn = next(each for each in draw_plan(SEEDS[0]).operations if each.kind == "subscribe")
+    arguments = {name: value for name, value in drawn.arguments.items() if name != "stream"}
+    arguments |= {"context": "default", "after": "now", "timeout_ms": 150, "lives": [None]}
+    operation = replace(drawn, at_us=3_000_000, client=0, arguments=arguments)
+    shape = replace(draw_plan(SEEDS[0]).shape, network=CALM, large=False, clients=1, partitions=3)
+
+    assert not run(Plan(SEEDS[0], shape, (Fault(0, DISTANT, (0,), 0, 1),), (operation,))).findings
 
 
 @pytest.mark.parametrize("name", BUGS)

@@ -87,7 +87,7 @@ class Subscriber:
             self._open(beginning, tag, begun_us)
 
     def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> StartPosition:
-        options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
+        options = {"timeout": self._timeout_s(), "from_leaders": arguments["from_leaders"]}
         return calls.subscribe(self.kept, arguments["types"], arguments["prefix"], **options)
 
     def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
@@ -140,6 +140,11 @@ class Subscriber:
 
     # The end of the run.
 
+    def _timeout_s(self) -> float:
+        """Return the drawn timeout, plus two round trips to a distant region: with less it could never begin."""
+        distance_us = max(self._application.world.network.distance_us.values(), default=0)
+        return self._operation.arguments["timeout_ms"] / 1000 + 4 * distance_us / 1e6
+
     def hurry(self) -> None:
         """Stay open from now on, and consume without delay."""
         self._hurried = True
@@ -165,7 +170,7 @@ class StreamSubscriber(Subscriber):
         self.kept = {"start": 0, "now": NOW, "kept": near}[arguments["after"]]
 
     def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> StartPosition:
-        options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
+        options = {"timeout": self._timeout_s(), "from_leaders": arguments["from_leaders"]}
         return calls.subscribe_stream(arguments["stream"], self.kept, **options)
 
     def _on_newest_position(self, tag: Tag, begun_us: int, partition: int, newest: int | StreamChunk) -> None:

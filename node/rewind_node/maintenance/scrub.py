@@ -19,7 +19,7 @@ PAUSE_US = 3600 * 1_000_000  # the pause between two passes
 START_DELAY_US = 600 * 1_000_000  # A new pass waits so long after a start, while the node fills its caches.
 STORE_INTERVAL_US = 60 * 1_000_000  # A crash makes the scrub repeat at most so much of its work.
 PROGRESS_KEY = "scrub"
-_PROGRESS = Struct(">QQQ")
+_PROGRESS = Struct(">QQQQ")
 
 
 class Progress(NamedTuple):
@@ -27,6 +27,7 @@ class Progress(NamedTuple):
 
     partition: int = 0
     entry: int = 0  # a log index
+    last_entry: int = 0  # The pass leaves the partition here, because its log may grow faster than it is verified.
     ended_wall_us: int = 0
 
 
@@ -76,15 +77,16 @@ class Scrub:
         state, progress = self._state, self.progress
         # The replica may have left service since the last slice.
         if self._current is None or self._current[0] is not replica:
-            first = progress.entry if replica.partition == progress.partition else 1
-            self._current = replica, LogCheck(state.store, replica.partition, max(1, first))
+            if replica.partition != progress.partition or not progress.last_entry:
+                progress = progress._replace(partition=replica.partition, entry=1, last_entry=replica.applied)
+            self._current = replica, LogCheck(state.store, replica.partition, progress.entry)
         check = self._current[1]
         try:
-            is_finished = check.walk(replica.applied, SLICE_BYTES)
+            is_finished = check.walk(min(progress.last_entry, replica.applied), SLICE_BYTES)
         except DamagedError as error:
             state.touch(replica).quarantine(str(error))
             is_finished = True  # The repair verifies the whole log.
         if is_finished:
-            self.progress, self._current = progress._replace(partition=replica.partition + 1, entry=1), None
+            self.progress, self._current = Progress(replica.partition + 1, 1, 0, progress.ended_wall_us), None
         else:  # A pass that resumes reads the last verified entry again, for its digest.
-            self.progress = progress._replace(partition=replica.partition, entry=max(1, check.next_index - 1))
+            self.progress = progress._replace(entry=max(1, check.next_index - 1))

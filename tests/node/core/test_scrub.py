@@ -83,3 +83,26 @@ def test_a_pass_goes_on_after_a_restart_and_its_end_is_a_metric(cluster, scrubbe
     host.start()
     assert host.state.metrics.scrub_ended_s == ended_s
     assert host.core.scrub.due_us > cluster.now_us + scrub.PAUSE_US // 2
+
+
+def test_a_pass_ends_although_a_log_grows_faster_than_it_is_verified(cluster, scrubbed, named):
+    host, client = scrubbed(10, 1), cluster.client("writer")
+    stream = next(name for name in "abcdefgh" if cluster.partition_of(name) == 1)
+
+    for _ in range(100):
+        client.append(stream, named("e"))
+        cluster.turns(20)
+
+    assert host.state.metrics.scrub_ended_s
+
+
+def test_a_pass_starts_over_if_its_stored_progress_is_corrupt(cluster, scrubbed):
+    host = scrubbed(10, 1)
+    host.core.finish()
+    host.crash()
+    flip(host, "node", scrub.PROGRESS_KEY.encode())
+
+    host.start()
+
+    assert host.core.scrub.progress == scrub.Progress()
+    cluster.until(lambda: len(host.state.replicas) == 3)

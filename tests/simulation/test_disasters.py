@@ -81,3 +81,10 @@ def test_streams_in_the_wrong_child_are_found(monkeypatch: pytest.MonkeyPatch) -
 
     assert outcome.counts["cluster"]["split clusters"]
     assert any("Traceback" not in finding.text for finding in outcome.findings)
+
+
+def test_a_link_is_slowed_only_once_a_recovered_partition_has_a_majority_without_it() -> None:
+    plan = draw_plan(3_820_011)
+    assert [fault.kind for fault in plan.faults][-1] == "slow-link"
+
+    assert not run(plan).findings

@@ -6,7 +6,7 @@ work that others could do, and one behind a slow link leads nothing and says why
 within a time limit. At no time may another node begin to call itself slow, or a slow one name the wrong cause.
 
 A node notices a slow link by comparing it with its usual round trips. So the links are fast for a moment first, because
-all nodes may have restarted while one was slow.
+all nodes may have restarted while one was slow. They stay fast until a recovered partition has its third voter.
 """
 
 from collections.abc import Iterator
@@ -74,6 +74,7 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
     workload.resume()
     if slow_links:
         world.run_while(lambda: not all(map(_has_timed_its_links, slow_links)), world.now_us + LIMIT_US)
+        world.run_while(lambda: _is_adding_voters(world), world.now_us + LIMIT_US)
     for fault in faults:
         apply(world, fault)
     wrongly_slow = _watch_verdicts(world, slow_disks, slow_links)
@@ -104,6 +105,12 @@ def _has_timed_its_links(host: Host) -> bool:
         return False
     others = [each.node_id for each in started if each is not host]
     return all((host.node.state.link_speed.shortest_us(each) or SLOW_US) < SLOW_US for each in others)
+
+
+def _is_adding_voters(world: World) -> bool:
+    """Return whether a partition has two voters and awaits more, as after a recovery. It has no fast majority yet."""
+    rafts = (each.raft for host in world.hosts if host.node for each in host.node.state.replicas.values())
+    return any(len(raft.membership.voters) == 2 < len(raft.membership.members) for raft in rafts)
 
 
 def _watch_verdicts(world: World, slow_disks: list[Host], slow_links: list[Host]) -> list[Finding]:

@@ -139,7 +139,7 @@ class OrderedSubscriber(Subscriber):
             self._after_time = _cluster_time(self._application.world, self._after_ms)
             self._after_ms = min(self._after_ms, -1)  # A retry must not wait for the clocks again.
             after = _as_datetime(self._after_time)
-        timeout, from_leaders = arguments["timeout_ms"] / 1000, arguments["from_leaders"]
+        timeout, from_leaders = self._timeout_s(), arguments["from_leaders"]
         wanted = arguments["types"], arguments["prefix"]
         return calls.subscribe(after, *wanted, timeout, from_leaders=from_leaders, ordered=True)
 

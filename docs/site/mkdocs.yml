@@ -115,6 +115,7 @@ nav:
       - performance/scale-out.md
       - performance/costs.md
       - performance/large-store.md
+      - performance/growth.md
   - Internals:
       - internals/index.md
       - internals/node.md

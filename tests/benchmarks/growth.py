@@ -376,6 +376,7 @@ def main(axes: list[Axis], scale: float, output: Path | None) -> None:
             say(f"{size:,} and {10 * size:,} {what}")
             small, large = found[what] = measure(size), measure(10 * size)
             for number, (name, value) in enumerate(small.items()):
+                say(f"  {name}: {value:.3g} and {large[name]:.3g}")
                 ratio = f"{large[name] / value:.1f}" if value else "-"
                 table.append(
                     [f"{size:,} {what}" * (not number), name, *map(format_figure, (value, large[name])), ratio]

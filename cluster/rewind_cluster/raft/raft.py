@@ -210,7 +210,7 @@ class Raft(Elector):
     def transfer(self, to: ReplicaId | None, now_us: int, *, at_once: bool = False) -> bool:
         """Start a leadership transfer to `to`, or to the best voter; return False if that is not possible now.
 
-        With `at_once` the target is told to campaign right behind the last entries, before it has acknowledged them.
+        With `at_once` the target gets `TimeoutNow` right behind the last entries, before it has acknowledged them.
         """
         self._enter(now_us)
         return self._leadership is not None and self._leadership.transfer(to, now_us, at_once=at_once)

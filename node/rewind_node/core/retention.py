@@ -50,7 +50,7 @@ class _Step(NamedTuple):
 
 
 class _Schedule:
-    """The steps of one leader during one term: one for each limit of each policy. A changed limit begins anew."""
+    """The steps of one leader during one term: one for each limit of each policy. A new limit gets a new step."""
 
     def __init__(self, replica: DataPartition, cluster_map: ClusterMap) -> None:
         self.replica = replica

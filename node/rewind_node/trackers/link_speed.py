@@ -51,7 +51,7 @@ class LinkSpeed(SlowScore):
         return self._shortest_us[node_id][1] if node_id in self._shortest_us else None
 
     def record(self, node: NodeInfo, echo: PeerEcho, now_us: int) -> None:
-        """Record an echo. A node that has changed its addresses or labels may be elsewhere, so it is measured anew."""
+        """Record an echo. A node that has changed its addresses or labels may be elsewhere, so it is measured again."""
         trip_us = now_us - echo.sent_us
         if trip_us < 0:
             return

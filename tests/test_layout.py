@@ -15,19 +15,18 @@ LAYERS = {
     "rewind_node": (
         "__main__",
         "cli kubernetes",
-        "server testing local",
+        "server testing tools",
         "loop",
         "core admin",
-        "clients recovery restore",
         "health",
         "maintenance",
         "access placement",
-        "peers",
+        "formation",
         "state",
-        "trackers",
-        "partition transport",
+        "partition",
+        "network",
         "keys",
-        "connections storage",
+        "storage",
         "config",
         "base",
         "exits __init__",
@@ -64,7 +63,7 @@ LAYERS = {
 }
 # The same within the largest folders.
 INNER_LAYERS = {
-    "rewind_node.storage": ("offline", "data_directory", "engine index log", "base __init__"),
+    "rewind_node.storage": ("data_directory", "engine index log", "base __init__"),
     "rewind.app": ("__init__", "reactors timers", "commands projections", "codec", "base"),
     "rewind_node.partition": (
         "control_partition data_partition",
@@ -192,3 +191,9 @@ def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]
     raft = {name for name in graph if f"{name}.".startswith("rewind_cluster.raft.")}
 
     assert {other for name in raft for other in graph[name]} - raft == BELOW_RAFT
+
+
+def test_the_core_of_a_node_imports_no_sockets(graph):
+    used = {name for name in reached(graph, "rewind_node.core.node") if name.startswith("rewind_node.network.")}
+
+    assert used == {f"rewind_node.network.{name}" for name in ("clients", "frames", "peers")}

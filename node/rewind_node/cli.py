@@ -124,8 +124,8 @@ def recover(**flags: Any) -> None:
 
     Run the same command on every node, then start them all. They bootstrap a new cluster from the best logs.
     """
-    from rewind_node.config.offline import resolve_offline  # noqa: PLC0415 - see the module's docstring
-    from rewind_node.recovery import command  # noqa: PLC0415
+    from rewind_node.tools import recover as command  # noqa: PLC0415
+    from rewind_node.tools.options import resolve_offline  # noqa: PLC0415 - see the module's docstring
 
     arguments = command.Arguments(**{field.name: flags[field.name] for field in fields(command.Arguments)})
     command.recover(resolve_offline(flags, os.environ), arguments)
@@ -157,8 +157,8 @@ def restore(**flags: Any) -> None:
 
     Restore every seed to the same time, then start them all. They bootstrap a cluster with a new ID.
     """
-    from rewind_node.config.offline import resolve_offline  # noqa: PLC0415 - see the module's docstring
-    from rewind_node.restore import command  # noqa: PLC0415
+    from rewind_node.tools.options import resolve_offline  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.tools.restore import command  # noqa: PLC0415
 
     options = resolve_offline(flags, os.environ)
     logs.configure(options.log_level, options.log_format)
@@ -218,7 +218,7 @@ def _discard_output() -> None:
 @click.option("--gateway", is_flag=True, help="Also run an HTTP gateway for other languages, at the first port + 3.")
 def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int, gateway: bool) -> int:
     """Run a local cluster of real processes in the foreground. Kill its nodes as you like: they come back."""
-    from rewind_node.local.dev import run_dev  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.tools.local.dev import run_dev  # noqa: PLC0415 - see the module's docstring
 
     return run_dev(nodes=nodes, partitions=partitions, data_dir=data_dir, port_base=port_base, has_gateway=gateway)
 
@@ -235,8 +235,8 @@ def demo(file: Path | None, save_events: Path | str | None) -> int:
 
     Exits with 0 only if nothing was lost and nothing happened twice.
     """
-    from rewind_node.local.demo import run_demo  # noqa: PLC0415 - see the module's docstring
-    from rewind_node.local.demo_events import event_lines, write_events  # noqa: PLC0415
+    from rewind_node.tools.local.demo import run_demo  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.tools.local.demo_events import event_lines, write_events  # noqa: PLC0415
 
     if save_events is None:
         return run_demo(file)
@@ -259,7 +259,7 @@ def dump(data_dir: Path) -> None:
 
     Exits with 7 if it finds corruption.
     """
-    from rewind_node.storage.offline.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.tools.dump.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
 
     write = sys.stdout.write  # unlike click.echo it does not flush each of what may be millions of lines
     if count := dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write):

@@ -30,19 +30,19 @@ from rewind_node.config.options import Bootstrap, NodeOptions, Plan, http_option
 from rewind_node.config.watched_files import WatchedFiles
 from rewind_node.core.node import Node
 from rewind_node.exits import RemovedNodeError
+from rewind_node.formation.clone_detection import clear_clone_mark
+from rewind_node.formation.other_clusters import BootstrapRevoked
 from rewind_node.health.group_report import measure_group_ages, measure_groups
 from rewind_node.health.self_check import SelfCheck
 from rewind_node.keys.key_file import KeyFile
 from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import SNAPSHOT_INTERVAL_US, Stopping, monotonic_us, run, wall_us
+from rewind_node.network.descriptor_reserve import DescriptorReserve
+from rewind_node.network.transport import Transport
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.peers.clone_detection import clear_clone_mark
-from rewind_node.peers.other_clusters import BootstrapRevoked
 from rewind_node.storage.data_directory import DataDirectory, mark_as_holding_instances
 from rewind_node.storage.log.prepared import BOOTSTRAP_RECORD_KEY, NODE_ID_KEY
 from rewind_node.storage.log.store import Store
-from rewind_node.transport import Transport
-from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 GC_ALLOCATIONS = 100_000  # net container allocations between two garbage collections: several turns at full load
 GC_GENERATION = 50  # Each older generation is collected once per this many collections of the younger one.

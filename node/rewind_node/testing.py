@@ -28,13 +28,13 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.version import VERSION
 from rewind_node.config.options import DEFAULTS, Plan
-from rewind_node.connections.frames import ANONYMOUS, Caller, Frames, OnClientMessage, OnMessage
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.loop import monotonic_us, turn, wall_us
+from rewind_node.network.frames import ANONYMOUS, Caller, Frames, OnClientMessage, OnMessage
+from rewind_node.network.transport import Transport
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
-from rewind_node.transport import Transport
 
 __all__ = ["MemoryCluster"]
 

@@ -37,10 +37,10 @@ from rewind import NewEvent
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes, cpu_seconds, sample_machine_load
 from rewind_node.keys import key_file
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PROGRAM as NODE
-from rewind_node.local.local_cluster import LocalCluster
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PROGRAM as NODE
+from rewind_node.tools.local.local_cluster import LocalCluster
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 CLIENT = (sys.executable, "-P", "-m", "rewind")
 PARTITIONS = 16

@@ -34,9 +34,9 @@ from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.config.options import Plan
-from rewind_node.connections.frames import Frames
 from rewind_node.core.node import Node
 from rewind_node.loop import turn
+from rewind_node.network.frames import Frames
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.log.store import Store
 

@@ -32,7 +32,7 @@ from programs import exit_on_error
 import rewind
 from rewind import AsyncStore, NewEvent
 from rewind.bench.fleet import BenchError
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 DATA = {"text": "x" * 245}
 DATA_BYTES = json.dumps(DATA, separators=(",", ":")).encode()

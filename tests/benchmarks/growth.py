@@ -37,7 +37,7 @@ from rewind.app.commands.command_ids import event_ids, key_of
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes, sample_machine_load
 from rewind.bench.report import format_figure
-from rewind_node.local.local_cluster import LocalCluster, LocalNode, fetch
+from rewind_node.tools.local.local_cluster import LocalCluster, LocalNode, fetch
 
 TIMEOUT_S = 600
 EVENT_BYTES = 256

@@ -23,7 +23,7 @@ from programs import exit_on_error
 from stores.postgresql_servers import PostgresqlServers
 
 from rewind.bench.fleet import BenchError
-from rewind_node.local.local_cluster import LocalCluster
+from rewind_node.tools.local.local_cluster import LocalCluster
 
 PARTITIONS = 16
 TABLE = """

@@ -10,9 +10,9 @@ import psutil
 
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import cpu_seconds
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 from rewind_node.storage.base.disk_reserve import DiskReserve
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 
 NODES = 3
 MEGABYTE = 1_000_000

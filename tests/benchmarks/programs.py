@@ -12,7 +12,7 @@ import click
 
 from rewind.errors import RewindError
 from rewind_node.exits import NodeExit
-from rewind_node.local.local_cluster import interrupt_on_termination
+from rewind_node.tools.local.local_cluster import interrupt_on_termination
 
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130

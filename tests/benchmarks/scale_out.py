@@ -29,7 +29,7 @@ from rewind.bench.figures import MeasuredRun
 from rewind.bench.fleet import BenchError, Fleet
 from rewind.bench.machine import sample_machine_load
 from rewind.bench.nodes import Usage
-from rewind_node.local.local_cluster import PROGRAM, LocalCluster
+from rewind_node.tools.local.local_cluster import PROGRAM, LocalCluster
 
 EVENT_BYTES = 256
 # The load of three nodes. The numbers are those of each of the two client processes.

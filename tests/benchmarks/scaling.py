@@ -22,7 +22,7 @@ from rewind.bench.machine import sample_machine_load
 from rewind.bench.nodes import Usage
 from rewind.engine.pending_calls import APPENDS_MAX
 from rewind_cluster.names import PARTITIONS_MAX
-from rewind_node.local.local_cluster import LocalCluster
+from rewind_node.tools.local.local_cluster import LocalCluster
 
 EVENT_BYTES = 256
 WARM_UP_S = 0.2

@@ -15,7 +15,7 @@ from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_pages import holds_all_pages
 from rewind_node.storage.engine.lmdb_reader import LmdbReader
-from rewind_node.storage.offline.dump import dump
+from rewind_node.tools.dump.dump import dump
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 CUTS = scaled(40)

@@ -57,8 +57,8 @@ from rewind_cluster.raft.messages import (
     unpack_envelope,
 )
 from rewind_cluster.wire import Codec, unpack
-from rewind_node.core.client_protocol import REQUEST_BYTES_MAX
-from rewind_node.core.peer_protocol import HEADER_BYTES_MAX
+from rewind_node.core.handlers.client_protocol import REQUEST_BYTES_MAX
+from rewind_node.core.handlers.peer_protocol import HEADER_BYTES_MAX
 
 CODECS = [CLIENT_CODEC, PEER_CODEC]
 KINDS = [(codec, kind) for codec in CODECS for kind in classes_of(codec)]

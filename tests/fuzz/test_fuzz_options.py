@@ -23,13 +23,13 @@ from rewind_node.admin.routes import State
 from rewind_node.config import addresses
 from rewind_node.config.options import OPTIONS, resolve
 from rewind_node.exits import UsageError
+from rewind_node.network.transport import Transport
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.errors import StorageFailedError, UnknownFormatError
 from rewind_node.storage.data_directory import FORMAT_VERSION, check_format, read_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index.stream_blocks import ROW, Block, pack_block
 from rewind_node.storage.log.store import PositionRow, Store
-from rewind_node.transport import Transport
 
 GIVEN = {"name": "n1", "data_dir": "/d", "seeds": "h:1"}
 

@@ -18,7 +18,7 @@ from long_runs import scaled
 from rewind_cluster.fast import NATIVE, PAIRS
 from rewind_node.storage.engine.journal import SECTOR_BYTES, TAGS, Journal
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.offline.offline_reader import open_offline
+from rewind_node.tools.dump.offline_reader import open_offline
 
 SEEDS = range(scaled(8))
 COMMITS = 100

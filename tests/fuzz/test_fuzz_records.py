@@ -48,8 +48,8 @@ from rewind_cluster.records import (
     unpack_run,
 )
 from rewind_cluster.wire import ENCODER, convert
-from rewind_node.peers.bootstrap import check_record
-from rewind_node.peers.lineage import SeedReport, Seeds
+from rewind_node.formation.bootstrap import check_record
+from rewind_node.formation.lineage import SeedReport, Seeds
 
 U32 = st.integers(0, (1 << 32) - 1)
 ENTRIES = st.builds(

@@ -19,7 +19,7 @@ from long_runs import scaled
 from real_nodes.cluster import RealCluster, eventually
 
 import rewind
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 

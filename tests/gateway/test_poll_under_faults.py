@@ -23,7 +23,7 @@ from real_nodes.cluster import RealCluster, eventually
 import rewind
 from rewind import NewEvent
 from rewind.gateway.polls.leases import Leases, _Lease
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 SEEDS = scaled(1)
 STREAMS = [f"order-{number}" for number in range(12)]

@@ -21,7 +21,7 @@ from real_nodes.keyed_cluster import KeyedCluster
 
 import rewind
 from rewind.app import Codec, Commands
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -17,8 +17,8 @@ from rewind_cluster.errors import DamagedError
 from rewind_node import cli
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import AddressUnavailableError, ForeignClusterError, UsageError
-from rewind_node.local import demo_events
 from rewind_node.storage.base import errors
+from rewind_node.tools.local import demo_events
 
 RUN = ["run", "--name", "n1", "--data-dir", "/data", "--seeds", "127.0.0.1:7071"]
 Serve = Callable[[NodeOptions, object], int]
@@ -137,9 +137,9 @@ def test_dump_prints_the_lines_it_is_given(
         write(f'{{"path": "{path.name}"}}\n')
         write("{}\n")
 
-    module = ModuleType("rewind_node.storage.offline.dump")
+    module = ModuleType("rewind_node.tools.dump.dump")
     module.dump = dump  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "rewind_node.storage.offline.dump", module)
+    monkeypatch.setitem(sys.modules, "rewind_node.tools.dump.dump", module)
 
     assert cli.execute(["dump", str(tmp_path)]) == 0
 
@@ -153,7 +153,7 @@ def test_dump_and_errors_are_escaped_for_a_terminal(
         write('{"stream": "é\u202e"}\n')
         raise OSError(2, "gone", "é\u202e\x9b")
 
-    monkeypatch.setattr("rewind_node.storage.offline.dump.dump", dump)
+    monkeypatch.setattr("rewind_node.tools.dump.dump.dump", dump)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
 
     cli.execute(["dump", str(tmp_path)])
@@ -166,9 +166,9 @@ def test_a_tilde_behind_an_equals_sign_is_the_user_s_home(
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     dumped: list[Path] = []
-    module = ModuleType("rewind_node.storage.offline.dump")
+    module = ModuleType("rewind_node.tools.dump.dump")
     module.dump = lambda path, _: dumped.append(path)  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "rewind_node.storage.offline.dump", module)
+    monkeypatch.setitem(sys.modules, "rewind_node.tools.dump.dump", module)
 
     assert cli.execute(["dump", "~/"]) == 0
 

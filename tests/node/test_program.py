@@ -12,10 +12,10 @@ import pytest
 from rewind_node import __main__ as program
 from rewind_node.config.options import resolve
 from rewind_node.exits import UsageError
-from rewind_node.local.demo_histories import Histories
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.engine.journal import JOURNAL_BYTES, JournalState, read_journal
+from rewind_node.tools.local.demo_histories import Histories
 
 RUN = ["run", "--name", "n1", "--seeds", "127.0.0.1:7071"]
 

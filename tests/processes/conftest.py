@@ -12,7 +12,7 @@ from real_nodes.cluster import RealCluster
 from real_nodes.program import RealProgram
 
 import rewind
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 MOUNT_BYTES = 64 << 20
 PARTITIONS = 3

@@ -10,8 +10,8 @@ from real_nodes.program import RealProgram, flags_of
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalNode, readiness_problem
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PORTS_PER_NODE, LocalNode, readiness_problem
 
 pytestmark = pytest.mark.processes
 

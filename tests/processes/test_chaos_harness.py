@@ -19,7 +19,7 @@ from chaos.plan import scripted
 from chaos.plants import PLANTS
 from chaos.run import play
 
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
 

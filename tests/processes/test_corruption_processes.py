@@ -12,7 +12,7 @@ import rewind
 from rewind import NewEvent
 from rewind_cluster.columns import unpack_events
 from rewind_cluster.protocol.client_messages import ContextIs, Failed, FindContext, ReadStream, StreamIs, unpack_chunk
-from rewind_node.local.local_cluster import LocalNode
+from rewind_node.tools.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 

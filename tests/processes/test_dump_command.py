@@ -10,7 +10,7 @@ from real_nodes.cluster import RealCluster
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import PROGRAM
+from rewind_node.tools.local.local_cluster import PROGRAM
 
 pytestmark = pytest.mark.processes
 

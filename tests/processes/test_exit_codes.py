@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from real_nodes.program import RealProgram, flags_of
 
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import HOST
 from rewind_node.storage.data_directory import FORMAT_VERSION, SHARD, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import HOST
 
 pytestmark = pytest.mark.processes
 

@@ -18,8 +18,8 @@ from real_nodes.recorded import Record, RecordedStore
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import LocalNode, readiness_problem
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN
+from rewind_node.tools.local.local_cluster import LocalNode, readiness_problem
 
 pytestmark = pytest.mark.processes
 

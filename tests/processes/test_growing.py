@@ -15,8 +15,8 @@ from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.recorded import Record
 
 from rewind_node.exits import RemovedNodeError
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalNode, fetch, readiness_problem
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PORTS_PER_NODE, LocalNode, fetch, readiness_problem
 
 pytestmark = pytest.mark.processes
 

@@ -14,10 +14,10 @@ from real_nodes.program import flags_of
 import rewind
 from rewind import NewEvent
 from rewind_node.cli import execute
-from rewind_node.local.demo import free_port_base
 from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.log.prepared import Restore, put_restore, read_prepared
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 

@@ -17,7 +17,7 @@ from real_nodes.append_load import append_load
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.recorded import Record
 
-from rewind_node.local.local_cluster import LocalNode, fetch
+from rewind_node.tools.local.local_cluster import LocalNode, fetch
 
 pytestmark = pytest.mark.processes
 

@@ -22,7 +22,7 @@ from stores.large.disks import create_image, mounted
 import rewind
 from rewind import NewEvent
 from rewind_cluster import feature_levels
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 

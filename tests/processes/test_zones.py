@@ -11,8 +11,8 @@ from real_nodes.append_load import append_load
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.recorded import Record
 
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import LocalNode
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 

@@ -5,9 +5,9 @@ from simulator.network import Network
 from simulator.profiles import draw_plan
 from simulator.run import run
 
-from rewind_node.connections import peers
-from rewind_node.connections.frames import BULK_SUFFIX
-from rewind_node.connections.peers import BulkLink, Link, Peers
+from rewind_node.network import peers
+from rewind_node.network.frames import BULK_SUFFIX
+from rewind_node.network.peers import BulkLink, Link, Peers
 
 SMALL_BYTES = 300  # an append of one event
 

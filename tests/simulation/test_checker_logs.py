@@ -26,7 +26,7 @@ from rewind_cluster.records import RecordBatch, RecordKind, pack_record, pack_ru
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import ReplicaState, Store
-from rewind_node.storage.offline.dump import dump
+from rewind_node.tools.dump.dump import dump
 
 CONTEXT = 3
 EVENTS = [NewEvent(f"Type{n % 2}", b"%d" % n, UUID(int=n + 1), {"n": n} if n else None) for n in range(7)]

@@ -22,7 +22,7 @@ from rewind.backup.source import Source
 from rewind.calls.deleting import StreamDeletion
 from rewind.core.base import expiry
 from rewind.core.receiving.fanout import SharedFeed
-from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.appends.append_validation import AppendValidator
 from rewind_node.partition.appends.version_conflicts import Conflict

@@ -11,7 +11,7 @@ from simulator.plan import from_json
 from simulator.profiles import draw_plan
 from simulator.run import run
 
-from rewind_node.restore.splitting import Splitter
+from rewind_node.tools.restore.splitting import Splitter
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED + 1, FIRST_SEED + 6, 2))

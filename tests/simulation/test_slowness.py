@@ -14,11 +14,11 @@ from simulator.run import run
 from simulator.verdict import Verdict
 
 from rewind.core import subscriptions as feeds
-from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.leader_transfer import LeaderBalancer
-from rewind_node.trackers.link_speed import LinkSpeed
+from rewind_node.state.link_speed import LinkSpeed
 
 # Without other faults, less time is enough.
 LIMITS_US = {

@@ -29,8 +29,8 @@ from threading import Lock
 from typing import Any, NamedTuple
 
 from rewind_node.admin.process import PROGRAM as ADMIN
-from rewind_node.local.local_cluster import PROGRAM as NODE
-from rewind_node.local.parent_death import PR_SET_PDEATHSIG, dying_with_this_process
+from rewind_node.tools.local.local_cluster import PROGRAM as NODE
+from rewind_node.tools.local.parent_death import PR_SET_PDEATHSIG, dying_with_this_process
 
 PR_SET_CHILD_SUBREAPER = 36
 REQUEST_BYTES_MAX = 1 << 17

@@ -49,7 +49,7 @@ SHARES = {  # A file's own entry overrides that of its folder.
     "client/cli/test_tail.py": Share.FIRST_TEST,
     "client/test_application_examples.py": Share.FIRST_TEST,
     "client/eventsourcing/test_eventsourcing.py": Share.NOTHING,
-    "node/clients/test_operations.py": Share.FIRST_TEST,
+    "node/core/handlers/test_operations.py": Share.FIRST_TEST,
     "node/health/test_health.py": Share.FIRST_TEST,
     "node/placement": Share.FIRST_TEST,
     # Its second cases are those of the asyncio client.

@@ -18,7 +18,7 @@ from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.protocol.client_messages import Code, Operate, OperateDone
 from rewind_node.access.overview import current_reports, user_rows
-from rewind_node.connections.clients import Client
+from rewind_node.network.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.state import State
 

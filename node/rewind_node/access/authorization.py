@@ -16,8 +16,8 @@ from rewind_cluster.protocol.client_messages import AppendBatch, ClusterKeysAre,
 from rewind_cluster.protocol.ranges import Subscribe, SubscriptionEnded
 from rewind_node.access.permissions import CHECKS, Denial
 from rewind_node.base.logs import Audit
-from rewind_node.connections.clients import Client, SendEpoch
-from rewind_node.connections.frames import Caller, Frames
+from rewind_node.network.clients import Client, SendEpoch
+from rewind_node.network.frames import Caller, Frames
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 UNKNOWN_KEY = "this node does not know the client's key: ask for a new file: rewind user renew"

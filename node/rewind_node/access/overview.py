@@ -18,8 +18,8 @@ from rewind_cluster.access.users import User, UserKey
 from rewind_cluster.status import KeyStatus, NodeKeys, Status
 from rewind_node.access.rotation import new_key, next_step
 from rewind_node.access.user_files import UserFiles, connections, named, renewal_lines
-from rewind_node.keys.key_usage import AccessReport
 from rewind_node.state import State, is_map_current
+from rewind_node.state.key_usage import AccessReport
 
 _IF_OURS = "if that is the cluster to join; otherwise take the address out of `seeds`"
 _SEED_FAILURES = {

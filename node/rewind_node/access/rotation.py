@@ -18,9 +18,9 @@ from rewind_cluster.access.keys import ClusterKey, fingerprint
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.status import RotationStep
 from rewind_node.access.user_files import UserFiles, named
-from rewind_node.keys.key_usage import AccessReport
 from rewind_node.keys.keyring import Stage
 from rewind_node.state import State
+from rewind_node.state.key_usage import AccessReport
 
 Reports = Mapping[str, AccessReport]  # by node ID
 

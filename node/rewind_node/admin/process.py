@@ -33,8 +33,8 @@ from rewind_node.exits import AddressUnavailableError
 from rewind_node.health.readiness import reasons_not_ready, vanished_peers
 from rewind_node.health.status import status
 from rewind_node.keys.certificates import read_certificate
+from rewind_node.network.listening import listen
 from rewind_node.state import NOT_CURRENT, State, is_map_current
-from rewind_node.transport.listening import listen
 
 PIPE_BYTES = 1024 * 1024  # The most that Linux allows without privileges. A snapshot of 1,024 partitions fits.
 BACKLOG = 128  # This many connections can wait while the process restarts.

@@ -11,7 +11,7 @@ from rewind_cluster.access.users import AuditEntry, SecureChange
 from rewind_cluster.control_records import Change
 from rewind_cluster.protocol.peer_messages import PeerAccess
 from rewind_node.access.overview import current_reports, handshake_failure_lines
-from rewind_node.core.client_protocol import ClientProtocol
+from rewind_node.core.handlers.client_protocol import ClientProtocol
 from rewind_node.exits import UsageError
 from rewind_node.keys.keyring import Stage
 from rewind_node.state import State, is_map_current

@@ -28,8 +28,8 @@ from rewind_node.health.reports import set_warnings
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.expiry import due_position, watermark_up_to
 from rewind_node.state import State, is_map_current
+from rewind_node.state.retention_clock import RetentionClock
 from rewind_node.storage.base.page_cache import WAITING
-from rewind_node.trackers.retention_clock import RetentionClock
 
 STEP_US = 10_000_000
 STEPS_PER_AGE = 100  # A long `max_age` has longer steps, because each watermark leads to a snapshot and a compaction.

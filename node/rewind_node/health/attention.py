@@ -27,7 +27,7 @@ from rewind_cluster.planning.failure_domains import Domain, FailureDomains
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import NodeStatus, PartitionStatus
 from rewind_cluster.util.formatting import format_age, listed, partition_list
-from rewind_node.peers.bootstrap import duplicate_address_message
+from rewind_node.formation.bootstrap import duplicate_address_message
 
 DISK_WAIT_PERCENT_MAX = 50  # The scrub alone stays well below this on an SSD.
 SAFE_REPLICAS = 3  # the fewest that survive the loss of one

@@ -6,7 +6,7 @@ from rewind_cluster.clock import microseconds
 from rewind_cluster.protocol.group_messages import NO_MEMBER
 from rewind_cluster.protocol.peer_messages import GroupReport, MembersReport
 from rewind_cluster.status import GroupSummary
-from rewind_node.connections.peers import PeerReport
+from rewind_node.network.peers import PeerReport
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
 from rewind_node.storage.base.page_cache import Waiting

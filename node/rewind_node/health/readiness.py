@@ -2,7 +2,7 @@
 
 A node is ready when it holds every replica that it is meant to have or to take over, and the leaders have confirmed
 that these have caught up. Orchestrators stop the next node on this signal. So readiness needs the leaders' explicit
-confirmations (`rewind_node.trackers.in_sync`), which expire. But it does not fail because another node is down.
+confirmations (`rewind_node.state.in_sync`), which expire. But it does not fail because another node is down.
 
 `/readyz?peers` also fails for a minute after another node has vanished. An orchestrator asks only a node's own machine
 whether it is ready. If that machine loses power, the node counts as ready until the machine is given up, and a second
@@ -15,11 +15,11 @@ from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.util.formatting import partition_list
 from rewind_node.access.overview import handshake_failure_lines
-from rewind_node.connections.peers import REPORT_AGE_MAX_US
 from rewind_node.health.work import display_names
+from rewind_node.network.peers import REPORT_AGE_MAX_US
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
-from rewind_node.trackers.in_sync import FRESH_US
+from rewind_node.state.in_sync import FRESH_US
 
 NOT_ADDED = "this node is not a member of the cluster yet: the leader of partition 0 has to add it"
 VANISHED_US = 60_000_000  # Kubernetes gives a silent machine up after 50 s, and checks for that every 5 s.

@@ -11,14 +11,14 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import PeerStatus, ReplicaReport
 from rewind_cluster.settings import Settings
 from rewind_cluster.util.formatting import format_age
-from rewind_node.connections.peers import REASONS_REPORTED_MAX, PeerReport
+from rewind_node.formation.peer_discovery import moved_nodes
 from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
+from rewind_node.network.peers import REASONS_REPORTED_MAX, PeerReport
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.peers.peer_discovery import moved_nodes
 from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard_nodes
 from rewind_node.state import State, is_level_due
-from rewind_node.trackers.in_sync import infer_in_sync
+from rewind_node.state.in_sync import infer_in_sync
 
 WARNINGS_MAX = 10  # lines per topic
 WARNING_LENGTH_MAX = 500  # characters per line, because warnings are sent to every node each second

@@ -21,11 +21,11 @@ from rewind_node.exits import NodeExit
 from rewind_node.health.reports import set_warnings
 from rewind_node.keys.certificates import Validity, expiry_warnings, read_validity
 from rewind_node.keys.key_file import KeyFile, read_keys
+from rewind_node.network.listening import listen
 from rewind_node.state import State
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.engine.journal import JOURNAL_FILE
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE
-from rewind_node.transport.listening import listen
 
 if TYPE_CHECKING:
     from rewind_cluster.access.keys import ClusterKey

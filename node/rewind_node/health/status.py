@@ -15,7 +15,6 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.protocol.peer_messages import ActivityReport, ReplicaReport
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, key_status, security_lines
-from rewind_node.connections.peers import PeerReport, report_of
 from rewind_node.health.attention import (
     SAFE_REPLICAS,
     DomainRisks,
@@ -34,11 +33,12 @@ from rewind_node.health.origin import origin
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.reports import report
 from rewind_node.health.work import RELEASES, Work, is_former, upgrade_notes, work_of
+from rewind_node.network.peers import PeerReport, report_of
 from rewind_node.placement.controller import current_situation
 from rewind_node.state import State
-from rewind_node.trackers.catch_up import CatchUpProgress
-from rewind_node.trackers.history import Observed
-from rewind_node.trackers.in_sync import FRESH_US
+from rewind_node.state.catch_up import CatchUpProgress
+from rewind_node.state.history import Observed
+from rewind_node.state.in_sync import FRESH_US
 
 Reports = Mapping[str, PeerReport]  # by node ID
 

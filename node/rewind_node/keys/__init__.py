@@ -1,1 +1,1 @@
-"""A node's key material: the cluster key, its file, its use by clients, and the HTTP certificate."""
+"""A node's key material: the cluster key, its file, and the HTTP certificate."""

@@ -22,7 +22,7 @@ from rewind_node.maintenance.defragmenter import Defragmenter
 from rewind_node.partition.applied.pending_deletions import Gone
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State, is_map_current
-from rewind_node.trackers.in_sync import FRESH_US
+from rewind_node.state.in_sync import FRESH_US
 
 Files = Mapping[str, FilesReport]  # the reports on one partition, by node ID
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Code, LogIs, ReadLog
-from rewind_node.connections.clients import Client
+from rewind_node.network.clients import Client
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 

@@ -5,7 +5,7 @@ may take the share of a busy node's time that the setting `copy-share` gives. Wh
 the throttle. A parameter `wait` means that the share is used up for now.
 
 A replica is copied to a learner, and both ends throttle the copy. The leader pauses its sending. The learner's node
-queues the Raft appends that arrive (`rewind_node.trackers.catch_up`), and delivers them slice by slice.
+queues the Raft appends that arrive (`rewind_node.state.catch_up`), and delivers them slice by slice.
 """
 
 from typing import Protocol
@@ -13,10 +13,10 @@ from typing import Protocol
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import ReadLog
 from rewind_cluster.raft.options import FOREVER_US
-from rewind_node.connections.clients import Client
 from rewind_node.maintenance.compactor import Compactor
 from rewind_node.maintenance.defragmenter import Defragmenter
 from rewind_node.maintenance.log_reads import LogReads
+from rewind_node.network.clients import Client
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State

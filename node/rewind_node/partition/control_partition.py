@@ -23,7 +23,7 @@ from rewind_cluster.protocol.client_messages import (
 )
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.connections.clients import Client, Outbox
+from rewind_node.network.clients import Client, Outbox
 from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.partition.deletion.contexts import context_message
 from rewind_node.partition.replica import PendingRead, Replica

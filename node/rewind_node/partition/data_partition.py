@@ -47,7 +47,7 @@ from rewind_cluster.protocol.ranges import (
 )
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_node.base.metrics import Metrics
-from rewind_node.connections.clients import Client, Outbox, SendEpoch, Timing
+from rewind_node.network.clients import Client, Outbox, SendEpoch, Timing
 from rewind_node.partition.appends.appender import Appender
 from rewind_node.partition.appends.conditions import Conditions
 from rewind_node.partition.appends.steady import SteadyAppender
@@ -209,7 +209,7 @@ class DataPartition(Replica):
     ) -> Sequence[AppendRun]:
         """Handle a batch of appends, or refuse it with `leader`: the newest known term, and its leader's node.
 
-        Returns the appends that wait for the disk; see `rewind_node.clients.deferred_appends`.
+        Returns the appends that wait for the disk; see `rewind_node.core.handlers.deferred_appends`.
         """
         # After one refusal the rest of its send epoch is refused too, so that pipelined appends stay in order.
         if client.refused.get(self.partition, -1) >= batch.epoch:

@@ -24,7 +24,7 @@ from rewind_cluster.raft.messages import NOBODY, Envelope, ReplicaId
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.steady import SteadyRaft
-from rewind_node.connections.clients import Client
+from rewind_node.network.clients import Client
 from rewind_node.storage.base.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
 from rewind_node.storage.log.store import ReplicaState, Store
 

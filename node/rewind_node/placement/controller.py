@@ -15,13 +15,13 @@ from rewind_cluster.planning.planner import next_changes
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import ReplicaReport
 from rewind_cluster.raft.messages import ReplicaId
+from rewind_node.formation.peer_discovery import unlogged_nodes
 from rewind_node.partition.control_partition import ControlPartition
-from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement.reconfiguration import take_step
 from rewind_node.placement.replica_progress import CAUGHT_UP_LAG_MAX, complete_replicas, may_change, ready_replicas
 from rewind_node.placement.reporting import own_replicas
 from rewind_node.state import State, is_level_due
-from rewind_node.trackers.failure_detector import SILENT_US, VOTE_SILENCE_US
+from rewind_node.state.failure_detector import SILENT_US, VOTE_SILENCE_US
 
 PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds with a thousand partitions
 # The cluster must be healthy this long first, which leaves time to roll back the last upgrade.

@@ -10,7 +10,7 @@ bootstrap order, evened out over the nodes; every node computes the same result,
 Leadership returns to the preferred leader once that has been connected and caught up for a while, because a node that
 has just restarted is busy. Partition 0 goes to one of its voters that leads fewer data partitions.
 
-A node with a slow disk or link (`disk_speed` and `link_speed` in `rewind_node.trackers`) still serves. So it hands over
+A node with a slow disk or link (`disk_speed` and `link_speed` in `rewind_node.state`) still serves. So it hands over
 only to a node that could take over at once, and it remains the last resort of a leader that has to go.
 """
 

@@ -10,8 +10,8 @@ from typing import Any
 from rewind.bench.fleet import BenchError
 from rewind.bench.nodes import leaders_of
 from rewind_node.config.options import DEFAULTS
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import LocalCluster
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import LocalCluster
 from stores.server_processes import output_of
 from stores.system import Facts, Servers
 

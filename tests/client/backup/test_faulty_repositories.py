@@ -30,10 +30,10 @@ from rewind_cluster.records import RecordBatch, RecordKind, pack_record, pack_ru
 from rewind_node.exits import UsageError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import pack_snapshot
-from rewind_node.restore.options import RestoreOptions
-from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
+from rewind_node.tools.restore.options import RestoreOptions
+from rewind_node.tools.restore.restorer import Restorer
 
 pytestmark = pytest.mark.slow
 

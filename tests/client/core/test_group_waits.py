@@ -18,7 +18,7 @@ from rewind_cluster.group_records import Replay, pack_operation
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC
 from rewind_cluster.protocol.group_messages import GROUP_LEASE_US, GROUP_WINDOW, ClaimGroup, SettleGroup
 from rewind_cluster.records import iterate_body
-from rewind_node.connections.clients import Outbox
+from rewind_node.network.clients import Outbox
 from rewind_node.partition.applied.group_table import GroupTable
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 

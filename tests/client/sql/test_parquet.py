@@ -19,7 +19,7 @@ from rewind.arrow import SCHEMA
 from rewind.cli.sql import parquet
 from rewind_node import testing
 from rewind_node.core import retention
-from rewind_node.trackers import wall_clocks
+from rewind_node.state import wall_clocks
 
 SECRET, PLAIN = NewEvent("Said", b'"secret"'), NewEvent("Said", b'"plain"', tags=["x", "y"])
 DAY_US = 86_400 * 10**6

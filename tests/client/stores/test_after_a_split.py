@@ -19,14 +19,14 @@ from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.names import slot
 from rewind_node import testing
-from rewind_node.peers.lineage import SeedReport, Seeds
-from rewind_node.recovery.preparation import report_at_start
-from rewind_node.restore.options import RestoreOptions
-from rewind_node.restore.restorer import Restorer
+from rewind_node.formation.lineage import SeedReport, Seeds
+from rewind_node.formation.preparation import report_at_start
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
 from rewind_node.testing import MemoryCluster
+from rewind_node.tools.restore.options import RestoreOptions
+from rewind_node.tools.restore.restorer import Restorer
 
 STREAMS = [f"order-{number}" for number in range(40)]
 

@@ -86,7 +86,7 @@ def test_a_blocking_store_serves_a_thousand_subscriptions_and_a_group_beside_the
 def test_a_subscription_beyond_the_limit_of_the_node_gets_an_error(
     store: rewind.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind_node.clients.subscriptions.CLIENT_SUBSCRIPTIONS_MAX", 2)
+    monkeypatch.setattr("rewind_node.core.handlers.subscriptions.CLIENT_SUBSCRIPTIONS_MAX", 2)
     monkeypatch.setattr("rewind.core.subscriptions.REFUSED_US", 0)
     store.append("a", NewEvent("T", b""))
 

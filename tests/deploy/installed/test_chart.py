@@ -18,8 +18,8 @@ from installing.deploy_files import DEPLOY, MANIFEST, MONITORING, parsed
 from real_kubernetes.commands import VERSION
 
 from rewind_node.config.options import given_values, resolve
-from rewind_node.kubernetes.__main__ import write_zone
-from rewind_node.kubernetes.job import Release
+from rewind_node.kubernetes import write_zone
+from rewind_node.tools.kubernetes.job import Release
 
 CHART = DEPLOY / "helm/rewind"
 BACKUP = "backup.enabled=true,backup.url=s3://a/b,backup.keySecret=backup-key,backup.envSecret=s3"

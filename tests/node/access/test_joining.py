@@ -11,7 +11,7 @@ from rewind_node.admin.lookup_execution import find_contexts
 from rewind_node.admin.lookups import FindContexts
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import State
-from rewind_node.connections.frames import Caller
+from rewind_node.network.frames import Caller
 from rewind_node.state import is_map_current
 
 

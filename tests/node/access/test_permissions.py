@@ -22,7 +22,7 @@ from rewind_cluster.protocol.client_messages import (
 )
 from rewind_cluster.protocol.group_messages import MEMBER_BYTES, ClaimGroup
 from rewind_cluster.protocol.ranges import WHOLE_LOG, Cut, CutIs
-from rewind_node.connections.frames import Caller
+from rewind_node.network.frames import Caller
 
 NOT_FOR_NODES = {
     2,

@@ -7,9 +7,9 @@ from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.operations import RETRY_WINDOW_S
 from rewind_cluster.protocol.client_messages import Code
-from rewind_node.connections.frames import Caller
 from rewind_node.exits import UsageError
 from rewind_node.health.status import status
+from rewind_node.network.frames import Caller
 
 ONE, TWO, THREE = (digit * 64 for digit in "123")
 

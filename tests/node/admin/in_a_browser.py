@@ -14,8 +14,8 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 import rewind
 from rewind import NewEvent
 from rewind_node.admin.browsing import PAGE
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import LocalCluster
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import LocalCluster
 
 MARKUP = "<img src=x onerror=alert(1)></script>&amp;#?'\""
 BINARY = bytes(range(256)) * 4096

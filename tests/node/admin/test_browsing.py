@@ -33,8 +33,8 @@ from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, FindStreams, Fou
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import BROWSING_MAX, Application, State
 from rewind_node.config.options import HttpOptions
-from rewind_node.connections.peers import LOOKUPS_MAX
 from rewind_node.health.status import status
+from rewind_node.network.peers import LOOKUPS_MAX
 
 REPORTED_TURNS = 1100  # until each node has reported to the others
 

@@ -13,7 +13,7 @@ from rewind_cluster.protocol.ranges import Subscribe, SubscriptionEnded
 from rewind_node.partition.deletion import compaction, entry_compaction
 from rewind_node.storage.base import layout
 from rewind_node.storage.data_directory import SHARD
-from rewind_node.storage.offline.dump import dump
+from rewind_node.tools.dump.dump import dump
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import pytest
 from planted.compaction_scripts import PARTITION, up_to
 from planted.compaction_scripts import lab as make_lab
 
-from rewind_node.recovery import command
-from rewind_node.recovery.log_report import read_log_report
-from rewind_node.recovery.preparation import prepare_recovery
+from rewind_node.formation.log_report import read_log_report
+from rewind_node.formation.preparation import prepare_recovery
 from rewind_node.storage.log.prepared import Recovery, read_prepared
 from rewind_node.storage.log.store import Store
+from rewind_node.tools import recover as command
 
 
 @pytest.fixture

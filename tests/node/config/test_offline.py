@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from rewind_cluster.util.formatting import shown_time
-from rewind_node.config.offline import check_owner, parse_time_us, resolve_offline
 from rewind_node.exits import UsageError
+from rewind_node.tools.options import check_owner, parse_time_us, resolve_offline
 
 
 def test_only_the_data_directory_is_required():

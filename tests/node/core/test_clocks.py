@@ -6,7 +6,7 @@ from rewind_cluster.clock import CLIENT_STEP_MAX, CLOCK_AHEAD_MAX_US, CLOCK_MAX,
 from rewind_cluster.protocol.client_messages import ANY_VERSION, GetVersion, ListStreams, Ping, Pong, ReadStream
 from rewind_cluster.protocol.ranges import GetPosition, ReadAll, Subscribe
 from rewind_node.health.status import status
-from rewind_node.trackers.wall_clocks import AHEAD_MAX_US
+from rewind_node.state.wall_clocks import AHEAD_MAX_US
 
 DAY_US = 86_400_000_000
 DEFAULT = 1  # the context

@@ -25,8 +25,8 @@ from rewind_cluster.raft.messages import (
 )
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.core import retention
+from rewind_node.core.handlers.peer_protocol import INLINE_BYTES_MAX
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
-from rewind_node.core.peer_protocol import INLINE_BYTES_MAX
 from rewind_node.core.steady import SHORT_SYNC_US
 from rewind_node.storage.base.layout import LEVEL_7_REACHED
 

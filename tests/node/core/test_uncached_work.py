@@ -12,8 +12,8 @@ from rewind_node.admin.lookups import LOOKUP_CODEC, FindRange
 from rewind_node.base.metrics import ACTIVITY_STEPS
 from rewind_node.core import retention
 from rewind_node.health.status import status
+from rewind_node.state.catch_up import Sizes
 from rewind_node.storage.base import layout
-from rewind_node.trackers.catch_up import Sizes
 
 STREAMS = [f"order-{number:02}" for number in range(40)]
 LOG = layout.log_table(PARTITION)

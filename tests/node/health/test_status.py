@@ -5,9 +5,9 @@ import pytest
 from rewind_cluster import feature_levels
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerStatus
-from rewind_node.connections.peers import REASON_SHOWN_MAX, REASONS_REPORTED_MAX
 from rewind_node.health.readiness import confirmation_lifetime_us
 from rewind_node.health.status import status
+from rewind_node.network.peers import REASON_SHOWN_MAX, REASONS_REPORTED_MAX
 
 FULL = "too little free disk space: appends are refused; free some"
 

@@ -21,8 +21,8 @@ from rewind_cluster.protocol.group_messages import (
     SettleGroup,
 )
 from rewind_cluster.records import iterate_body, unpack_record
-from rewind_node.connections.clients import Client, Outbox
 from rewind_node.health.group_report import measure_group_ages, measure_groups
+from rewind_node.network.clients import Client, Outbox
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.storage.base.layout import CONTEXT_KEY, group_key, pack_group

@@ -8,8 +8,8 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import Append, Envelope, ReplicaId
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.connections.clients import Outbox
 from rewind_node.core.replicas import create_replica
+from rewind_node.network.clients import Outbox
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store

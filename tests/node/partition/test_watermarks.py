@@ -21,9 +21,9 @@ from rewind_node.partition.appends.appender import Appender
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.deletion.expiry import watermark_up_to
 from rewind_node.placement import controller
+from rewind_node.state import retention_clock
+from rewind_node.state.retention_clock import RetentionClock
 from rewind_node.storage.base import layout
-from rewind_node.trackers import retention_clock
-from rewind_node.trackers.retention_clock import RetentionClock
 
 DEFAULT = 1
 STEP_MS = 3_000

@@ -11,10 +11,10 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.nodes import NodeInfo
-from rewind_node.connections.peers import Incarnation
 from rewind_node.exits import RemovedNodeError
+from rewind_node.formation.peer_discovery import unlogged_nodes
 from rewind_node.health.status import status
-from rewind_node.peers.peer_discovery import unlogged_nodes
+from rewind_node.network.peers import Incarnation
 from rewind_node.placement import leader_transfer, replica_lifecycle
 from rewind_node.placement.controller import current_situation
 from rewind_node.storage.base.errors import DefragmentationError

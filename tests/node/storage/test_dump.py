@@ -21,7 +21,7 @@ from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, in
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader
 from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
-from rewind_node.storage.offline.dump import dump
+from rewind_node.tools.dump.dump import dump
 
 ONE, TWO, THREE = (UUID(int=number) for number in (1, 2, 3))
 PAGE_FLAGS_OFFSET = 10  # in the header of an LMDB page, after its number and a pad

@@ -15,7 +15,7 @@ import pytest
 from rewind_node.storage.base.errors import StorageError, StorageFailedError
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader
-from rewind_node.storage.offline.offline_reader import open_offline
+from rewind_node.tools.dump.offline_reader import open_offline
 
 MAP_BYTES = 1 << 20
 JOURNAL_BYTES = 64 << 10

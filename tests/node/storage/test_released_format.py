@@ -10,7 +10,7 @@ import pytest
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_node.storage.data_directory import DataDirectory, read_format
 from rewind_node.storage.log.store import Store
-from rewind_node.storage.offline.dump import dump
+from rewind_node.tools.dump.dump import dump
 
 RELEASED = Path(__file__).parents[2] / "processes" / "released"
 ARCHIVES = sorted(RELEASED.iterdir())

@@ -7,9 +7,9 @@ from planted.plant import Change, Plant, planted
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.membership import Member, Membership
+from rewind_node.formation.log_report import read_log_report
 from rewind_node.partition.applied.snapshots import SnapshotState
 from rewind_node.partition.repair import LogCheck, Repair
-from rewind_node.recovery.log_report import read_log_report
 from rewind_node.storage.base import layout
 from rewind_node.storage.log.prepared import Prepared
 from rewind_node.storage.log.store import ReplicaState

@@ -12,8 +12,8 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Code, Failed
 from rewind_cluster.protocol.ranges import EventsAre, ReadAll, Subscribe, SubscriptionEnded
 from rewind_cluster.queries import ConditionRow, MatchRow
-from rewind_node.clients import levels
 from rewind_node.core import node
+from rewind_node.core.handlers import levels
 from rewind_node.partition import data_partition
 from rewind_node.partition.appends import appender
 from rewind_node.partition.repair import Repair

@@ -23,8 +23,8 @@ from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.clock import microseconds
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
-from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.testing import MemoryCluster
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
 

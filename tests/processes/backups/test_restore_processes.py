@@ -26,12 +26,12 @@ import rewind
 from rewind import NewEvent
 from rewind_cluster.clock import microseconds
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PROGRAM
-from rewind_node.local.parent_death import dying_with_this_process
-from rewind_node.restore.state import read_progress
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.testing import MemoryCluster
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PROGRAM
+from rewind_node.tools.local.parent_death import dying_with_this_process
+from rewind_node.tools.restore.state import read_progress
 
 pytestmark = pytest.mark.processes
 

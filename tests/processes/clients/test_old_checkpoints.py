@@ -11,7 +11,7 @@ from real_nodes.keyed_cluster import command
 import rewind
 from rewind import NewEvent
 from rewind_node.cli import execute
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 

@@ -31,8 +31,8 @@ from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind.app import Erased, Projection, Timer, Timers, sqlite
-from rewind_node.local.local_cluster import PROGRAM
 from rewind_node.testing import MemoryCluster
+from rewind_node.tools.local.local_cluster import PROGRAM
 
 pytestmark = pytest.mark.processes
 

@@ -14,8 +14,8 @@ from real_nodes.cluster import RealCluster
 import rewind
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.protocol.ranges import Cut, CutIs
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import LocalNode
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 

@@ -24,7 +24,7 @@ from rewind_cluster.protocol.client_messages import (
     SessionIs,
     VersionIs,
 )
-from rewind_node.local.local_cluster import LocalNode
+from rewind_node.tools.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 

@@ -19,7 +19,7 @@ from real_nodes.group_worker import POISON
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
 

@@ -9,7 +9,7 @@ import pytest
 from real_nodes.cluster import RealCluster, eventually
 
 import rewind
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
 

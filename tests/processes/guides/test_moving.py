@@ -12,7 +12,7 @@ from real_nodes.cluster import RealCluster
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 

@@ -24,7 +24,7 @@ from chaos.nodes import DISK_EXIT_CODES, ChaosNode
 from chaos.workload_data import MARKER, new_event
 
 import rewind
-from rewind_node.local import local_cluster
+from rewind_node.tools.local import local_cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 

@@ -9,7 +9,7 @@ from real_nodes.keyed_cluster import KeyedCluster, command
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import readiness_problem
+from rewind_node.tools.local.local_cluster import readiness_problem
 
 pytestmark = pytest.mark.processes
 

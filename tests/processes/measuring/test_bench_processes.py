@@ -15,8 +15,8 @@ from real_nodes.cluster import RealCluster, eventually
 
 import rewind
 from rewind.bench.latencies import merged
-from rewind_node.local.dev import Watch
-from rewind_node.local.local_cluster import LocalNode
+from rewind_node.tools.local.dev import Watch
+from rewind_node.tools.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 

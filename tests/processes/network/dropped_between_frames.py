@@ -12,7 +12,7 @@ import zmq
 
 from rewind.core.pool.connections import Work
 from rewind.engine.sockets import Link, Sockets
-from rewind_node.transport import Transport
+from rewind_node.network.transport import Transport
 
 RECEIVES_PER_CHECK = 100
 TIMEOUT_MS = 20_000

@@ -22,7 +22,7 @@ from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, ContextIs, FindContext, Ping, Pong, ReadStream
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello, PeerHelloRequired, PeerStatus, PeerWelcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, Codec
-from rewind_node.local.local_cluster import HOST, LocalNode
+from rewind_node.tools.local.local_cluster import HOST, LocalNode
 
 pytestmark = pytest.mark.processes
 

@@ -16,7 +16,7 @@ from real_nodes.recorded import Record
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import HOST, LocalNode
+from rewind_node.tools.local.local_cluster import HOST, LocalNode
 
 pytestmark = pytest.mark.processes
 

@@ -17,8 +17,8 @@ import zmq
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import LocalCluster, fetch
-from rewind_node.transport import transport
+from rewind_node.network import transport
+from rewind_node.tools.local.local_cluster import LocalCluster, fetch
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 

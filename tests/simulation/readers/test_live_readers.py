@@ -16,7 +16,7 @@ from rewind.core.groups.deliveries import Deliveries
 from rewind_cluster import feature_levels
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
-from rewind_node.clients.subscriptions import Subscription
+from rewind_node.core.handlers.subscriptions import Subscription
 
 MS = 1_000
 S = 1_000_000

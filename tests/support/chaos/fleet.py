@@ -13,7 +13,7 @@ from signal import SIGCONT, SIGSTOP
 from chaos.client import CLIENTS_MAX
 from chaos.network import Network
 from chaos.workload_data import WITH_DELETIONS, WITHOUT_MARKS
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 TESTS = Path(__file__).parents[1]
 SOURCES = ("tests/support", "client", "cluster", "node", "tests")  # of a checkout; 0.1.0 has the harness in the last

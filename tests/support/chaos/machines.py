@@ -18,8 +18,8 @@ from chaos.fleet import Fleet
 from chaos.network import Network
 from chaos.nodes import ChaosNode, Cluster
 from chaos.plants import PLANTS, program_with
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PROGRAM
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PROGRAM
 
 SCRATCH = "rewind-chaos-"  # with the process's ID
 PORT = network.PEER_PORT - 1

@@ -27,10 +27,10 @@ from chaos.clocks import Clock
 from chaos.disks import PlainDisk
 from chaos.network import Network
 from rewind_node.exits import RemovedNodeError
-from rewind_node.local import local_cluster
-from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
-from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.storage.base.errors import StorageError
+from rewind_node.tools.local import local_cluster
+from rewind_node.tools.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 RESTART_S = 1.0  # RestartSec of deploy/systemd/rewind-node.service
 STOP_S = 15.0

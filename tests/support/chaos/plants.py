@@ -13,17 +13,17 @@ from planted.plant import Change, Plant, planted
 
 from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind_node.base.log_writer import LogWriter
-from rewind_node.connections.peers import Peers
+from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.core.node import Node
-from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.health.attention import attention
 from rewind_node.loop import turn
+from rewind_node.network.descriptor_reserve import DescriptorReserve
+from rewind_node.network.peers import Peers
 from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.partition.replica import Replica
 from rewind_node.storage.engine import lmdb_engine
 from rewind_node.storage.engine.journal import Journal
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 NODE_PROGRAM = (sys.executable, str(Path(__file__).parents[1] / "chaos_node.py"))
 

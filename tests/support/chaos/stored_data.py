@@ -13,11 +13,11 @@ from histories.uncompacted import EventKey, LoggedEvent, UncompactedLogs, events
 from chaos.nodes import ChaosNode
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.local.local_cluster import PROGRAM
 from rewind_node.partition.applied.group_table import GroupTable
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.log.store import Store
+from rewind_node.tools.local.local_cluster import PROGRAM
 
 READ_PAST_CORRUPTION = "see the lines of the kind `damage`"  # The logs then list that corruption.
 

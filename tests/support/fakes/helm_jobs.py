@@ -10,8 +10,8 @@ from copy import deepcopy
 from itertools import count
 from types import SimpleNamespace
 
-from rewind_node.kubernetes.api import JobError
-from rewind_node.kubernetes.job import POLL_S, CommandError, Job, Release
+from rewind_node.tools.kubernetes.api import JobError
+from rewind_node.tools.kubernetes.job import POLL_S, CommandError, Job, Release
 
 DEFAULTS = {
     "name": "rewind",

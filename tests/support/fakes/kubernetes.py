@@ -18,9 +18,9 @@ from typing import Any, Self
 import yaml
 from real_nodes.cluster import eventually
 
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalNode, readiness_problem
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalNode, readiness_problem
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PODS = 3

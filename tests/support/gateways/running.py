@@ -22,7 +22,7 @@ from jsonschema import Draft202012Validator
 from rewind.gateway.limits import Limits
 from rewind.gateway.server import Gateway
 from rewind.urls import parse_target
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 WAIT_S = 90
 DESCRIPTION = json.loads(files("rewind.gateway").joinpath("openapi.json").read_text("utf-8"))

@@ -34,10 +34,10 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.config.options import Plan
-from rewind_node.connections.frames import ANONYMOUS, BULK_SUFFIX, Frames
 from rewind_node.core.node import Node
 from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import turn
+from rewind_node.network.frames import ANONYMOUS, BULK_SUFFIX, Frames
 from rewind_node.state import State
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store

@@ -6,9 +6,9 @@ from rewind_cluster import feature_levels
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Code
+from rewind_node.formation.preparation import find_damage, prepare_recovery
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.status import status
-from rewind_node.recovery.preparation import find_damage, prepare_recovery
 from rewind_node.storage.log.prepared import Recovery, Restore, put_restore
 from rewind_node.storage.log.store import ReplicaState, Store
 

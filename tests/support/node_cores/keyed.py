@@ -5,7 +5,7 @@ import msgspec
 from rewind_cluster.access.keys import ClusterKey, new_secret
 from rewind_cluster.access.users import ClientFile
 from rewind_cluster.protocol.client_messages import Operate, OperateDone
-from rewind_node.connections.frames import Caller
+from rewind_node.network.frames import Caller
 
 KEY = ClusterKey.of("ab" * 32)
 

@@ -7,8 +7,8 @@ from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
 from rewind_cluster.raft.steady import SteadyRaft
 from rewind_cluster.raft.voter_set import VoterSet
+from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.core.node import Node
-from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.steady import SteadyReplicas
 
 PLANTS = (
@@ -235,7 +235,7 @@ SHOWN_BY_TEST = {
         "test_a_new_leader_commits_no_entry_of_an_older_term_by_counting",
     ),
     "inline batch for an old node": (
-        "node/peers/test_rolled_back_member.py",
+        "node/formation/test_rolled_back_member.py",
         "test_an_old_member_that_is_already_connected_gets_no_tagged_entry_until_it_is_upgraded",
     ),
 }

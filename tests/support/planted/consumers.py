@@ -7,7 +7,7 @@ from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import PartitionFeed, StartPosition
 from rewind.core.receiving.fanout import SharedFeed, Subscriber
 from rewind.core.receiving.receive_buffer import ReceiveBuffer
-from rewind_node.clients.subscriptions import Subscription, Subscriptions
+from rewind_node.core.handlers.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.reads.selection import _partial_row
 

@@ -12,12 +12,12 @@ from rewind.backup.source import Source
 from rewind.core.order.cuts import _PendingCut
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.raft.acceptance import append_entries
+from rewind_node.formation.lineage import Seeds, _rank
+from rewind_node.formation.prepared_node import belongs_in, refusal_by_member
 from rewind_node.maintenance.log_reads import LogReads
 from rewind_node.partition.repair import Repair
-from rewind_node.peers.lineage import Seeds, _rank
-from rewind_node.peers.prepared_node import belongs_in, refusal_by_member
-from rewind_node.recovery.inheritance import inherit_logs
-from rewind_node.restore.logs import RestoredLogs
+from rewind_node.placement.inheritance import inherit_logs
+from rewind_node.tools.restore.logs import RestoredLogs
 
 STABILITY, DURABILITY, CONSUMERS, ORDER = 0, 1, 7, 11  # the numbers of promises
 

@@ -3,10 +3,10 @@
 from simulator.profiles import PROFILES
 
 from planted.plant import Change, Plant
-from rewind_node.core.peer_protocol import PeerProtocol
+from rewind_node.core.handlers.peer_protocol import PeerProtocol
+from rewind_node.formation.clone_detection import CloneDetector
+from rewind_node.formation.peer_discovery import unlogged_nodes
 from rewind_node.partition.appends.appender import Appender
-from rewind_node.peers.clone_detection import CloneDetector
-from rewind_node.peers.peer_discovery import unlogged_nodes
 
 ALL = tuple(profile.name for profile in PROFILES)
 NOBODY_MEETS_ITSELF = Change(

@@ -11,7 +11,7 @@ from rewind.core.order.watermark import Watermark, _Partition
 from rewind.core.subscriptions import Subscriptions
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.raft.leadership import Leadership
-from rewind_node.clients.cuts import Cuts
+from rewind_node.core.handlers.cuts import Cuts
 from rewind_node.core.node import Node
 from rewind_node.state import State
 

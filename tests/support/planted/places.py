@@ -9,13 +9,13 @@ from rewind_cluster.planning.balancing import _evening_moves
 from rewind_cluster.planning.reconfiguration import begin_joint, next_step
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
-from rewind_node.core.peer_protocol import PeerProtocol
+from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.core.replicas import reuse_log
-from rewind_node.peers.joining import refusal_for
+from rewind_node.formation.joining import refusal_for
 from rewind_node.placement.reconfiguration import follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion, record_id
 from rewind_node.placement.replica_progress import complete_replicas
-from rewind_node.trackers.failure_detector import FailureDetector
+from rewind_node.state.failure_detector import FailureDetector
 
 ALL = tuple(profile.name for profile in PROFILES)
 

@@ -41,9 +41,9 @@ from rewind_node.partition import data_partition
 from rewind_node.partition.applied import snapshots
 from rewind_node.partition.deletion import compaction
 from rewind_node.partition.groups import group_pruning
-from rewind_node.restore.options import RestoreOptions
-from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.log.store import Store
+from rewind_node.tools.restore.options import RestoreOptions
+from rewind_node.tools.restore.restorer import Restorer
 
 DEFAULT, ORDERED, EXPIRING, DOOMED = 1, 2, 3, 4
 CONTEXTS = (DEFAULT, ORDERED, EXPIRING)

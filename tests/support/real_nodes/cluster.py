@@ -12,7 +12,7 @@ from histories.checker import check
 from histories.logs import StoredLog, logs_of_dump
 
 from real_nodes.recorded import Record
-from rewind_node.local.local_cluster import PROGRAM, LocalCluster, LocalNode
+from rewind_node.tools.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 
 WAIT_MAX_S = 90.0  # generous, because other tests and programs share the machine
 POLL_S = 0.02

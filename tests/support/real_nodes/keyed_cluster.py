@@ -9,7 +9,7 @@ from typing import NamedTuple
 from real_nodes.cluster import RealCluster, eventually
 from rewind.cli.program import run
 from rewind_node.cli import execute
-from rewind_node.local.demo import free_port_base
+from rewind_node.tools.local.demo import free_port_base
 
 
 class CommandResult(NamedTuple):

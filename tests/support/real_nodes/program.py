@@ -8,8 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 WAIT_MAX_S = 90.0
 POLL_S = 0.02

@@ -14,8 +14,8 @@ from typing import NamedTuple
 import pytest
 
 from real_nodes.cluster import eventually
-from rewind_node.local.local_cluster import HOST
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.local_cluster import HOST
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 BUCKET = "backups"
 ACCESS_KEY, SECRET_KEY = "test", "test-secret"

@@ -20,13 +20,13 @@ from rewind_node.config.options import Plan
 from rewind_node.core.node import Node
 from rewind_node.exits import NodeExit, RemovedNodeError
 from rewind_node.loop import SPACE_INTERVAL_US, Stopping, turn
+from rewind_node.network.transport import SEND_QUEUE_POLL_US
 from rewind_node.server import NODE_ID_KEY
 from rewind_node.storage.base.errors import StorageError
 from rewind_node.storage.base.layout import NODE, unseal
 from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.log.prepared import BOOTSTRAP_RECORD_KEY
-from rewind_node.transport.transport import SEND_QUEUE_POLL_US
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
 from simulator.faults.cache_misses import SimulatedPages
 from simulator.machine import Machine

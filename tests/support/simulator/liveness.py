@@ -15,7 +15,7 @@ from functools import partial
 from rewind.core.base.requests import Call
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.errors import RewindError
-from rewind_node.trackers.slow_score import SLOW_US
+from rewind_node.state.slow_score import SLOW_US
 from simulator.clients.workload import Workload
 from simulator.faults import slowness
 from simulator.faults.kinds import apply, heal_all

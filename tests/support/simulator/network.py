@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
-from rewind_node.transport.links import HEARTBEAT_IVL_MS, HEARTBEAT_TIMEOUT_MS, RECONNECT_IVL_MAX_MS, RECONNECT_IVL_MS
+from rewind_node.network.links import HEARTBEAT_IVL_MS, HEARTBEAT_TIMEOUT_MS, RECONNECT_IVL_MAX_MS, RECONNECT_IVL_MS
 from simulator.connection import DIALLER, LISTENER, Connection, Dial, Frames
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from rewind_node.partition.deletion import compaction
 from rewind_node.partition.groups import group_coordinator, group_requests
 from rewind_node.partition.indexes import deletion_table, position_index
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
+from rewind_node.state import failure_detector
 from rewind_node.storage.index import segment_catalogue
-from rewind_node.trackers import failure_detector
 
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (failure_detector, "SILENT_US", 2_500_000),

@@ -1,12 +1,12 @@
-"""The simulated counterpart of a node's sockets, `rewind_node.transport.Transport`, for one run of its process."""
+"""The simulated counterpart of a node's sockets, `rewind_node.network.Transport`, for one run of its process."""
 
 from collections import deque
 from collections.abc import Callable, Iterable
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
-from rewind_node.connections.frames import OnMessage
-from rewind_node.transport.poller import DRAIN_MESSAGES_MAX
+from rewind_node.network.frames import OnMessage
+from rewind_node.network.poller import DRAIN_MESSAGES_MAX
 from simulator.connection import DIALLER, LISTENER, Dial, Frames
 from simulator.faults.large_appends import Congestion
 

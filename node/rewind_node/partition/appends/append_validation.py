@@ -29,7 +29,7 @@ from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.protocol.client_messages import ANY_VERSION, Code
 from rewind_cluster.queries import ConditionRow, check_query, prefix_obstacle
 from rewind_cluster.tags import APPEND_TAGS_MAX
-from rewind_node.connections.clients import Client
+from rewind_node.network.clients import Client
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.appends.version_conflicts import stale_mark
 from rewind_node.partition.applied.applying import EventIndex

@@ -41,7 +41,7 @@ from rewind_cluster.records import (
     pack_session,
 )
 from rewind_cluster.tags import APPEND_TAGS_MAX
-from rewind_node.connections.clients import Client, Outbox, SendEpoch
+from rewind_node.network.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.appends.append_validation import (
     ERROR_CODES,
     AppendValidator,

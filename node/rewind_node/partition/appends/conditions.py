@@ -17,7 +17,7 @@ from rewind_cluster.protocol.client_messages import ANY_VERSION, Code
 from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
 from rewind_cluster.queries import Query, check_query
 from rewind_cluster.repetitions import Difference, fingerprint, fingerprints, first_difference, named_tags
-from rewind_node.connections.clients import Client
+from rewind_node.network.clients import Client
 from rewind_node.partition.appends.overlay import Overlay, OverlayEvent, stream_of_each_event
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.mismatch import Mismatch

@@ -18,7 +18,7 @@ from rewind_cluster.names import SLOTS, are_plain_names, check_stream_name, slot
 from rewind_cluster.protocol.client_messages import ANY_VERSION, SESSION_WINDOW, AppendBatch
 from rewind_cluster.records import RUN, RecordBatch, pack_run
 from rewind_cluster.tags import APPEND_TAGS_MAX
-from rewind_node.connections.clients import Client, SendEpoch
+from rewind_node.network.clients import Client, SendEpoch
 from rewind_node.partition.appends.appender import TAIL_BYTES_MAX, Appender
 from rewind_node.partition.appends.uncommitted_state import Draft, Pending
 from rewind_node.storage.base.page_cache import WAITING

@@ -34,7 +34,7 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
-from rewind_node.connections.clients import Client, Outbox, SendEpoch
+from rewind_node.network.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.applied.applying import Applied, EventIndex
 from rewind_node.partition.applied.sessions import SESSIONS_MAX, SequenceRanges, appended_outcome
 from rewind_node.storage.log.store import SessionRun

@@ -29,7 +29,7 @@ from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.records import Refusal
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, fingerprints, named_tags
-from rewind_node.connections.clients import Answer, SendEpoch
+from rewind_node.network.clients import Answer, SendEpoch
 from rewind_node.partition.appends.uncommitted_state import Waiter
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.mismatch import Mismatch

@@ -19,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.records import Marking, RecordBatch
-from rewind_node.connections.clients import Answer
+from rewind_node.network.clients import Answer
 from rewind_node.storage.log.store import SessionRun
 
 SESSIONS_MAX = 4096  # per partition; that is some 100 MB if all windows are full, and usually a few MB

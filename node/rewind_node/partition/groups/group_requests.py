@@ -48,7 +48,7 @@ from rewind_cluster.protocol.group_messages import (
     SettleGroup,
     check_ascending,
 )
-from rewind_node.connections.clients import Client, Outbox
+from rewind_node.network.clients import Client, Outbox
 from rewind_node.partition.appends.appender import ENTRY_BODY_BYTES_TARGET
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import GroupState

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rewind import NewEvent, connect_async
-from rewind_node.local.local_cluster import LocalCluster
+from rewind_node.tools.local.local_cluster import LocalCluster
 from stores.postgresql_servers import SERVERS, PostgresqlServers
 from stores.rewind_servers import NODES, PARTITIONS
 

@@ -14,9 +14,9 @@ import rewind
 from chaos.deletions.calls import PEOPLE, RETENTIONS, Read, seen
 from chaos.nodes import Cluster
 from rewind.tokens import make_token
-from rewind_node.local.demo import free_port_base
-from rewind_node.local.local_cluster import PROGRAM, LocalCluster
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.demo import free_port_base
+from rewind_node.tools.local.local_cluster import PROGRAM, LocalCluster
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 BACKUP_OPTIONS = ("--every", "5s", "--full-every", "100s", "--keep", "30s")
 BACKUP_FAULTS = ("Traceback", "internal error", "rolled back", "nothing is pruned")  # No injected fault excuses these.

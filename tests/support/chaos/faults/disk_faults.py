@@ -17,8 +17,8 @@ from chaos.disks import LoopDisk
 from chaos.faults.kinds import Capability, Course, Kind, World, names
 from chaos.nodes import DISK_EXIT_CODES, ChaosNode
 from chaos.workload_data import MARKER
-from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN, DISK_RESERVE_SHARE
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 POLL_S = 0.1
 LEFT_SHARES = (0.5, 0.5, 0.1, 0.0)  # of the reserve

@@ -15,8 +15,8 @@ from signal import SIGSTOP
 
 from chaos.faults.kinds import Course, Kind, World
 from chaos.nodes import DESCRIPTORS, ChaosNode
-from rewind_node.local.parent_death import dying_with_this_process
-from rewind_node.transport.descriptor_reserve import FREE_MIN, RESERVE_SHARE
+from rewind_node.network.descriptor_reserve import FREE_MIN, RESERVE_SHARE
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 POLL_S = 0.1
 REPORT_S = 10.0  # for a node to report that it refuses clients; it takes a second if nothing else is wrong

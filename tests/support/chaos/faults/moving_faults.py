@@ -19,7 +19,7 @@ from chaos.faults.network_faults import halves
 from chaos.nodes import ChaosNode
 from chaos.placement import Status, misplaced, movers
 from rewind_node.exits import RemovedNodeError
-from rewind_node.local.parent_death import dying_with_this_process
+from rewind_node.tools.local.parent_death import dying_with_this_process
 
 POLL_S = 0.1
 FAST_POLL_S = 0.02  # a small copy takes less than a second

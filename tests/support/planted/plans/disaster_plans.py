@@ -137,17 +137,20 @@ SHOWN_BY = {
 }
 # These bugs need a situation that no fault of the simulator arranges, so an ordinary test finds each of them.
 SHOWN_BY_TEST = {
-    "log read beyond the commit index": ("node/clients/test_backups.py", "test_an_uncommitted_entry_is_never_served"),
+    "log read beyond the commit index": (
+        "node/core/handlers/test_backups.py",
+        "test_an_uncommitted_entry_is_never_served",
+    ),
     "pruning by the second listing": (
         "client/backup/test_crashes_and_races.py",
         "test_a_run_that_pauses_while_a_chain_with_an_earlier_point_is_completed_keeps_its_own",
     ),
     "inherited memberships count in a repair": (
-        "node/recovery/test_recovery.py",
+        "node/tools/recover/test_recovery.py",
         "test_a_repair_does_not_adopt_an_inherited_membership",
     ),
     "highest replica ID inherited": (
-        "node/recovery/test_recovery.py",
+        "node/tools/recover/test_recovery.py",
         "test_replica_ids_of_the_old_cluster_do_not_keep_a_node_from_getting_replicas",
     ),
 }

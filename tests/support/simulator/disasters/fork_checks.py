@@ -25,8 +25,8 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL
+from rewind_node.formation.preparation import prepare_recovery
 from rewind_node.partition.applied.applying import apply_to_map
-from rewind_node.recovery.preparation import prepare_recovery
 from rewind_node.storage.log.prepared import Recovery, stored_bootstrap_record
 from simulator.disasters.logs import (
     Logs,

@@ -9,13 +9,13 @@ from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_node.exits import UsageError
+from rewind_node.formation.log_report import held_partitions
 from rewind_node.partition.deletion.entry_compaction import watermarks_of
-from rewind_node.recovery.log_report import held_partitions
-from rewind_node.restore.options import RestoreOptions
-from rewind_node.restore.restorer import Restorer
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
+from rewind_node.tools.restore.options import RestoreOptions
+from rewind_node.tools.restore.restorer import Restorer
 from simulator.disasters.memory_repository import MemoryRepository
 from simulator.world import World
 

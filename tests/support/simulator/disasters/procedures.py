@@ -12,10 +12,10 @@ from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import RECORDS
 from rewind_cluster.names import CONTROL
 from rewind_node.exits import UsageError
-from rewind_node.recovery.preparation import find_damage, prepare_recovery
-from rewind_node.restore.options import RestoreOptions, Share
-from rewind_node.restore.restorer import Restorer
+from rewind_node.formation.preparation import find_damage, prepare_recovery
 from rewind_node.storage.log.prepared import Recovery
+from rewind_node.tools.restore.options import RestoreOptions, Share
+from rewind_node.tools.restore.restorer import Restorer
 from simulator.disasters.backup_checks import newest_point_us
 from simulator.disasters.logs import KEYS, Logs, is_compacted_away, open_store, read_logs, repository_of, restored_store
 from simulator.disasters.plans import (

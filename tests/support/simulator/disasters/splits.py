@@ -13,7 +13,7 @@ from histories.uncompacted import events_of, records_of
 from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL, SLOTS, slot
 from rewind_cluster.records import RecordKind
-from rewind_node.restore.splitting import Splitter
+from rewind_node.tools.restore.splitting import Splitter
 from simulator.disasters.logs import Logs
 from simulator.findings import WRONG_RESTORE, Finding
 

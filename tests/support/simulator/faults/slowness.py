@@ -14,7 +14,7 @@ from rewind.core import subscriptions
 from rewind.core.base.request_types import ReadConsistency, read_chunk
 from rewind.core.base.requests import Request
 from rewind_node.partition import data_partition
-from rewind_node.trackers import slow_score
+from rewind_node.state import slow_score
 from simulator.clients.client_machine import ClientMachine
 from simulator.faults.fault_actions import ActiveFault
 from simulator.plan import Fault, Shape

@@ -1,1 +1,0 @@
-"""Request handlers for clients: subscriptions, consumer groups and operator commands."""

@@ -1,0 +1,48 @@
+"""Requests of `rewind backup run`: reading logs, and reporting a recovery point.
+
+A *recovery point* is a time up to which a backup has every event of every partition.
+"""
+
+from rewind_cluster import feature_levels
+from rewind_cluster.planning.obstacles import level_obstacle
+from rewind_cluster.protocol.client_messages import BackupNoted, Code, NoteBackup, ReadLog
+from rewind_node.maintenance.throttle import BackgroundThrottle
+from rewind_node.network.clients import Client
+from rewind_node.state import State
+from rewind_node.state.disk_speed import SLOW_DISK
+
+
+class BackupRequests:
+    """The handlers of `ReadLog` and `NoteBackup`."""
+
+    def __init__(self, state: State, throttle: BackgroundThrottle) -> None:
+        self._state = state
+        self._throttle = throttle
+
+    def read_log(self, client: Client, message: ReadLog) -> None:
+        """Queue a log read at the throttle, which limits the share of a busy node's time that backups take."""
+        if self._state.sheds_readers(message.partition):  # A backup reaches the leader at least, for its cuts.
+            self._state.outbox.fail(client, message.request, Code.NOT_READY, SLOW_DISK)
+        elif self._check_level(client, message.request):
+            self._throttle.queue_log_read(client, message)
+
+    def note_backup(self, client: Client, message: NoteBackup) -> None:
+        """Store a recovery point or a problem. It has its own commit, which is cheap because reports are rare."""
+        state = self._state
+        if self._check_level(client, message.request):
+            state.last_backup.record(message.timestamp, state.wall_us)
+            if message.problem:
+                state.last_backup.record_problem(state.cluster_id, message.found_at, message.problem, state.wall_us)
+            state.store.commit()
+            state.last_backup.observe_clock(state.wall_us)
+            state.outbox.send(client, BackupNoted(message.request, state.last_backup.running_since_us))
+
+    def _check_level(self, client: Client, request: int) -> bool:
+        """Return whether the cluster's feature level allows backups. If not, send the refusal."""
+        cluster_map = self._state.cluster_map
+        obstacle = level_obstacle(cluster_map, feature_levels.V0_3)
+        if obstacle:
+            # A backup begins with a `Cut` request, which needs this level too. So the cluster has the level, and only
+            # this node's map lags. `NOT_READY` sends the client to another node.
+            self._state.outbox.fail(client, request, Code.NOT_READY, obstacle)
+        return not obstacle

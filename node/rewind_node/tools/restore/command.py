@@ -1,0 +1,263 @@
+"""The process of `rewind-node restore`: arguments, data directory, signals and exit codes.
+
+A *standby* is a restore with `--follow`. It keeps running, and applies each new *recovery point*: a time up to which
+the backup has every event.
+"""
+
+import os
+import re
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+from threading import Thread
+
+import msgspec
+
+from rewind_cluster.backups.errors import (
+    BackupError,
+    MissingExtraError,
+    NewerFormatError,
+    RepositoryError,
+    WrongKeyError,
+)
+from rewind_cluster.backups.keys import BackupKey, read_backup_keys
+from rewind_cluster.backups.repository import Repository
+from rewind_cluster.backups.urls import open_repository
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.names import CONTROL, PARTITIONS_MAX, shown
+from rewind_cluster.util.formatting import shown_time
+from rewind_node.config.options import NodeOptions
+from rewind_node.exits import UsageError
+from rewind_node.storage.base.errors import UnknownFormatError
+from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.log.prepared import put_prepared, read_prepared, stored_bootstrap_record
+from rewind_node.storage.log.store import Store
+from rewind_node.tools.options import check_owner, parse_time_us
+from rewind_node.tools.restore.logs import revert_to_finished, stored_entries
+from rewind_node.tools.restore.options import RestoreOptions, Share, share_by_host
+from rewind_node.tools.restore.output import Output
+from rewind_node.tools.restore.state import (
+    Restored,
+    Undone,
+    check_split,
+    descends_from,
+    finished_restore,
+    read_progress,
+)
+from rewind_node.tools.restore.undone import contexts_with_retention
+
+READER_THREADS = 4
+ANSWER_TIMEOUT_S = 10.0  # A switch to a standby waits this long for a repository, which may be lost with its site.
+TERMINATED = 128 + signal.SIGTERM  # A shell reports a terminated program with this code.
+INTERRUPTED = 128 + signal.SIGINT
+_PARTITION_LIST = re.compile(r"\d{1,4}(,\d{1,4})*", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Arguments:
+    """The arguments that `restore` has beyond those of a node, as they were typed."""
+
+    url: str
+    cluster: str | None
+    until: str | None
+    backup_key: Path | None
+    only: str | None
+    force: bool
+    follow: bool
+    no_retention: bool = False
+    split: int = 1
+    as_json: bool
+
+
+def run_restore(node: NodeOptions, arguments: Arguments) -> None:
+    """Restore into a node's data directory. Errors have the exit codes of the command."""
+    if arguments.follow and arguments.until is not None:
+        raise UsageError("--follow applies each new recovery point, so it cannot be combined with --until")
+    if not 1 <= arguments.split <= PARTITIONS_MAX:
+        raise UsageError(f"--split: each partition can become 1 to {PARTITIONS_MAX}, not {shown(arguments.split)}")
+    until_us = None if arguments.until is None else parse_time_us("--until", arguments.until)
+    share, former_share = _shares_of(node)
+    options = RestoreOptions(
+        cluster_id=arguments.cluster,
+        only=_parse_only(arguments.only),
+        share=share,
+        former_share=former_share,
+        force=arguments.force,
+        split=arguments.split,
+        follow=arguments.follow,
+    )
+    output = Output(as_json=arguments.as_json, follows=arguments.follow)
+    check_owner(node.data_dir)
+    with (
+        _exit_codes(),
+        _exit_on(signal.SIGTERM, 0 if arguments.follow else TERMINATED),
+        _exit_on(signal.SIGINT, INTERRUPTED),
+        closing(DataDirectory.open(node.data_dir)) as directory,
+    ):
+        if done := _already_done(directory.store, options, until_us):
+            if done.restored:
+                done = _reviewed(directory.store, done, arguments, options, output)
+            _conclude(directory.store, done, arguments, output)
+        else:
+            _restore(directory, arguments, options, until_us, output)
+
+
+def _restore(
+    directory: DataDirectory, arguments: Arguments, options: RestoreOptions, until_us: int | None, output: Output
+) -> None:
+    options = replace(options, keys=_read_keys(arguments.backup_key))
+    repository = open_repository(arguments.url, output.warned)
+    from rewind_node.tools.restore.restorer import Restorer  # noqa: PLC0415 - only now is the extra known to be installed
+    from rewind_node.tools.restore.standby import Standby  # noqa: PLC0415
+
+    def room_bytes() -> int:
+        return directory.reserve.free_bytes() - directory.reserve.reserve_bytes()
+
+    executor = ThreadPoolExecutor(READER_THREADS)
+    try:
+        restorer = Restorer(directory.store, repository, options, output, room_bytes, executor)
+        restored = restorer.restore(until_us)
+        _conclude(directory.store, restored, arguments, output)
+        if arguments.follow:
+            standby = Standby(restorer, restored, lambda: _read_keys(arguments.backup_key), output, time.monotonic)
+            while True:
+                time.sleep(standby.step())
+    finally:
+        executor.shutdown(wait=False, cancel_futures=True)
+
+
+def _conclude(store: Store, restored: Restored, arguments: Arguments, output: Output) -> None:
+    """Store `--no-retention`, and print the result with what the operator must know before starting the nodes."""
+    if (prepared := read_prepared(store)) is None:
+        output.print_result(restored)
+        return
+    if arguments.no_retention:
+        put_prepared(store, prepared := msgspec.structs.replace(prepared, no_retention=True))
+        store.commit()
+    is_recovery, expiring = prepared.recovery is not None, []
+    if not is_recovery and not prepared.no_retention:
+        expiring = contexts_with_retention(chain.from_iterable(stored_entries(store, CONTROL, 1)))
+    output.print_result(restored, expiring, is_recovery=is_recovery)
+
+
+def _reviewed(store: Store, done: Restored, arguments: Arguments, options: RestoreOptions, output: Output) -> Restored:
+    """Compare a finished restore with the repository, if that can be read. This is the switch to a standby.
+
+    Without `--force` it raises `UsageError` if a descendant of the cluster has a newer backup, or if a standby has
+    stopped before the newest recovery point.
+    """
+    try:
+        repository = _open_promptly(arguments.url)
+        from rewind_node.tools.restore.listing import Listing  # noqa: PLC0415 - only now is the extra known to be installed
+        from rewind_node.tools.restore.restorer import Restorer  # noqa: PLC0415
+
+        listing = Listing(repository)
+        if not options.force:
+            listing.check_descendants(done.source_cluster, done.until_us, output.warned)
+        for unreadable in listing.unreadable:
+            output.warned(f"a newer backup may exist: {unreadable}")
+        if not (newest_us := listing.newest_us.get(done.source_cluster)):
+            output.warned(f"a newer backup may exist elsewhere: {repository.url} has none of this cluster")
+            return done
+        if newest_us > done.until_us and read_progress(store).is_standby and not options.force:
+            raise UsageError(
+                f"this standby is left behind: the backup is newer, up to {shown_time(newest_us)}. Give that time with "
+                "--until, or give --force to go on without the later events"
+            )
+        options = replace(options, keys=_read_keys(arguments.backup_key))
+        return Restorer(store, repository, options, output, listing=listing).review(done)
+    except (BackupError, InvalidArgumentError) as error:
+        output.warned(f"the directory is restored, but a newer backup may exist: {error}")
+        return done
+
+
+def _open_promptly(url: str) -> Repository:
+    """Return a repository that answers, without waiting for all retries or for a mount that hangs."""
+    opened: Future[Repository] = Future()
+
+    def try_to_open() -> None:
+        try:
+            repository = open_repository(url)
+            from rewind_node.tools.restore.catalog import check_reachable  # noqa: PLC0415 - it needs the extra
+
+            check_reachable(repository)
+            opened.set_result(repository)
+        except Exception as error:  # noqa: BLE001 - the waiting thread raises it
+            opened.set_exception(error)
+
+    Thread(target=try_to_open, daemon=True).start()  # The process would wait for an executor's thread when it exits.
+    try:
+        return opened.result(ANSWER_TIMEOUT_S)
+    except TimeoutError:
+        raise RepositoryError(f"the repository has not answered within {ANSWER_TIMEOUT_S:.0f} s") from None
+
+
+def _already_done(store: Store, options: RestoreOptions, until_us: int | None) -> Restored | None:
+    """Return the result if exactly this restore has been done, so that a pod restarts without the repository."""
+    if options.cluster_id is None or until_us is None:
+        return None
+    if descends_from(store, options.cluster_id, until_us, options.split) and (record := stored_bootstrap_record(store)):
+        return Restored(
+            source_cluster=options.cluster_id,
+            until_us=until_us,
+            partitions=record.partitions,
+            restored=(),
+            events=0,
+            entry_bytes=0,
+            undone=Undone(),
+        )
+    check_split(store, options.split)
+    revert_to_finished(store, options.cluster_id, until_us)
+    done = finished_restore(store)
+    if done is None or (done.source_cluster, done.until_us) != (options.cluster_id, until_us):
+        return None
+    return done if options.partitions(store, done.partitions) <= set(done.restored) else None
+
+
+def _parse_only(text: str | None) -> frozenset[int] | None:
+    if text is not None and not _PARTITION_LIST.fullmatch(text):
+        raise UsageError(f"--only: {shown(text)} is not a list of partitions, such as 3 or 1,2,5")
+    return None if text is None else frozenset(map(int, text.split(",")))
+
+
+def _shares_of(node: NodeOptions) -> tuple[Share, Share] | tuple[None, None]:
+    """Return this seed's share of the partitions and that of earlier versions, unless it restores them all."""
+    seed, seeds, factor = node.peer_advertise, sorted(node.seeds), node.replication_factor
+    if len(seeds) <= factor or seed not in seeds:
+        return None, None
+    return share_by_host(seed, seeds, factor), Share(seeds.index(seed), len(seeds), factor)
+
+
+def _read_keys(path: Path | None) -> tuple[BackupKey, ...]:
+    return read_backup_keys(path) if path else ()
+
+
+@contextmanager
+def _exit_codes() -> Iterator[None]:
+    """Convert errors to those with the right exit code. Other backup errors exit with 7, as storage errors do."""
+    try:
+        yield
+    except (InvalidArgumentError, MissingExtraError, WrongKeyError) as error:
+        raise UsageError(str(error)) from error
+    except NewerFormatError as error:
+        raise UnknownFormatError(str(error)) from error
+
+
+@contextmanager
+def _exit_on(number: signal.Signals, code: int) -> Iterator[None]:
+    """Exit at once on a signal. A restore resumes from any moment.
+
+    Otherwise a container's first process would ignore SIGTERM, and Ctrl-C would wait for the reader threads' retries.
+    """
+    before = signal.getsignal(number)
+    if before != signal.SIG_IGN:  # A script's background job must outlast Ctrl-C.
+        signal.signal(number, lambda *_: os._exit(code))
+    try:
+        yield
+    finally:
+        signal.signal(number, before)

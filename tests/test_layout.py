@@ -67,13 +67,15 @@ INNER_LAYERS = {
     "rewind.app": ("__init__", "reactors timers", "commands projections", "codec", "base"),
     "rewind_node.partition": (
         "control_partition data_partition",
+        "data_leader read_replies",
         "groups",
         "appends",
         "deletion",
         "reads",
         "applied",
         "indexes",
-        "repair replica __init__",
+        "repair replica",
+        "read_queue __init__",
     ),
     "rewind.core": (
         "core",

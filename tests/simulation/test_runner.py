@@ -20,7 +20,7 @@ from rewind.core.subscriptions import Subscriptions
 from rewind_cluster.raft import voter_set
 from rewind_cluster.raft.steady import SteadyRaft
 from rewind_node.core.node import Node
-from rewind_node.partition.replica import Replica
+from rewind_node.partition.read_queue import ReadQueue
 
 SIMULATE = Path(__file__).parents[1] / "support" / "simulate.py"
 DISKS_SEED = 3
@@ -115,8 +115,8 @@ def test_the_branches_that_the_core_never_took_are_listed():
 def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
     plan = two_leaders_plan()
     assert not run(plan).findings
-    add_read = Replica.add_read
-    monkeypatch.setattr(Replica, "add_read", lambda *arguments, **_: add_read(*arguments, fresh=False))
+    add_read = ReadQueue.add
+    monkeypatch.setattr(ReadQueue, "add", lambda *arguments, **_: add_read(*arguments, fresh=False))
 
     stale = [finding for finding in run(plan).findings if finding.kind == "stale read"]
 

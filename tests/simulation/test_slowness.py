@@ -16,7 +16,7 @@ from simulator.verdict import Verdict
 from rewind.core import subscriptions as feeds
 from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.core.node import Node
-from rewind_node.partition.replica import Replica
+from rewind_node.partition.read_queue import ReadQueue
 from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.state.link_speed import LinkSpeed
 
@@ -32,7 +32,7 @@ LIMITS_US = {
 SLOW = "state.disk_speed.is_slow or state.link_speed.is_slow"
 BUGS = {  # the fault, the finding, and the function with the condition that never holds
     "partitions read in a fixed order": (READER, READS_STARVE, Node.persist, "state.read_backlog"),
-    "clients read in the order of arrival": (READER, READS_STARVE, Replica.serve_reads, "number"),
+    "clients read in the order of arrival": (READER, READS_STARVE, ReadQueue.serve, "number"),
     "slow node keeps leading": (DISK, WORK_AT_SLOW_NODE, LeaderBalancer.work, SLOW),
     "node behind a slow link keeps leading": (DELAY, WORK_AT_SLOW_NODE, LeaderBalancer.work, SLOW),
     "slow node keeps subscribers": (DISK, WORK_AT_SLOW_NODE, Subscriptions.maintain, "self._state.disk_speed.is_slow"),

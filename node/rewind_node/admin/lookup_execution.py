@@ -43,7 +43,8 @@ from rewind_node.admin.lookups import (
     StreamsPage,
     UnsettledEvent,
 )
-from rewind_node.partition.data_partition import NAMES_MAX, DataPartition
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.read_replies import NAMES_MAX
 from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.state import NOT_CURRENT, State, is_map_current
@@ -107,7 +108,6 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound | Waiting:
         attempt = partial(state.store.engine.cache.attempt, "lookup", _read, state, replica, context, lookup)
         if replica.guard(lambda: results.append(attempt())):
             return WAITING if results[0] is WAITING else Found(lookup.request, results[0])
-        state.touch(replica)  # The read has found corruption, which the loop must now handle.
     text = f"no healthy replica of partition {partition} is reachable: see which nodes are down"
     return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
 
@@ -172,11 +172,11 @@ def _page(
 
 def _streams(replica: DataPartition, context: int, lookup: FindStreams, count: int) -> StreamsPage:
     """Return the names of up to `count` existing streams. If deleted streams leave a page short, more are read."""
-    names, after = replica.stream_names(context, lookup.prefix, lookup.after or None, count, 1)
+    names, after = replica.replies.stream_names(context, lookup.prefix, lookup.after or None, count, 1)
     for _ in range(PAGES_MAX):
         if len(names) >= count or not after:
             break
-        more, after = replica.stream_names(context, lookup.prefix, after, NAMES_MAX, 1)
+        more, after = replica.replies.stream_names(context, lookup.prefix, after, NAMES_MAX, 1)
         names += more
     return StreamsPage(names=names[:count], examined=names[count - 1] if len(names) > count else after)
 
@@ -189,7 +189,9 @@ def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int
     head = replica.index.head(context, lookup.stream)
     newest = head if lookup.version is None else min(lookup.version, head)
     rows = []
-    for append in replica.reader.chunk(context, lookup.stream, newest, count, READ_BYTES_MAX, reverse=True).appends:
+    for append in replica.replies.reader.chunk(
+        context, lookup.stream, newest, count, READ_BYTES_MAX, reverse=True
+    ).appends:
         events = unpack_events(append.events)
         last_version = append.first_version + events.event_count - 1
         for version in range(min(newest, last_version), max(newest - count, append.first_version - 1), -1):

@@ -194,9 +194,8 @@ class RetentionEnforcer:
         for replica in sorted(replicas, key=lambda each: (each.partition <= self._last_served, each.partition)):
             self._end_deleted_contexts(replica)
             schedule = self._schedules.get(replica.partition)
-            # `guard` returns False if it has quarantined the replica.
-            if schedule is not None and replica.leading and not replica.guard(self._advance_steps, schedule):
-                self._state.touch(replica)
+            if schedule is not None and replica.leading:
+                replica.guard(self._advance_steps, schedule)
             if self._lookups_left <= 0:
                 self._last_served = replica.partition
                 break
@@ -205,8 +204,7 @@ class RetentionEnforcer:
     def _end_deleted_contexts(self, replica: DataPartition) -> None:
         # Followers keep their place too, so that they have no long search when they begin to lead.
         contexts = replica.deleted_contexts.unended(FINAL_WATERMARKS_MAX)
-        if contexts and replica.end_deleted_contexts(contexts):
-            self._state.touch(replica)
+        if contexts and replica.leader and replica.leader.end_deleted_contexts(contexts):
             self._lookups_left -= 2 * len(contexts)
 
     def _advance_steps(self, schedule: _Schedule) -> None:
@@ -243,8 +241,7 @@ class RetentionEnforcer:
 
     def _log(self, replica: DataPartition, watermark: LowWatermark) -> bool:
         """Have events expire. Return False if the leader cannot log anything now."""
-        self._state.touch(replica)
-        return replica.log_watermark(watermark)
+        return replica.leader is not None and replica.leader.log_watermark(watermark)
 
     # Warnings.
 
@@ -284,8 +281,7 @@ class RetentionEnforcer:
             replica, lagging = leaders[partition], self._lagging.pop(partition)
             self._lagging[partition] = lagging
             examined += len(replica.index.groups)
-            if not replica.guard(self._find_lagging_groups, replica, cluster_map, lagging):
-                self._state.touch(replica)
+            replica.guard(self._find_lagging_groups, replica, cluster_map, lagging)
 
     def _find_lagging_groups(
         self, replica: DataPartition, cluster_map: ClusterMap, lagging: set[tuple[int, str]]

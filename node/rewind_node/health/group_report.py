@@ -20,7 +20,7 @@ def measure_groups(state: State) -> None:
     """Set the gauges of groups: each is the sum over the partitions that this node leads."""
     metrics = state.metrics
     metrics.group_lag_events, metrics.group_parked_events, metrics.group_partitions_idle = {}, {}, {}
-    for row in (row for replica in _led(state) for row in _groups_of(state, replica)):
+    for row in (row for replica in _led(state) for row in _groups_of(replica)):
         name = f"{_context_name(state, row.context)}/{row.group}"
         for gauge, value in (
             (metrics.group_lag_events, row.lag),
@@ -45,8 +45,7 @@ def measure_group_ages(state: State) -> None:
             ages[name] = max(ages.get(name, 0), age_s)
 
     for replica in _led(state):
-        if not replica.guard(measure, replica):
-            state.touch(replica)  # the replica has found corruption
+        replica.guard(measure, replica)
     state.metrics.group_lag_s = ages
 
 
@@ -60,7 +59,7 @@ def _timestamp_at(state: State, replica: DataPartition, context: int, position: 
 
 def groups_led(state: State) -> list[GroupReport]:
     """Return the state of the groups in the partitions that this node leads."""
-    return [row for replica in _led(state) for row in _groups_of(state, replica)][:REPORTED_MAX]
+    return [row for replica in _led(state) for row in _groups_of(replica)][:REPORTED_MAX]
 
 
 def group_members(state: State) -> list[MembersReport]:
@@ -73,7 +72,7 @@ def group_members(state: State) -> list[MembersReport]:
 def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupSummary]:
     """Return the cluster's groups, from their leaders' reports, or from the local replicas where none is reported."""
     followed = [each for each in state.replicas.values() if isinstance(each, DataPartition) and not each.leading]
-    known = [row for replica in followed for row in _groups_of(state, replica)]
+    known = [row for replica in followed for row in _groups_of(replica)]
     members: dict[tuple[int, str], int] = {}
     for report in reports:
         known += report.status.groups or ()
@@ -110,7 +109,7 @@ def _context_name(state: State, context: int) -> str:
     return known.name if known is not None else str(context)
 
 
-def _groups_of(state: State, replica: DataPartition) -> list[GroupReport]:
+def _groups_of(replica: DataPartition) -> list[GroupReport]:
     rows: list[GroupReport] = []
     handler = replica.group_handler
 
@@ -120,6 +119,5 @@ def _groups_of(state: State, replica: DataPartition) -> list[GroupReport]:
             idle = group.owner == NO_MEMBER or (handler is not None and not handler.is_alive(key))
             rows.append(GroupReport(replica.partition, *key, lag, len(group.parked), idle))
 
-    if not replica.guard(collect):
-        state.touch(replica)  # the replica has found corruption
+    replica.guard(collect)
     return rows

@@ -55,9 +55,9 @@ class Compactor:
             if isinstance(replica, DataPartition) and replica.index.snapshots.row.last_deletion:
                 # Merges of the stream index may drop the rows of events that have left the log.
                 replica.index.streams.segments.compacted = replica.compacted
-                # Unlike `or`, the operator `|` makes both requests.
-                if replica.request_snapshot() | replica.request_checkpoint():
-                    self._state.touch(replica)
+                if replica.leader is not None:
+                    replica.guard(replica.leader.request_snapshot)
+                replica.request_checkpoint()
                 if (
                     replica.partition not in self._running
                     and replica.damage is None
@@ -83,7 +83,7 @@ class Compactor:
         # `_slice` puts an unfinished compaction back, at the end of the queue.
         del self._running[replica.partition]
         if self._state.replicas.get(replica.partition) is replica and replica.damage is None:
-            self._state.touch(replica).guard(self._slice, running)
+            replica.guard(self._slice, running)
         return True
 
     def _slice(self, running: _Running) -> None:

@@ -132,7 +132,7 @@ class Defragmenter:
         """Record the timestamp up to which each log is compacted, before the next compaction removes that entry."""
         for partition, replica in self._state.replicas.items():
             if replica.compacted and self._compacted_times.get(partition, ())[:2] != (replica, replica.compacted):
-                self._state.touch(replica).guard(self._track_compaction, replica)
+                replica.guard(self._track_compaction, replica)
 
     def _track_compaction(self, replica: Replica) -> None:
         """Record the timestamp of the snapshot at `compacted`, or 0 if a gap has replaced it.
@@ -242,4 +242,4 @@ class Defragmenter:
                 copy = value[-KEY.size :]
                 restore_piece_keys(state.store.engine, copy, copy)
         for partition in sorted(corrupt_partitions(error.table, error.rows, state.replicas)):
-            state.touch(state.replicas[partition]).quarantine(str(error))
+            state.replicas[partition].quarantine(str(error))

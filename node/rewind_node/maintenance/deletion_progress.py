@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, Stage, WaitingReport
 from rewind_node.maintenance.defragmenter import Defragmenter
-from rewind_node.partition.applied.pending_deletions import Gone
+from rewind_node.partition.applied.pending_deletions import Gone, pack_gone
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State, is_map_current
 from rewind_node.state.in_sync import FRESH_US
@@ -140,6 +140,5 @@ class DeletionProgress:
         proposal = replica.raft.term, snapshot
         if self._logged.get(replica.partition) == proposal:
             return
-        state.touch(replica)
-        if replica.log_gone(Gone(snapshot, timestamp, state.cluster_id), state.wall_us):
+        if replica.leader and replica.leader.log(pack_gone(Gone(snapshot, timestamp, state.cluster_id)), state.wall_us):
             self._logged[replica.partition] = proposal

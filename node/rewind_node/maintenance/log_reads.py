@@ -70,7 +70,6 @@ class LogReads:
         elif read.client.route in state.outbox.congested:
             self._fail(read, Code.NOT_READY, "the client has not read the earlier replies yet")
         elif replica.damage is not None or not replica.guard(self._send, read, replica):
-            state.touch(replica)
             self._fail(read, Code.DAMAGED, f"this replica is under repair: {replica.damage}")
         return True
 

@@ -84,7 +84,7 @@ class Scrub:
         try:
             is_finished = check.walk(min(progress.last_entry, replica.applied), SLICE_BYTES)
         except DamagedError as error:
-            state.touch(replica).quarantine(str(error))
+            replica.quarantine(str(error))
             is_finished = True  # The repair verifies the whole log.
         if is_finished:
             self.progress, self._current = Progress(replica.partition + 1, 1, 0, progress.ended_wall_us), None

@@ -140,7 +140,7 @@ class BackgroundThrottle:
             for each in replicas
             if each.partition not in self._state.append_queues
         }
-        self._reads = self._state.metrics.events_pushed + sum(each.reads_accepted for each in replicas)
+        self._reads = self._state.metrics.events_pushed + sum(each.reads.accepted for each in replicas)
         self._last_indexes = {key: raft.log.last_index for key, raft in rafts.items()}
         return self._reads > reads or any(
             self._last_indexes[key] > max(end, rafts[key].membership_index)

@@ -8,7 +8,6 @@ from typing import Any
 
 from rewind_cluster.access.grants import gives_any_permission
 from rewind_cluster.bootstrap import NODES_MAX
-from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, context_record, node_record, recovered_context_records
 from rewind_cluster.control_records import Change
 from rewind_cluster.entry import Entry
@@ -22,12 +21,11 @@ from rewind_cluster.protocol.client_messages import (
     ListContexts,
 )
 from rewind_cluster.protocol.nodes import NodeInfo
-from rewind_cluster.raft.options import RaftOptions
-from rewind_node.network.clients import Client, Outbox
+from rewind_node.network.clients import Client
 from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.partition.deletion.contexts import context_message
-from rewind_node.partition.replica import PendingRead, Replica
-from rewind_node.storage.log.store import Store
+from rewind_node.partition.read_queue import PendingRead
+from rewind_node.partition.replica import Leader, NodeServices, Replica
 
 CREATING_MAX = 1000  # queued context creations; each takes a round trip and an fsync
 CHANGING_MAX = 100  # queued changes of the map, mostly from operators
@@ -36,24 +34,13 @@ ChangeValidator = Callable[[], Sequence[Change]]
 Reply = Callable[[Code, str], None]
 
 
-class ControlPartition(Replica):
-    """This node's replica of partition 0."""
+class ControlPartition(Replica, Leader):
+    """This node's replica of partition 0. Nearly all that it does is a leader's work, so it is its own `Leader`."""
 
-    def __init__(
-        self,
-        store: Store,
-        options: RaftOptions,
-        pick: Callable[[int, int], int],
-        now_us: int,
-        *,
-        cluster_map: ClusterMap,
-        clock: HybridClock,
-        outbox: Outbox,
-    ) -> None:
-        super().__init__(CONTROL, store, options, pick, now_us)
+    def __init__(self, node: NodeServices, cluster_map: ClusterMap) -> None:
+        super().__init__(CONTROL, node)
         self.map = cluster_map
-        self._clock = clock
-        self._outbox = outbox
+        self._outbox = node.outbox
         self._creating: list[tuple[Client, CreateContext]] = []
         self._proposed_name = ""  # the name of the last proposed context, which may be in the log
         self._nodes: list[NodeInfo] = []  # node records that wait to be logged
@@ -89,6 +76,7 @@ class ControlPartition(Replica):
             self._outbox.fail(client, message.request, Code.OVERLOADED, text)
         else:
             self._creating.append((client, message))
+            self.request_turn()
 
     def find(self, client: Client, message: FindContext) -> None:
         """Look up a context after a read-index round, and reply with it or with `CONTEXT_NOT_FOUND`."""
@@ -118,7 +106,7 @@ class ControlPartition(Replica):
 
         read = PendingRead(0, message.deadline_us, lambda: not self.map.lacks_context_records, serve, fail)
         read.client = client
-        if not self.add_read(read, fresh=True):
+        if not self.add_fresh_read(read):
             self._outbox.fail(client, message.request, Code.OVERLOADED, "too many reads are waiting")
 
     def _send_context(self, client: Client, request: int, number: int) -> None:
@@ -152,6 +140,7 @@ class ControlPartition(Replica):
             reply(Code.OVERLOADED, "too many changes of the cluster are waiting; retry later")
         else:
             self._changing.append((validate, reply))
+            self.request_turn()
 
     # The `Replica` interface.
 
@@ -159,20 +148,10 @@ class ControlPartition(Replica):
         """Bring the map up to date."""
         apply_to_map(self.map, entry)
 
-    @property
-    def checkpointed(self) -> int:
-        """The applied index: the map is rebuilt from the log, so it needs no checkpoint."""
-        return self.applied
-
-    def checkpoint(self, now_us: int) -> None:
-        """Nothing is stored but the log."""
-
-    def finish_checkpoint(self) -> None:
-        """Nothing is stored but the log."""
-
-    def lead(self) -> None:
+    def lead(self) -> Leader:
         """Start accepting requests. None is proposed until the entries of earlier leaders are applied."""
         self._proposed_index = self.raft.log.last_index
+        return self
 
     def resign(self) -> None:
         """Answer all pending requests; one that was already proposed may still be committed."""
@@ -254,15 +233,9 @@ class ControlPartition(Replica):
             reply(code, text)
 
     def _propose(self, body: bytes, wall_us: int) -> None:
-        timestamp = max(self._clock.read(wall_us), self.raft.log.last_timestamp + 1)
+        timestamp = max(self.node.clock.read(wall_us), self.raft.log.last_timestamp + 1)
         entry = self.raft.propose(context=0, first_position=0, event_count=0, timestamp=timestamp, body=body)
         self._proposed_index = entry.index
-
-    def reads_ready(self, number: int) -> None:
-        """Do nothing: only reads wait for read-index rounds here."""
-
-    def settle_refusals(self) -> None:
-        """Do nothing: partition 0 has no version conflicts."""
 
     @property
     def wants_turn(self) -> bool:

@@ -1,21 +1,25 @@
 """A partition's replica: its Raft core, its log on disk, and their steps in each turn of the node's event loop.
 
-A turn calls, in order: `step`, `tick` and the handlers of client requests; `follow_role` and, at a leader, `answer` for
-committed appends; `flush`, which returns the messages that can be sent before the fsync; `persist`, which writes the
-turn's changes to the store and applies committed entries; after the store has committed, `persisted`, which returns the
-messages that had to wait for that; and `end_turn`. Steps with nothing to do are skipped, because CPU caches are cold
-after each wait, so append latency depends on the number of functions between one message and the next. For the same
-reason most turns are shorter still: `rewind_node.core.steady` calls `put_entries` and `advance_steady` in place of
-`flush`, `persist` and `persisted`. Subclasses implement the state machine.
+The node gives a turn only to replicas that have work, so a method that makes work calls `request_turn`. In its turn,
+after Raft has handled the messages and timers, a replica goes through these steps:
+
+1. `follow_role` starts or stops leading, and a `Leader` answers the committed appends.
+2. `flush` proposes new entries, and returns the messages that can be sent before the fsync.
+3. `persist` writes the turn's changes to the store, applies committed entries and serves reads.
+4. `persisted`, after the store has synced, returns the messages that had to wait for that.
+5. `end_turn` does deferred work, and says when the next turn is due.
+
+Most turns are *steady*: they only replicate entries and serve reads. `rewind_node.core.steady` then calls `put_entries`
+and `advance_steady` in place of steps 2 to 4, because each function on the way adds to an append's latency.
+
+Subclasses implement the state machine. It lives in memory, and a *checkpoint* writes it to the store now and then.
 """
 
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import ParamSpec
+from typing import Any, ParamSpec, Protocol
 
-import msgspec
-
+from rewind_cluster.clock import HybridClock
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
@@ -24,7 +28,9 @@ from rewind_cluster.raft.messages import NOBODY, Envelope, ReplicaId
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.steady import SteadyRaft
-from rewind_node.network.clients import Client
+from rewind_node.base.metrics import Metrics
+from rewind_node.network.clients import Outbox
+from rewind_node.partition.read_queue import PendingRead, ReadQueue
 from rewind_node.storage.base.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
 from rewind_node.storage.log.store import ReplicaState, Store
 
@@ -35,8 +41,6 @@ APPLY_BYTES_MIN = 256 * 1024  # a batch of this size is applied even if it has f
 APPLY_BYTES_MAX = 4 * 1024 * 1024  # applied per turn, because a replica that catches up must not stall the others
 # A steady replica advances its checkpoint whenever it has logged this much, so that it keeps pace in small slices.
 CHECKPOINT_STEP_BYTES = 32 * 1024
-READS_MAX = 10_000  # pending reads per replica; further reads are refused as `OVERLOADED`
-WAIT_COST_BYTES = 32 * 1024  # An attempt that misses the page cache counts as this much, so a turn makes 128 at most.
 # A new leader with more unapplied entries than this transfers leadership, because applying them takes half a second,
 # much longer than a transfer.
 BEHIND_ENTRIES_MAX = 10_000
@@ -48,81 +52,117 @@ SENDERS_MAX = MEMBERS_MAX  # senders that the local membership does not list yet
 P = ParamSpec("P")
 
 
-class PendingRead(msgspec.Struct, eq=False):
-    """A queued read.
+class NodeServices(Protocol):
+    """The parts of a node's `State` that its replicas use."""
 
-    It waits for read-index round `round` (0 for none), then until that round's `index` is applied, and then until
-    `ready` returns True. Unless it `writes`, `ready` and `serve` run within an attempt, so they must change nothing
-    before their last lookup; see `rewind_node.storage.base.page_cache`.
-    """
+    store: Store
+    options: RaftOptions
+    now_us: int
+    clock: HybridClock
+    outbox: Outbox
+    metrics: Metrics
+    log: Any
 
-    round: int
-    deadline_us: int
-    ready: Callable[[], bool]
-    serve: Callable[[], None]
-    fail: Callable[[str], None]
-    index: int | None = None
-    is_sequential: bool = False
-    writes: bool = False
-    from_memory: Callable[[], bool] | None = None  # a short form of `try_serve`, which needs no attempt
-    client: Client | None = None  # None for cuts, which serve several clients, and for an operator's changes
-    abandoned_us: int = FOREVER_US  # After this its caller no longer waits, which some do beyond `deadline_us`.
+    @property
+    def pick(self) -> Callable[[int, int], int]:
+        """The source of a random integer between two bounds, for Raft's election timeouts."""
 
-    def try_serve(self) -> bool:
-        """Serve it if it is ready, and return whether it was."""
-        if is_ready := self.ready():
-            self.serve()
-        return is_ready
+    def touch(self, replica: "Replica") -> "Replica":
+        """Give a replica the full steps of this turn."""
+
+
+class Leader(ABC):
+    """The work that a replica has only while it leads: collecting records, proposing them, and answering."""
+
+    @property
+    @abstractmethod
+    def wants_turn(self) -> bool:
+        """Whether records are waiting to be proposed in the next turn."""
+
+    @abstractmethod
+    def close_turn(self, wall_us: int) -> None:
+        """Propose the records collected in this turn."""
+
+    @abstractmethod
+    def resign(self) -> None:
+        """Answer all pending requests, because the replica has stopped leading."""
+
+    def next_proposal_us(self) -> int:
+        """Return when a leader next has records to propose: 0 if it `wants_turn`, or when it holds some back."""
+        return 0 if self.wants_turn else FOREVER_US
+
+    def is_idle(self) -> bool:
+        """Return whether a steady leader has nothing to do before its next message, or Raft's deadline."""
+        return False
+
+    def answer(self) -> bool:
+        """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""
+        return False
+
+    def answer_conflicts(self) -> None:  # noqa: B027 - for subclasses
+        """Answer the version conflicts whose read-index round has succeeded and whose entries are applied."""
 
 
 class Replica(ABC):
-    """The base class of all replicas, independent of the state machine.
-
-    `pick(a, b)` returns a random integer in [a, b], for Raft's election timeouts.
-    """
+    """The base class of all replicas, independent of the state machine."""
 
     # With these in its dictionary too, a subclass would have over 30 attributes. That slows all lookups in CPython.
     __slots__ = (
-        "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_due_reads",
-        "_has_new_round", "_has_transferred", "_must_commit", "_read_counts", "_reads", "_state_changed",
-        "_stored_applied", "applied", "apply_bytes_max", "awaiting_sync", "compacted", "damage", "freed_bytes",
-        "last_transfer", "led_term", "logged_bytes", "partition", "raft", "reads_accepted", "reads_left", "senders",
-        "store",
+        "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_new_round",
+        "_has_transferred", "_must_commit", "_stored_applied", "applied", "apply_bytes_max", "awaiting_sync",
+        "compacted", "confirmed_round", "damage", "freed_bytes", "last_transfer", "leader", "led_term", "logged_bytes",
+        "node", "partition", "raft", "reads", "senders", "state_changed", "store",
     )  # fmt: skip
 
-    def __init__(
-        self, partition: int, store: Store, options: RaftOptions, pick: Callable[[int, int], int], now_us: int
-    ) -> None:
-        state = store.known_state(partition)
+    def __init__(self, partition: int, node: NodeServices) -> None:
         self.partition = partition
-        self.store = store
-        self.applied = state.applied
-        self.apply_bytes_max = APPLY_BYTES_MAX  # per turn; the throttle lowers it while indexes are rebuilt
-        self.compacted = state.compacted  # The deletions before this index have been compacted out of the log.
-        self.freed_bytes = 0  # Compaction has removed this much from the log since this replica was loaded.
-        self.damage: str | None = None
-        self.raft = _load_raft(partition, store, state, options, pick, now_us)
-        self.led_term = 0  # the term in which this replica serves as leader, or 0; set by `follow_role`
+        self.node = node
+        self.store = node.store
+        state = self.store.known_state(partition)
+        self.raft = SteadyRaft(
+            partition=partition,
+            replica=ReplicaId(state.replica),
+            log=RaftLog(self.store.log_store(partition)),
+            hard_state=HardState(state.term, ReplicaId(state.vote)),
+            commit=state.applied,
+            membership=Membership.unpack(state.membership),
+            membership_index=state.membership_index,
+            previous_membership=Membership.unpack(state.previous_membership) if state.previous_membership else None,
+            previous_index=state.previous_index,
+            options=node.options,
+            pick=node.pick,
+            now_us=node.now_us,
+        )
+        self.senders: dict[ReplicaId, str] = {}  # the nodes of senders that the local membership does not list yet
+        self.reads = ReadQueue(self.raft, self.store.engine.cache, node.outbox)
+        self.damage: str | None = None  # the corruption for which it is quarantined
+
+        # Leading. `follow_role` sets the first two, which lag behind Raft's role until it has run.
+        self.leader: Leader | None = None
+        self.led_term = 0  # the term of `leader`, or 0
+        self.confirmed_round = 0  # the newest read-index round that has succeeded in that term
+        self._has_new_round = False  # it has succeeded in this turn
+        self._has_transferred = False  # `_transfer_if_behind` has made its one transfer
         # A leader transfers leadership before a membership change removes it from the voters. These are the membership
         # index and the term at the last such transfer, so that it does not try again if it is re-elected.
         self.last_transfer = 0, 0
+
+        # Writing.
         self.awaiting_sync: list[Output] = []  # Raft outputs that wait for the store to commit
         self._must_commit = False  # `awaiting_sync` contains writes that must be made durable
-        self._state_changed = False  # the replica state must be written to the store again
+        self.state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
-        self._reads: list[PendingRead] = []
-        self._read_counts: Counter[Client | None] | None = None  # counted once a turn, and only in a long queue
-        self.reads_left = False  # more reads are ready, and will be served in the next turn
-        self._has_due_reads = False  # a queued read may be past its read-index round, or need none
-        self._has_new_round = False  # a read-index round has succeeded in this turn
+        self.logged_bytes = 0  # counted since this replica was loaded
+        self.compacted = state.compacted  # The deletions before this index have been compacted out of the log.
+        self.freed_bytes = 0  # Compaction has removed this much from the log since this replica was loaded.
+
+        # Applying.
+        self.applied = state.applied
+        self.apply_bytes_max = APPLY_BYTES_MAX  # per turn; the throttle lowers it while indexes are rebuilt
         self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
         self._apply_blocked = False  # the last `_apply` has stopped for pages from the disk, or for a checkpoint
-        self.logged_bytes = 0  # counted since this replica was loaded
-        self.reads_accepted = 0  # counted since this replica was loaded
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied
         self._checkpoint_step_bytes = 0  # `logged_bytes` when the checkpoint was last advanced
-        self._has_transferred = False  # `_transfer_if_behind` has made its one transfer
-        self.senders: dict[ReplicaId, str] = {}  # the nodes of senders that the local membership does not list yet
 
     # The interface for subclasses.
 
@@ -135,28 +175,8 @@ class Replica(ABC):
         return True
 
     @abstractmethod
-    def lead(self) -> None:
-        """Start leading. All committed entries are applied, and the uncommitted tail is short."""
-
-    @abstractmethod
-    def resign(self) -> None:
-        """Stop leading, and answer all pending requests."""
-
-    @abstractmethod
-    def close_turn(self, wall_us: int) -> None:
-        """Propose the records collected in this turn."""
-
-    @abstractmethod
-    def reads_ready(self, number: int) -> None:
-        """Record that the read-index rounds up to `number` have succeeded."""
-
-    @property
-    def answers_full(self) -> bool:
-        """Whether this turn's read responses have reached their byte limit."""
-        return False
-
-    def charge(self, size: int) -> None:  # noqa: B027 - for subclasses
-        """Count work without a response against that limit."""
+    def lead(self) -> Leader:
+        """Return the leader of a new term. All committed entries are applied, and the uncommitted tail is short."""
 
     @property
     def is_complete(self) -> bool:
@@ -164,36 +184,25 @@ class Replica(ABC):
         return True
 
     @property
-    def wants_turn(self) -> bool:
-        """Whether records are waiting to be proposed in the next turn."""
-        return False
-
-    def next_proposal_us(self) -> int:
-        """Return when a leader next has records to propose: 0 if it `wants_turn`, or when it holds some back."""
-        return 0 if self.wants_turn else FOREVER_US
-
-    @abstractmethod
-    def settle_refusals(self) -> None:
-        """Answer, as the leader, the version conflicts that waited for entries to be applied."""
-
-    @property
-    @abstractmethod
     def checkpointed(self) -> int:
-        """The last index that the stored state reflects, at most `applied`."""
+        """The last index that the stored state reflects. A state that is rebuilt from the log needs no checkpoint."""
+        return self.applied
 
     def has_checkpoint_work(self, now_us: int) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether `checkpoint` has anything to do."""
-        return self.checkpointed < self.applied
+        return False
 
-    @abstractmethod
-    def checkpoint(self, now_us: int) -> None:
+    def checkpoint(self, now_us: int) -> None:  # noqa: B027 - for subclasses
         """Do at most one slice of checkpointing and compaction."""
 
-    @abstractmethod
-    def finish_checkpoint(self) -> None:
+    def finish_checkpoint(self) -> None:  # noqa: B027 - for subclasses
         """Bring the stored state up to the applied one."""
 
     # The turn.
+
+    def request_turn(self) -> None:
+        """Ask the node for the full steps in this turn. It may be called at any time."""
+        self.node.touch(self)
 
     @property
     def leading(self) -> bool:
@@ -205,13 +214,20 @@ class Replica(ABC):
         due_term = self.raft.led_term
         if self.led_term == due_term:
             return
-        if self.led_term:
-            self.led_term = 0
-            self.resign()
-            self._fail_fresh_reads("the partition's leader has changed")
+        if self.leader is not None:
+            leader, self.leader, self.led_term = self.leader, None, 0
+            leader.resign()
+            self.reads.fail("the partition's leader has changed", only_fresh=True)
         if due_term and self._may_lead:
-            self.led_term = due_term
-            self.guard(self.lead)
+            try:
+                self.leader, self.led_term, self.confirmed_round = self.lead(), due_term, 0
+            except DamagedError as error:
+                self.quarantine(str(error))
+
+    def transfer(self, target: ReplicaId | None, *, at_once: bool = False) -> bool:
+        """Start a transfer of leadership, by default to the best voter, and return whether one has begun."""
+        self.request_turn()
+        return self.raft.transfer(target, self.node.now_us, at_once=at_once)
 
     @property
     def _may_lead(self) -> bool:
@@ -247,14 +263,10 @@ class Replica(ABC):
             del self.senders[next(iter(self.senders))]
         self.senders[sender] = node
 
-    def answer(self) -> bool:
-        """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""
-        return False
-
     def flush(self, wall_us: int) -> list[Envelope]:
         """Propose this turn's records, and return the messages that can be sent before the fsync."""
-        if self.led_term:
-            self.close_turn(wall_us)
+        if self.leader is not None:
+            self.leader.close_turn(wall_us)
         return self._collect_output()
 
     def _collect_output(self) -> list[Envelope]:
@@ -268,7 +280,7 @@ class Replica(ABC):
         elif output.late:
             self.awaiting_sync.append(output)
         if output.hard_state is not None or output.membership_changed:
-            self._state_changed = True
+            self.state_changed = True
         if output.damage is not None:
             self.quarantine(str(output.damage))
         return output.early
@@ -285,38 +297,14 @@ class Replica(ABC):
         self._apply_deferred = must_commit and not self.raft.led_term and not self.raft.listens(now_us)
         if not self._apply_deferred:
             self._advance(now_us)
-        if self._state_changed and not self.guard(self.put_state):
+        if self.state_changed and not self.guard(self.put_state):
             self._drop_unsynced()
-        self.reads_left = bool(self._reads) and self.serve_reads(now_us)
+        if self.reads.pending:
+            self.serve_reads(now_us)
         return must_commit
 
     def apply_steady(self) -> None:  # noqa: B027 - for subclasses
         """Apply, as a steady leader, the committed entries that have a short form. `advance_steady` does the others."""
-
-    def serve_steady(self, now_us: int) -> None:
-        """Serve, as a steady leader, the reads whose round has just succeeded and that need only memory.
-
-        All partitions' replies and entries wait for this. So other reads, and any backlog, are left to `serve_reads`.
-        """
-        if self.reads_left or self.damage is not None:
-            return
-        reads, self._reads, self._has_due_reads = self._reads, [], False
-        for number, read in enumerate(reads):
-            if read.index is not None:
-                is_due = read.index <= self.applied and now_us <= read.abandoned_us
-                try:
-                    if is_due and read.from_memory and not self.answers_full and read.from_memory():
-                        continue
-                except DamagedError as error:
-                    self._reads += reads[number:]
-                    self.quarantine(str(error))
-                    return
-                self._has_due_reads = True
-            self._reads.append(read)
-
-    def is_idle(self) -> bool:
-        """Return whether a steady leader has nothing to do before its next message, or Raft's deadline."""
-        return False
 
     def advance_steady(self, now_us: int) -> None:
         """Apply committed entries and serve reads, as `persist` does, once a steady replica's entries are written.
@@ -329,10 +317,10 @@ class Replica(ABC):
         if self.applied < self.raft.commit or self._has_new_round:
             is_step_due = self.logged_bytes - self._checkpoint_step_bytes >= CHECKPOINT_STEP_BYTES
             self._advance(now_us, with_checkpoint=is_step_due)
-        if self._state_changed:
+        if self.state_changed:
             self.guard(self.put_state)
-        if self._reads:
-            self.reads_left = self.serve_reads(now_us)
+        if self.reads.pending:
+            self.serve_reads(now_us)
 
     @property
     def is_apply_blocked(self) -> bool:
@@ -355,14 +343,14 @@ class Replica(ABC):
         if self._apply_deferred and not self.awaiting_sync and self.has_batch_to_apply():
             self._apply_deferred = False
             self._advance(now_us)
-            if self._state_changed:
+            if self.state_changed:
                 self.guard(self.put_state)
         is_behind = self.applied < self.raft.commit and self.damage is None and not self._apply_deferred
         if is_behind and self._apply_blocked and self.store.engine.cache.waits:
             is_behind = False  # The end of a wait gives every replica a turn.
-        if self.awaiting_sync or self.reads_left or (is_behind and self.apply_bytes_max):
+        if self.awaiting_sync or self.reads.has_backlog or (is_behind and self.apply_bytes_max):
             return 0
-        return min(self.raft.deadline_us, self.next_proposal_us()) if self.led_term else self.raft.deadline_us
+        return min(self.raft.deadline_us, self.leader.next_proposal_us()) if self.leader else self.raft.deadline_us
 
     def _advance(self, now_us: int, *, with_checkpoint: bool = True) -> None:
         """Apply committed entries, do the work that waited for them, and advance the checkpoint."""
@@ -370,8 +358,8 @@ class Replica(ABC):
         try:
             if self.applied < self.raft.commit and self.damage is None:
                 self._apply()
-            if self.led_term:
-                self.settle_refusals()
+            if self.leader is not None:
+                self.leader.answer_conflicts()
             # Raft has elected this replica, but it serves as leader only once it has applied enough; see `_may_lead`.
             elif self.raft.led_term:
                 self.follow_role()
@@ -382,12 +370,12 @@ class Replica(ABC):
         except DamagedError as error:
             self.quarantine(str(error))
         if self._stored_applied != self.checkpointed:
-            self._state_changed = True
+            self.state_changed = True
 
     def _drop_unsynced(self) -> None:
         """Drop the messages that wait for this turn's writes, because the writes failed."""
         self.awaiting_sync.clear()
-        self._state_changed = False
+        self.state_changed = False
 
     def _put_log(self) -> None:
         try:
@@ -436,7 +424,8 @@ class Replica(ABC):
     def set_compacted(self, index: int) -> None:
         """Record that the deletions before `index` are compacted out of the log. The turn's `persist` stores it."""
         assert index > self.compacted
-        self.compacted, self._state_changed = index, True
+        self.compacted, self.state_changed = index, True
+        self.request_turn()
 
     def put_state(self) -> None:
         """Write term, vote, membership and the index of the last checkpoint to the store."""
@@ -454,7 +443,7 @@ class Replica(ABC):
             compacted=self.compacted,
         )
         self.store.put_replica_state(self.partition, state)
-        self._stored_applied, self._state_changed = state.applied, False
+        self._stored_applied, self.state_changed = state.applied, False
 
     # Applying.
 
@@ -477,11 +466,19 @@ class Replica(ABC):
                 size += len(entry.data)
         self._apply_blocked = False
 
-    def guard(self, action: Callable[P, object], *arguments: P.args, **options: P.kwargs) -> bool:
-        """Run `action`, and quarantine the replica if it finds corruption. Return whether it succeeded.
+    def unapplied_entries(self) -> Iterator[Entry]:
+        """Yield the entries after the applied ones."""
+        log = self.raft.log
+        index = self.applied
+        while index < log.last_index:
+            for entry in log.slice(index + 1, log.last_index, TAIL_SLICE_BYTES):
+                yield entry
+                index = entry.index
 
-        After a failure outside a turn's steps, call `State.touch`, because the node only checks touched replicas.
-        """
+    # Corruption.
+
+    def guard(self, action: Callable[P, object], *arguments: P.args, **options: P.kwargs) -> bool:
+        """Run `action`, and quarantine the replica if it finds corruption. Return whether it succeeded."""
         try:
             action(*arguments, **options)
         except DamagedError as error:
@@ -497,14 +494,13 @@ class Replica(ABC):
         if self.damage is None:
             self.damage = reason
         self.close(f"this replica is under repair: {reason}")
+        self.request_turn()  # At its end the node takes this replica out of service.
 
     def close(self, reason: str) -> None:
         """Stop taking part in Raft, and fail all pending requests."""
         self.raft.quarantine()
         self.follow_role()
-        reads, self._reads = self._reads, []
-        for read in reads:
-            read.fail(reason)
+        self.reads.fail(reason)
 
     def serves_repair(self, first: int) -> bool:
         """Return whether to send entries. Without a leader a follower does, as the election may need that replica."""
@@ -520,135 +516,39 @@ class Replica(ABC):
         entries = self.raft.log.slice(first, last, REPAIR_BYTES_MAX, waits=False)
         return [entry.data for entry in entries[:REPAIR_ENTRIES_MAX]]
 
-    def unapplied_entries(self) -> Iterator[Entry]:
-        """Yield the entries after the applied ones."""
-        log = self.raft.log
-        index = self.applied
-        while index < log.last_index:
-            for entry in log.slice(index + 1, log.last_index, TAIL_SLICE_BYTES):
-                yield entry
-                index = entry.index
-
     # Reads.
 
-    def add_read(self, read: PendingRead, *, fresh: bool, is_congested: bool = False) -> bool:
-        """Queue a read; a fresh one waits for a read-index round that starts after it. False if the queue is full.
-
-        Congested clients get only half of the queue, because their reads wait for long and would keep all others out.
-        No client gets more places than it leaves free.
-        """
-        if len(self._reads) >= READS_MAX // 2:
-            counts = self._read_counts = self._read_counts or Counter(each.client for each in self._reads)
-            if is_congested or counts[read.client] >= READS_MAX - len(self._reads):
-                return False
-            counts[read.client] += 1
-        if fresh:
-            read.round = self.raft.read()
-        else:
-            read.index, self._has_due_reads = 0, True
-        self._reads.append(read)
-        self.reads_accepted += 1
-        return True
-
-    @property
-    def reads_waiting(self) -> bool:
-        """Whether reads wait here."""
-        return bool(self._reads)
-
-    @property
-    def read_deadline_us(self) -> int:
-        """The deadline of the first read in the queue. There must be one."""
-        return self._reads[0].deadline_us
+    def add_fresh_read(self, read: PendingRead) -> bool:
+        """Queue a linearizable read, and ask for the turn that starts its round. Return False if the queue is full."""
+        self.request_turn()
+        return self.reads.add(read, fresh=True)
 
     def confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
-        """Give the reads that waited for these read-index rounds the index to wait for."""
+        """Pass on the read-index rounds that have succeeded, each as its number and its index."""
         self._has_new_round = True
         for number, index in rounds:
-            self.reads_ready(number)
-            for read in self._reads:
-                if read.index is None and read.round <= number:
-                    read.index, self._has_due_reads = index, True
+            self.confirmed_round = number
+            self.reads.confirm(number, index)
 
-    # Short form: `serve_steady`.
-    def serve_reads(self, now_us: int) -> bool:
-        """Serve the ready reads that fit into this turn, and return whether some are left for the next.
+    def serve_reads(self, now_us: int) -> None:
+        """Serve the ready reads. Those that were queued after corruption was found fail instead."""
+        try:
+            if self.damage is not None:
+                raise DamagedError(self.damage)
+            self.reads.serve(self.applied, now_us)
+        except DamagedError as error:
+            self.quarantine(str(error))
 
-        Clients take turns: the one whose read has reached the limit goes to the end of the queue.
-        """
-        if self.damage is not None:
-            # Quarantining again fails the reads that were queued after the corruption was found.
-            self.quarantine(self.damage)
-            return False
-        reads, self._reads, self._read_counts = self._reads, [], None
-        for number, read in enumerate(reads):
-            if self.answers_full:
-                self._reads += reads[number:]
-                if number:
-                    self._move_to_end(reads[number - 1].client)
-                return True
-            try:
-                if not self._serve_read(read, now_us):
-                    self._reads.append(read)
-            except DamagedError as error:
-                self._reads += reads[number:]
-                self.quarantine(str(error))
-                return False
-        self._has_due_reads = bool(self._reads) and any(read.index is not None for read in self._reads)
-        return False
-
-    def _move_to_end(self, client: Client | None) -> None:
-        if others := [read for read in self._reads if read.client is not client]:
-            self._reads = others + [read for read in self._reads if read.client is client]
-
-    def _serve_read(self, read: PendingRead, now_us: int) -> bool:
-        """Serve a read or fail it, and return whether it is finished."""
-        if read.client is not None and read.client.is_closed:
-            read.fail("the connection was closed before this replica could serve the read")
-            return True
-        if read.index is not None and read.index <= self.applied and now_us <= read.abandoned_us:
-            if read.from_memory is not None and read.from_memory():
-                return True
-            cache, timeout_s = self.store.engine.cache, (read.deadline_us - now_us) / 1e6
-            wait_count = cache.wait_count
-            outcome = (
-                read.try_serve()
-                if read.writes
-                else cache.attempt(read, read.try_serve, sequential=read.is_sequential, timeout_s=timeout_s)
-            )
-            if outcome is True:
-                return True
-            if cache.wait_count != wait_count:  # A read that is still waiting has made no attempt.
-                self.charge(WAIT_COST_BYTES)
-        if is_late := now_us > read.deadline_us:
-            read.fail("the deadline passed before this replica could serve the read")
-        return is_late
-
-    def _fail_fresh_reads(self, reason: str) -> None:
-        failed = [read for read in self._reads if read.round]
-        self._reads = [read for read in self._reads if not read.round]
-        for read in failed:
-            read.fail(reason)
-
-
-def _load_raft(
-    partition: int,
-    store: Store,
-    state: ReplicaState,
-    options: RaftOptions,
-    pick: Callable[[int, int], int],
-    now_us: int,
-) -> SteadyRaft:
-    return SteadyRaft(
-        partition=partition,
-        replica=ReplicaId(state.replica),
-        log=RaftLog(store.log_store(partition)),
-        hard_state=HardState(state.term, ReplicaId(state.vote)),
-        commit=state.applied,
-        membership=Membership.unpack(state.membership),
-        membership_index=state.membership_index,
-        previous_membership=Membership.unpack(state.previous_membership) if state.previous_membership else None,
-        previous_index=state.previous_index,
-        options=options,
-        pick=pick,
-        now_us=now_us,
-    )
+    def check(self) -> None:
+        """Assert the invariants of a replica in service. The simulator calls it after each turn."""
+        raft, leader, reads = self.raft, self.leader, self.reads
+        assert self.damage is None, "a quarantined replica was left in service"
+        assert self._stored_applied <= self.checkpointed <= self.applied <= raft.log.last_index
+        assert self.applied <= raft.commit or raft.log.horizon, "only a gap may reach beyond the commit index"
+        assert self._must_commit == any(output.writes for output in self.awaiting_sync)
+        assert (leader is None) == (self.led_term == 0)
+        assert leader is None or self.is_complete
+        assert leader is None or not leader.is_idle() or leader.next_proposal_us() == FOREVER_US, "idle with work"
+        assert leader is not None or not any(read.round for read in reads.pending), "only a leader has fresh reads"
+        assert reads.has_due or all(read.index is None for read in reads.pending)
+        assert reads.pending or not reads.has_backlog

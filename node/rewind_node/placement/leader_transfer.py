@@ -239,5 +239,5 @@ class LeaderBalancer:
         # Over a very slow link, the transfer would time out before the target's acknowledgement arrives.
         delay_us = (state.link_speed.delay_us or 0) if state.link_speed.is_slow else 0
         at_once = 2 * delay_us > state.options.election_timeout_ms * US_PER_MS
-        state.touch(replica).raft.transfer(target, state.now_us, at_once=at_once)
+        replica.transfer(target, at_once=at_once)
         state.log.info("handing over to the node that should lead", partition=replica.partition, to=state.name_of(node))

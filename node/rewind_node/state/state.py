@@ -139,8 +139,12 @@ class State:
         return self.map
 
     def touch(self, replica: Replica) -> Replica:
-        """Mark a replica as having work in this turn, and return it."""
-        self.touched[replica.partition] = replica
+        """Give a replica the full steps of this turn, if it is in service, and return it.
+
+        A replica's own methods see to that. Call this before you give work directly to its Raft core.
+        """
+        if self.replicas.get(replica.partition) is replica:
+            self.touched[replica.partition] = replica
         return replica
 
     def wake(self, replica: Replica) -> Replica:

@@ -227,7 +227,7 @@ def test_corruption_found_by_a_lookup_stops_the_replica_and_not_the_node(alone, 
     def damaged(*_, **__):
         raise DamagedError("a flipped bit")
 
-    monkeypatch.setattr(replica.reader, "chunk", damaged)
+    monkeypatch.setattr(replica.replies.reader, "chunk", damaged)
 
     assert get(alone, "events", stream="s").status == 503
     assert replica.damage == "a flipped bit"

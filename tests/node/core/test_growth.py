@@ -25,7 +25,7 @@ from rewind_cluster.protocol.group_messages import Park
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_node.core import damaged_replicas, retention
 from rewind_node.maintenance.throttle import BUSY_US, BackgroundThrottle
-from rewind_node.partition import data_partition, repair
+from rewind_node.partition import data_leader, repair
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.groups import parked_reasons
 from rewind_node.partition.groups.parked_reasons import ParkedReasons
@@ -41,7 +41,7 @@ CONTEXTS = 300
 def alone(make_cluster, monkeypatch):
     """Return a cluster of one host with two partitions, whose steps and snapshots follow each other quickly."""
     monkeypatch.setattr(retention, "STEP_US", 1_000_000)
-    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 500_000)
+    monkeypatch.setattr(data_leader, "SNAPSHOT_INTERVAL_US", 500_000)
     cluster = make_cluster(1, partitions=2, factor=1).start()
     cluster.until(lambda: cluster.hosts[0].state.map.level == feature_levels.PROGRAM)
     return cluster

@@ -30,18 +30,19 @@ from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.tags import EMPTY_MAP, join_tags
-from rewind_node.partition import data_partition
+from rewind_node.partition import read_queue
 from rewind_node.partition.appends import appender, steady
 from rewind_node.partition.appends.steady import SteadyAppender
-from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.data_leader import DataLeader
+from rewind_node.partition.read_queue import ReadQueue
 from rewind_node.partition.reads.stream_reader import StreamReader
 
 SHORT_FORMS = (  # Each has what it returns when it leaves its work to the general code.
     (SteadyAppender, "append_single", False),
     (SteadyAppender, "propose_draft", False),
     (SteadyAppender, "apply_singles", 0),
-    (DataPartition, "is_idle", False),
-    (DataPartition, "serve_steady", None),
+    (DataLeader, "is_idle", False),
+    (ReadQueue, "serve_steady", None),
     (Leadership, "partner_acknowledged", False),
     (Leadership, "partner_confirmed", False),
     (RaftLog, "extend", None),
@@ -121,7 +122,7 @@ def disturb(cluster, step):
             if step == 750:
                 last = replica.raft.log.entry(replica.applied)
                 everything = LowWatermark(DEFAULT, replica.index.position(DEFAULT), last.index, last.last_timestamp)
-                host.state.touch(replica).log_watermark(everything)
+                replica.leader.log_watermark(everything)
 
 
 def take_replies(client):
@@ -146,7 +147,7 @@ def logs_and_states(cluster):
 def compare(run, monkeypatch):
     """Assert that `run` returns the same without the short forms, and return how often each has done the work."""
     taken = Counter()
-    monkeypatch.setattr(DataPartition, "request_snapshot", lambda _: False)  # It may rightly come a turn earlier.
+    monkeypatch.setattr(DataLeader, "request_snapshot", lambda _: False)  # It may rightly come a turn earlier.
     for owner, name, _ in SHORT_FORMS:
         short = getattr(owner, name)
 
@@ -187,7 +188,7 @@ def history(seed, hosts):
 @pytest.mark.parametrize(("seed", "hosts"), [(1, 3), (2, 3), (3, 3), (4, 5)])
 def test_replies_and_logs_are_the_same_without_the_short_forms(seed, hosts, monkeypatch):
     # An early read rightly misses an append that commits later in its turn. So early reads are left to the scripts.
-    monkeypatch.setattr(DataPartition, "serve_steady", lambda *_: None)
+    monkeypatch.setattr(ReadQueue, "serve_steady", lambda *_: None)
     unused = {"serve_steady", *(("partner_acknowledged", "partner_confirmed") if hosts == 5 else ())}
 
     taken = compare(lambda: history(seed, hosts), monkeypatch)
@@ -282,7 +283,7 @@ def read_without_its_round(writer, _):
 
 
 def more_reads_than_fit_into_a_turn(writer, patch):
-    patch.setattr(data_partition, "TURN_ANSWER_BYTES_MAX", len(writer.chunks[-1]) * 2)
+    patch.setattr(read_queue, "TURN_ANSWER_BYTES_MAX", len(writer.chunks[-1]) * 2)
     for _ in range(8):
         writer.read()
     assert [len(codes) for _ in range(8) if (codes := writer.wait(1))] == [2] * 4
@@ -381,7 +382,7 @@ def context_deleted_under_a_read(writer, _):
 
 def context_deleted_in_the_log_before_the_map(writer, _):
     state = writer.leader.state
-    state.touch(state.replicas[1]).log_watermark(LowWatermark(writer.context, 0, 0, 0, state.map.index + 1))
+    state.replicas[1].leader.log_watermark(LowWatermark(writer.context, 0, 0, 0, state.map.index + 1))
     writer.wait()
     writer.append()
     assert writer.wait() == [Code.CONTEXT_NOT_FOUND]

@@ -51,7 +51,7 @@ def hide(replica, monkeypatch):
 
 
 def read(replica, after, *, reverse=False):
-    chunk = replica.reader.chunk(1, STREAM, after, 1000, 1_000_000, reverse=reverse)
+    chunk = replica.replies.reader.chunk(1, STREAM, after, 1000, 1_000_000, reverse=reverse)
     return [data.decode() for append in chunk.appends for data in unpack_events(append.events).datas]
 
 
@@ -116,7 +116,7 @@ def test_appends_that_share_a_record_are_told_apart_by_stream_and_version(cluste
     send(client, leader, partition, [run_of(1, [[part] for part in parts])])
     answers(client, len(parts))
 
-    chunk = leader.state.replicas[partition].reader.chunk(1, STREAM, None, 1000, 1_000_000, reverse=reverse)
+    chunk = leader.state.replicas[partition].replies.reader.chunk(1, STREAM, None, 1000, 1_000_000, reverse=reverse)
 
     found = [(row.first_version, row.position, unpack_events(row.events).datas) for row in chunk.appends]
     assert found == sorted([(1, 2, [b"e1", b"e2"]), (3, 6, [b"e3"])], reverse=reverse)
@@ -124,7 +124,7 @@ def test_appends_that_share_a_record_are_told_apart_by_stream_and_version(cluste
 
 @pytest.mark.parametrize(("after", "reverse", "versions"), [(1, False, [2, 3]), (4, True, [4, 3]), (9, True, [5, 4])])
 def test_a_chunk_ends_with_the_last_event_that_was_asked_for(replica, after, reverse, versions):
-    chunk = replica.reader.chunk(1, STREAM, after, 2, 1_000_000, reverse=reverse)
+    chunk = replica.replies.reader.chunk(1, STREAM, after, 2, 1_000_000, reverse=reverse)
 
     assert ([row.first_version for row in chunk.appends], chunk.more) == (versions, True)
 

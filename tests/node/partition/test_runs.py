@@ -198,7 +198,7 @@ def test_a_chunk_opens_no_more_bytes_than_it_may_hold(cluster, client, partition
             low=number * 101 + 1,
         )
         answers(client, 101)
-    reader = leader.state.replicas[partition].reader
+    reader = leader.state.replicas[partition].replies.reader
 
     chunk = reader.chunk(1, STREAM, 0, 1000, 20_000, reverse=False)
 

@@ -1,8 +1,7 @@
 """The replica state stored beside the log: term, vote and memberships."""
 
-from typing import Any
+from types import SimpleNamespace
 
-from rewind_cluster.clock import HybridClock
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
@@ -19,10 +18,8 @@ FOUNDERS = Membership({ReplicaId(number): Member(f"node-{number}", voter=True) f
 
 
 def start(store: Store) -> ControlPartition:
-    unused: Any = None  # nothing is applied here
-    return ControlPartition(
-        store, RaftOptions(), lambda low, _: low, 0, cluster_map=unused, clock=HybridClock(), outbox=Outbox({})
-    )
+    node = SimpleNamespace(store=store, options=RaftOptions(), pick=min, now_us=0, outbox=Outbox({}))
+    return ControlPartition(node, None)  # Nothing is applied here, so it needs no map.
 
 
 def take(replica: ControlPartition, term: int, *entries: Entry) -> None:

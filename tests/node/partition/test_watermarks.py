@@ -76,7 +76,7 @@ class Script:
     def forget_cart(self) -> None:
         """Have the leader log a watermark over both events in its next turn."""
         watermark = watermark_up_to(self.replica.index, self.leader.state.store, DEFAULT, 2)
-        self.leader.receive_queue.append(lambda node: node.state.touch(self.replica).log_watermark(watermark))
+        self.leader.receive_queue.append(lambda _: self.replica.leader.log_watermark(watermark))
 
     def ask_controller(self, kind: Any, *fields: Any) -> Any:
         controller = self.cluster.await_leader(0)

@@ -22,9 +22,9 @@ from rewind_cluster.protocol.ranges import DELETIONS, Cut
 from rewind_node.health.status import status
 from rewind_node.maintenance import defragmenter
 from rewind_node.maintenance.deletion_progress import DeletionProgress, pending_since
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader
 from rewind_node.partition.applied.pending_deletions import CONTEXTS_MAX, Gone, PendingDeletions
-from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.data_leader import DataLeader
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import replica_lifecycle
 from rewind_node.storage.base import layout
@@ -115,7 +115,7 @@ class Script:
 
 @pytest.fixture
 def script(make_cluster, named, monkeypatch):
-    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 500_000)
+    monkeypatch.setattr(data_leader, "SNAPSHOT_INTERVAL_US", 500_000)
     monkeypatch.setattr(replica_lifecycle, "GRACE_US", 2_000_000)
     cluster = make_cluster(4, partitions=1)
     return Script(cluster, named, monkeypatch)
@@ -168,7 +168,7 @@ def a_node_gets_a_replica_after_its_last_report(script):
     script.write("secret-a")
     with script.monkeypatch.context() as patch:
         with script.monkeypatch.context() as snapshots:
-            snapshots.setattr(DataPartition, "request_snapshot", lambda _: False)
+            snapshots.setattr(DataLeader, "request_snapshot", lambda _: False)
             script.erase("secret-a")
             script.until(lambda: fourth.state.deletions.files)
             work = DeletionProgress.work
@@ -205,7 +205,7 @@ def a_deletion_follows_the_snapshot(script):
 def a_context_is_deleted(script):
     script.write("secret-a")
     with script.monkeypatch.context() as patch:
-        patch.setattr(DataPartition, "end_deleted_contexts", lambda *_: False)
+        patch.setattr(DataLeader, "end_deleted_contexts", lambda *_: False)
         script.change(ContextDeletion(1))
         state = script.cluster.await_leader(1).state
         script.deleted["secret-a"] = script.cluster.until(lambda: state.map.deleted_at)[1]

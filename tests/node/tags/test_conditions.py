@@ -23,7 +23,7 @@ def unless(*tags, types=(), after=None, prefix="{k}"):
 
 
 def overlays(host):
-    return host.state.replicas[1]._appender._overlays
+    return host.state.replicas[1].leader.appender._overlays
 
 
 def pause(hosts, *, is_paused=True):
@@ -113,7 +113,7 @@ def test_a_position_beyond_the_end_or_below_the_watermark_is_undecided(cluster, 
     writer.append(writer.run("a"))
     cluster.turns(10)
     replica = leader.state.replicas[1]
-    replica._appender.add_watermark(watermark_up_to(replica.index, leader.state.store, 1, 2))
+    replica.leader.appender.add_watermark(watermark_up_to(replica.index, leader.state.store, 1, 2))
     leader.state.touch(replica)
     cluster.turns(1)
 

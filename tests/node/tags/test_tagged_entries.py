@@ -14,7 +14,7 @@ from rewind_cluster.protocol.ranges import EventsAre, ReadAll, Subscribe, Subscr
 from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_node.core import node
 from rewind_node.core.handlers import levels
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader
 from rewind_node.partition.appends import appender
 from rewind_node.partition.repair import Repair
 from rewind_node.placement import controller
@@ -88,7 +88,7 @@ def test_tags_count_towards_the_uncommitted_tail_before_each_run(cluster, writer
     cluster.turns(10)
 
     assert codes == [Code.OK, Code.OK, Code.OVERLOADED, Code.EPOCH]
-    assert leader.state.replicas[1]._appender.tail_bytes == 0
+    assert leader.state.replicas[1].leader.appender.tail_bytes == 0
 
 
 def test_a_subscription_with_a_wide_query_is_served_after_the_live_ones(cluster, writer, leader):
@@ -108,7 +108,7 @@ def test_the_text_of_an_erased_tag_leaves_every_table(cluster, writer, monkeypat
         rows = (row for table in host.engine.tables() for row in host.engine.scan(table, b"", b"\xff" * 20))
         return any(b"secret" in key + value for key, value in rows)
 
-    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 200_000)
+    monkeypatch.setattr(data_leader, "SNAPSHOT_INTERVAL_US", 200_000)
     writer.append(writer.run("a", "secret"), writer.run("a", stream="kept"))
     cluster.until(lambda: all(map(has_secret, cluster.hosts)))
     request = DeletionRequest(Tombstone.ERASED)

@@ -26,9 +26,9 @@ WORD = b"Rumpelstiltskin"
 GONE_MAX_S = 150
 NODE_WITH_SHORT_DELAYS = """
 from rewind_node import cli
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader
 from rewind_node.placement import controller
-controller.LEVEL_INCREASE_DELAY_US = data_partition.SNAPSHOT_INTERVAL_US = 1_000_000
+controller.LEVEL_INCREASE_DELAY_US = data_leader.SNAPSHOT_INTERVAL_US = 1_000_000
 cli.main()
 """
 

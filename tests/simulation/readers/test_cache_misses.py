@@ -9,7 +9,7 @@ from simulator.faults.cache_misses import with_misses
 from simulator.profiles import draw_plan
 from simulator.run import run
 
-from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.read_replies import ReadReplies
 from rewind_node.storage.base.page_cache import WAITING, PageCache
 
 KINDS = {"short": short_runs.FIRST_SEED, "deletions": 2_000_006, "tags": 4_000_001}
@@ -19,7 +19,7 @@ WRITING_READ = Plant(
     "an attempt is repeated, and its writes are not undone",
     0,
     (),
-    (Change(DataPartition._serve_stream, "+ self.store.commit()\n  chunk = self.reader.chunk("),),
+    (Change(ReadReplies._serve_stream, "+ self.index.engine.commit()\n  chunk = self.reader.chunk("),),
 )
 
 

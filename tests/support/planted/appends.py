@@ -8,6 +8,7 @@ from rewind_cluster.repetitions import fingerprint
 from rewind_node.partition.appends.appender import Appender
 from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
+from rewind_node.partition.data_leader import DataLeader
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.reads.stream_reader import StreamReader
 
@@ -29,10 +30,10 @@ PLANTS = (
                 """,
             ),
             Change(
-                DataPartition.answer,
+                DataLeader.answer,
                 """
-                - if self.raft.commit > self.applied:
-                + if self.raft.log.last_index > self.applied:
+                - if self._raft.commit > self._replica.applied:
+                + if self._raft.log.last_index > self._replica.applied:
                 """,
             ),
         ),
@@ -138,10 +139,10 @@ PLANTS = (
         ("crashes", "cuts"),
         (
             Change(
-                DataPartition.lead,
+                Appender.__init__,
                 """
-                - self.unapplied_entries(),
-                + (),
+                - self._uncommitted = UncommittedState(index, replica.unapplied_entries())
+                + self._uncommitted = UncommittedState(index, ())
                 """,
             ),
             Change(

@@ -9,6 +9,7 @@ from rewind_cluster.raft import acceptance
 from rewind_node.maintenance.compactor import Compactor
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import SnapshotState
+from rewind_node.partition.data_leader import DataLeader
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion import entry_compaction
 from rewind_node.partition.deletion.compaction import Compaction
@@ -125,9 +126,9 @@ IN_SCRIPTS = (
     (
         _plant(
             "snapshot with unapplied entries",
-            DataPartition.close_turn,
-            "if self.applied < self.raft.log.last_index or self.raft.transferring:",
-            "if self.raft.transferring:",
+            DataLeader._log_snapshot,
+            "if self._replica.applied < self._raft.log.last_index or self._raft.transferring:",
+            "if self._raft.transferring:",
         ),
         scripts.snapshot_under_load,
     ),

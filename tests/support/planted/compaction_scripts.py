@@ -27,7 +27,7 @@ from rewind_cluster.protocol.client_messages import (
     unpack_chunk,
 )
 from rewind_cluster.raft.messages import Append, Envelope, Heartbeat, Message
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader
 from rewind_node.partition.applied import snapshots
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion import compaction
@@ -154,7 +154,7 @@ def lab(cluster_type: Any) -> Iterator[Lab]:
     with (
         patch.object(Store, "append_entries", record),
         patch.object(snapshots, "PART_BYTES", 100),
-        patch.object(data_partition, "SNAPSHOT_INTERVAL_US", 200_000),
+        patch.object(data_leader, "SNAPSHOT_INTERVAL_US", 200_000),
     ):
         yield Lab(cluster_type, logs)
 

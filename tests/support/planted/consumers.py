@@ -190,8 +190,8 @@ PLANTS = (
             Change(
                 DataPartition.read,
                 """
-                - if not self.add_read(read, fresh=fresh, is_congested=is_congested):
-                + if not self.add_read(read, fresh=fresh and type(message) is not ReadAll, is_congested=is_congested):
+                - if not self.reads.add(read, fresh=fresh, is_congested=is_congested):
+                + if not self.reads.add(read, fresh=fresh and type(message) is not ReadAll, is_congested=is_congested):
                 """,
             ),
         ),

@@ -29,8 +29,8 @@ PLANTS = (
         "a later leader stamps an event below the cut",
         Cuts._propose,
         """
-        - if not state.touch(replica).add_read(read, fresh=True):
-        + if not state.touch(replica).add_read(read, fresh=False):
+        - if not replica.add_fresh_read(read):
+        + if not state.touch(replica).reads.add(read, fresh=False):
         """,
     ),
     _plant(

@@ -5,7 +5,7 @@ from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.read_index import ReadRounds
 from rewind_cluster.records import unpack_record
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.replica import Replica
+from rewind_node.partition.read_queue import ReadQueue
 
 PLANTS = (
     Plant(
@@ -32,10 +32,10 @@ PLANTS = (
         ("cuts", "clocks"),
         (
             Change(
-                Replica.add_read,
+                ReadQueue.add,
                 """
-                - read.round = self.raft.read()
-                + read.index = self.raft.commit
+                - read.round = self._raft.read()
+                + read.index, self.has_due = self._raft.commit, True
                 """,
             ),
         ),
@@ -64,10 +64,10 @@ PLANTS = (
         ("elections", "cuts"),
         (
             Change(
-                Replica._fail_fresh_reads,
+                ReadQueue.fail,
                 """
                 - read.fail(reason)
-                + read.serve()
+                + read.serve() if only_fresh else read.fail(reason)
                 """,
             ),
         ),

@@ -6,8 +6,8 @@ from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.steady import SteadyRaft
 from rewind_node.partition.appends.steady import SteadyAppender
-from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.replica import Replica
+from rewind_node.partition.read_queue import ReadQueue
+from rewind_node.partition.read_replies import ReadReplies
 
 
 def _plant(name: str, what: str, why: str, promise: int, *changes: Change) -> Plant:
@@ -205,7 +205,7 @@ PLANTS = (
         "a client does not see what it has written itself",
         6,
         Change(
-            DataPartition._serve_cached_stream,
+            ReadReplies.serve_cached_stream,
             """
             - if message.reverse or message.bytes_max <= CACHED_STREAM_BYTES_MAX or message.at_least > position:
             + if message.reverse or message.bytes_max <= CACHED_STREAM_BYTES_MAX:
@@ -218,9 +218,9 @@ PLANTS = (
         "it misses what was committed before it",
         6,
         Change(
-            Replica.serve_steady,
+            ReadQueue.serve_steady,
             """
-            - is_due = read.index <= self.applied and now_us <= read.abandoned_us
+            - is_due = read.index <= applied and now_us <= read.abandoned_us
             + is_due = now_us <= read.abandoned_us
             """,
         ),
@@ -231,7 +231,7 @@ PLANTS = (
         "the majority may have had a newer leader since it answered",
         6,
         Change(
-            Replica.serve_steady,
+            ReadQueue.serve_steady,
             """
             + if read.index is None and read.from_memory and read.from_memory():
             +     continue

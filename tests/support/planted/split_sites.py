@@ -37,7 +37,7 @@ from rewind_cluster.protocol.client_messages import (
 from rewind_cluster.protocol.group_messages import ClaimGroup, ListGroups, SettleGroup
 from rewind_cluster.protocol.ranges import GetMarks, ReadAll
 from rewind_node.core import retention
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader
 from rewind_node.partition.applied import snapshots
 from rewind_node.partition.deletion import compaction
 from rewind_node.partition.groups import group_pruning
@@ -56,7 +56,7 @@ def short_intervals() -> Iterator[None]:
     """Make snapshots frequent and of several parts, and let compaction and pruning take many steps."""
     with (
         patch.object(snapshots, "PART_BYTES", 400),
-        patch.object(data_partition, "SNAPSHOT_INTERVAL_US", 10_000),
+        patch.object(data_leader, "SNAPSHOT_INTERVAL_US", 10_000),
         patch.object(compaction, "SLICE_BYTES", 6 * compaction.ENTRY_COST_BYTES),
         patch.object(group_pruning, "LOOKUPS_PER_TURN", 3),
     ):

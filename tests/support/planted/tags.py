@@ -197,9 +197,9 @@ PLANTS = (
         REFUSED,
         Conflicts.ready,
         """
-        - return [each for each in self.pending.values() if 0 < each.round <= self.round and each.after <= applied]
+        - return [each for each in self.pending.values() if 0 < each.round <= confirmed_round and each.after <= applied]
         + waiting = [each for each in self.pending.values() if each.round and each.after <= applied]
-        + return [each for each in waiting if each.round <= self.round or each.mismatch.is_of_condition]
+        + return [each for each in waiting if each.round <= confirmed_round or each.mismatch.is_of_condition]
         """,
     ),
     *(

@@ -16,7 +16,7 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.settings import Settings
 from rewind_node.core import node, retention
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader, data_partition
 from rewind_node.partition.applied import snapshots
 from rewind_node.partition.deletion import compaction
 from rewind_node.partition.groups import group_coordinator, group_requests
@@ -35,7 +35,7 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
 )
 # Frequent snapshots in several parts, and compactions in many slices, so that faults strike in the middle of both.
 SMALL_COMPACTIONS: tuple[tuple[ModuleType, str, int], ...] = (
-    (data_partition, "SNAPSHOT_INTERVAL_US", 700_000),
+    (data_leader, "SNAPSHOT_INTERVAL_US", 700_000),
     (snapshots, "PART_BYTES", 256),
     (compaction, "SLICE_BYTES", 3 * compaction.ENTRY_COST_BYTES),
     (compaction, "ROWS_AT_ONCE", 3),

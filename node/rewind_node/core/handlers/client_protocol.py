@@ -8,8 +8,8 @@ closed. On an encrypted port a state is also bound to a key, and each message is
 The state lives as long as the connection. A silent client is probed instead of dropped, because on a slow link a large
 message takes minutes and blocks everything behind it.
 
-A handler that gives a replica work calls `State.touch`, because a turn only processes the replicas that were touched.
-A leader's appends and reads need only the short steps of `rewind_node.core.steady`.
+A replica asks for its own turn when it gets work. Appends and reads are the exception: their handlers call
+`State.wake`, because at a leader they need only the short steps of `rewind_node.core.steady`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -83,15 +83,16 @@ from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.network.clients import Client, SendEpoch
 from rewind_node.network.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.partition.control_partition import Reply, listing
-from rewind_node.partition.data_partition import DataPartition, Read
+from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.contexts import (
     context_message,
     deletion_changes,
     missing_context_error,
     retention_changes,
 )
+from rewind_node.partition.read_queue import PendingRead
+from rewind_node.partition.read_replies import Read
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.partition.replica import PendingRead
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 REQUEST_BYTES_MAX = 88 * 1024  # the largest header has a query of 256 types, 64 tags and a prefix, 257 bytes each
@@ -382,7 +383,6 @@ class ClientProtocol:
                 client, context_message(state.map, message.request, state.map.context_numbers[message.name])
             )
         elif state.control is not None and state.control.leading:
-            state.touch(state.control)
             state.control.find(client, message)
         else:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
@@ -409,8 +409,6 @@ class ClientProtocol:
             return
         if state.control is None or not state.control.create(client, message):
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
-        else:
-            state.touch(state.control)
 
     def _delete_context(self, client: Client, message: DeleteContext, _frames: Frames) -> None:
         def reply(code: Code, text: str) -> None:
@@ -461,7 +459,7 @@ class ClientProtocol:
         read = PendingRead(0, message.deadline_us, lambda: True, change, partial(reply, Code.NOT_READY), writes=True)
         if control is None or not control.leading:
             reply(Code.NOT_LEADER, "ask the leader of partition 0")
-        elif not state.touch(control).add_read(read, fresh=True):
+        elif not control.add_fresh_read(read):
             reply(Code.OVERLOADED, "too many reads are waiting")
 
     def _change_map(self, validate: Callable[[ClusterMap], Sequence[Change]], reply: Reply) -> None:
@@ -471,7 +469,6 @@ class ClientProtocol:
         elif control.leading and control.map.first_changes():
             reply(Code.NOT_READY, "the cluster is bootstrapping")
         else:
-            self._state.touch(control)
             control.change(lambda: validate(control.map), reply)
 
     def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
@@ -481,7 +478,6 @@ class ClientProtocol:
         elif state.control is None or not state.control.leading:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
         else:
-            state.touch(state.control)
             state.control.list(client, message)
 
     def _operate(self, client: Client, message: Operate, _frames: Frames) -> None:
@@ -489,7 +485,6 @@ class ClientProtocol:
         if control is None or not control.leading:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
         else:
-            self._state.touch(control)
             begin = self.administration.operate if message.verb in ACCESS_VERBS else partial(operate, self._state)
             begin(
                 control,
@@ -509,8 +504,6 @@ class ClientProtocol:
         if replica is None or not replica.open_session(client, message):
             text = self._state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
-        else:
-            self._state.touch(replica)
 
     def _group(self, client: Client, message: Any, _frames: Frames) -> None:
         replica = self._data_partition(message.partition)

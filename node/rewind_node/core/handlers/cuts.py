@@ -23,7 +23,8 @@ from rewind_node.maintenance.deletion_progress import waiting_report
 from rewind_node.network.clients import Client
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.contexts import missing_context_error
-from rewind_node.partition.replica import PendingRead, Replica
+from rewind_node.partition.read_queue import PendingRead
+from rewind_node.partition.replica import Replica
 from rewind_node.state import State, is_map_current
 
 REQUESTS_MAX = 8192  # Each of the clients that a node admits may have two requests waiting.
@@ -144,10 +145,7 @@ class Cuts:
         term, resolved = self._resolved.get(replica.partition, (0, 0))
         pending = self._pending.get(replica.partition)
         if term == replica.led_term and wanted <= resolved:
-            if not replica.guard(
-                lambda: request.rows.append(_row(self._state, replica, request.message.context, resolved))
-            ):
-                self._state.touch(replica)
+            replica.guard(lambda: request.rows.append(_row(self._state, replica, request.message.context, resolved)))
             self._finish(request)
         elif pending is not None and pending.term == replica.led_term and wanted <= pending.timestamp:
             pending.requests.append(request)
@@ -189,7 +187,7 @@ class Cuts:
             serve=partial(self._resolve, proposal),
             fail=lambda _why: self._end(proposal),
         )
-        if not state.touch(replica).add_read(read, fresh=True):
+        if not replica.add_fresh_read(read):
             self._end(proposal)
 
     def _is_ready(self, proposal: _Proposal) -> bool:

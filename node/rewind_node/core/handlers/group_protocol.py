@@ -35,7 +35,7 @@ from rewind_cluster.protocol.group_messages import (
 from rewind_node.network.clients import Client
 from rewind_node.partition.deletion.contexts import missing_context_error
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
-from rewind_node.partition.replica import PendingRead
+from rewind_node.partition.read_queue import PendingRead
 from rewind_node.state import State
 
 if TYPE_CHECKING:
@@ -130,11 +130,11 @@ class GroupProtocol:
 
         def serve_and_charge() -> None:
             serve()
-            replica.charge(LISTING_COST_BYTES)
+            self._state.outbox.charge(LISTING_COST_BYTES)
 
         read = PendingRead(0, message.deadline_us, lambda: True, serve_and_charge, fail, client=client)
         read.abandoned_us = message.deadline_us
-        if not replica.add_read(read, fresh=True):
+        if not replica.reads.add(read, fresh=True):
             text = "too many reads are waiting; retry later"
             self._fail(client, message.request, Code.OVERLOADED, text, message.partition)
 

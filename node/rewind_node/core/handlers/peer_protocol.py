@@ -568,7 +568,6 @@ class PeerProtocol:
         first = min(message.first, replica.raft.commit)
         entries: list[bytes] = []
         if not replica.guard(lambda: entries.extend(replica.committed_entries(first, message.last))):
-            state.touch(replica)
             return
         if not entries and 1 <= first <= message.last:
             self._waiting_fetches[route, message.partition] = message

@@ -368,7 +368,7 @@ class Subscriptions:
         try:
             found = attempt(subscription, self._read, subscription, replica, credit, sequential=is_scan)
         except DamagedError as error:
-            self._state.touch(replica).quarantine(str(error))
+            replica.quarantine(str(error))
             return PUSH_COST_MAX
         if found is WAITING:
             subscription.queued, self._reading[subscription] = True, None
@@ -468,7 +468,7 @@ class Subscriptions:
         try:
             return replica.index.position(subscription.context)
         except DamagedError as error:
-            self._state.touch(replica).quarantine(str(error))
+            replica.quarantine(str(error))
             return 0
 
     # Ten times a second.

@@ -18,18 +18,17 @@ refused one, and the client resends them all. The code `OPEN` means that an appe
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 
 from rewind_cluster.batches import AppendRun
-from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
 from rewind_cluster.columns import unpack_columns
 from rewind_cluster.deletion.records import LowWatermark, pack_watermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
 from rewind_cluster.protocol.client_messages import SESSION_WINDOW, AppendBatch, Code, SessionIs
-from rewind_cluster.raft.steady import SteadyRaft
 from rewind_cluster.records import (
     NO_SESSION,
     RUN,
@@ -41,7 +40,7 @@ from rewind_cluster.records import (
     pack_session,
 )
 from rewind_cluster.tags import APPEND_TAGS_MAX
-from rewind_node.network.clients import Client, Outbox, SendEpoch
+from rewind_node.network.clients import Client, SendEpoch
 from rewind_node.partition.appends.append_validation import (
     ERROR_CODES,
     AppendValidator,
@@ -63,7 +62,9 @@ from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.applied.sessions import answer_of
 from rewind_node.partition.applied.snapshots import session_owner
 from rewind_node.partition.deletion.contexts import DELETED
+from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
+from rewind_node.partition.replica import Replica
 from rewind_node.storage.base.page_cache import WAITING
 
 # A draft of this size is closed, because replication and reads move whole entries.
@@ -79,37 +80,32 @@ class Appender:
 
     def __init__(
         self,
-        raft: SteadyRaft,
+        replica: Replica,
         index: EventIndex,
-        reader: StreamReader,
         cluster_map: ClusterMap,
-        clock: HybridClock,
-        outbox: Outbox,
+        ranges: RangeReader,
         has_space: Callable[[], bool],
-        log_tail: Iterable[Entry],
-        audit: Callable[..., None],
-        conditions: Conditions,
     ) -> None:
-        self.term = raft.term
+        self.term = replica.raft.term
         self.has_proposals = False  # whether there is anything for `close_turn` to propose
         self.conflicts = Conflicts()
-        self._raft = raft
+        self._raft = replica.raft
         self._index = index
         self._cache = index.engine.cache  # A send epoch is the owner of its validations.
         self._known_heads = index.positions.known_heads
-        self._reader = reader
+        self._reader = StreamReader(replica.store, index)
         self._map = cluster_map
-        self._clock = clock
-        self._outbox = outbox
+        self._clock = replica.node.clock
+        self._outbox = replica.node.outbox
         self._has_space = has_space
-        self._audit = audit
-        self._conditions = conditions
-        self._overlays = conditions.overlays  # an alias, to save a lookup on the hot path
+        self._audit = partial(replica.node.log.info, audit=True)
+        self._conditions = Conditions(index, ranges, self._outbox.check_costs)
+        self._overlays = self._conditions.overlays  # an alias, to save a lookup on the hot path
         self._partition = index.partition
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
         self._sessions_to_open: list[tuple[Client, int]] = []
-        self._uncommitted = UncommittedState(index, log_tail)
+        self._uncommitted = UncommittedState(index, replica.unapplied_entries())
         self._watermarks = self._uncommitted.watermarks  # an alias, to save a lookup on the hot path
         self._watermarks_to_log: dict[int, LowWatermark] = {}
         self._validator = AppendValidator(index, self._uncommitted, cluster_map)
@@ -501,14 +497,10 @@ class Appender:
             for sequence in range(first, last + 1):
                 self._outbox.answer(send_epoch, [sequence, *EVICTED])
 
-    def reads_ready(self, number: int) -> None:
-        """Record that read-index rounds up to `number` have succeeded."""
-        self.conflicts.round = number
-
-    def answer_conflicts(self, applied: int) -> None:
+    def answer_conflicts(self, confirmed_round: int, applied: int) -> None:
         """Answer, or log, the refusals whose read-index round has succeeded and whose entries are applied."""
         runs = StoredRuns()  # a repeated import reads the same records in sequence
-        for conflict in self.conflicts.ready(applied):
+        for conflict in self.conflicts.ready(confirmed_round, applied):
             answer = self._cache.attempt(conflict, conflict.answer, self._reader, runs, self._index, urgent=True)
             if answer is WAITING:
                 continue

@@ -152,7 +152,6 @@ class Conflicts:
         self.pending: dict[tuple[int, int], Conflict] = {}
         self.highest: dict[int, int] = {}
         self.new_in_turn: list[Conflict] = []
-        self.round = 0  # the newest read-index round that has succeeded
 
     def add(self, conflict: Conflict) -> None:
         """Add a request that is to be refused."""
@@ -166,9 +165,9 @@ class Conflicts:
             conflict.round, conflict.after = number, last_index
         self.new_in_turn = []
 
-    def ready(self, applied: int) -> list[Conflict]:
+    def ready(self, confirmed_round: int, applied: int) -> list[Conflict]:
         """Return the conflicts whose read-index round has succeeded and whose entries are applied."""
-        return [each for each in self.pending.values() if 0 < each.round <= self.round and each.after <= applied]
+        return [each for each in self.pending.values() if 0 < each.round <= confirmed_round and each.after <= applied]
 
     def end(self, conflict: Conflict) -> None:
         """Remove a conflict whose answer is known."""

@@ -6,7 +6,7 @@ from raw_protocol.ranges import Subscriber, append_parts
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.client_messages import Code, GetVersion, LogIs, ReadLog, ReadStream, StreamIs, VersionIs
 from rewind_cluster.protocol.ranges import AllIs, ReadAll
-from rewind_node.partition import replica
+from rewind_node.partition import read_queue
 
 STREAM = "order-1"
 
@@ -77,7 +77,7 @@ def test_a_read_of_events_waits_and_is_answered_in_the_turn_after_the_congestion
 
 
 def test_its_waiting_reads_leave_room_for_those_of_others(cluster, partition, leader, slow, monkeypatch):
-    monkeypatch.setattr(replica, "READS_MAX", 10)
+    monkeypatch.setattr(read_queue, "READS_MAX", 10)
     for _ in range(10):
         slow.send(leader, reads(partition, slow.deadline_us)[StreamIs])
     cluster.turns(20)

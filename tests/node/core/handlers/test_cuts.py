@@ -65,7 +65,7 @@ def followers_of(cluster):
 
 
 def rounds_of(host):
-    return host.state.replicas[1].reads_accepted
+    return host.state.replicas[1].reads.accepted
 
 
 def isolate(cluster, host):

@@ -13,7 +13,7 @@ from unittest.mock import patch
 from rewind.core import subscriptions
 from rewind.core.base.request_types import ReadConsistency, read_chunk
 from rewind.core.base.requests import Request
-from rewind_node.partition import data_partition
+from rewind_node.partition import read_queue
 from rewind_node.state import slow_score
 from simulator.clients.client_machine import ClientMachine
 from simulator.faults.fault_actions import ActiveFault
@@ -62,7 +62,7 @@ def draw_slow_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> lis
 def slow_run_limits() -> Iterator[None]:
     """Let one read fill a turn, and judge disks and replicas sooner, within the block."""
     with (
-        patch.object(data_partition, "TURN_ANSWER_BYTES_MAX", 1),
+        patch.object(read_queue, "TURN_ANSWER_BYTES_MAX", 1),
         patch.object(slow_score, "SCORE_MAX", 3),
         patch.object(subscriptions, "IDLE_CHECK_US", 4_000_000),
     ):

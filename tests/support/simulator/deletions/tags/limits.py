@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from rewind_node.partition import data_partition
+from rewind_node.partition import read_replies
 from rewind_node.partition.appends import conditions
 from rewind_node.partition.appends.conditions import Conditions, Repetition
 from rewind_node.partition.applied.mismatch import Mismatch
@@ -34,7 +34,7 @@ CHOICES: tuple[tuple[object, str, tuple[object, ...]], ...] = (
     (conditions, "NODE_COST_MAX", (1, SHIPPED, SHIPPED)),
     (conditions, "OVERLAY_IDLE_US", (1_000, SHIPPED, SHIPPED)),
     (conditions, "OVERLAY_EVENTS_MAX", (3, SHIPPED, SHIPPED)),
-    (data_partition, "RANGE_COST_MAX", (100_000, SHIPPED, SHIPPED)),
+    (read_replies, "RANGE_COST_MAX", (100_000, SHIPPED, SHIPPED)),
     (segment_tree, "MERGED_AT_ONCE", (2, 3, SHIPPED)),
 )
 # A call of one of these methods is counted if its result passes the test.

@@ -1,28 +1,31 @@
-"""Rewind and PostgreSQL on a store of ten times a server's memory, on this machine's disk and on a slow one.
+"""Rewind and PostgreSQL on a store of old streams: in memory, on this machine's disk and on a slow one.
 
 It needs root, because it limits memory with cgroups and mounts disk images.
 docs/performance/large-store.md has the method.
 """
 
+import json
 import os
+import shutil
+import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from collections.abc import Mapping
+from contextlib import ExitStack, nullcontext
 from functools import partial
-from multiprocessing import get_context
+from itertools import product
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Any
 
 import click
 from own_cluster import MEGABYTE, NODES, check_disk_space
 from programs import exit_on_error, numbers, say
 from stores.cgroups import MemoryLimits
-from stores.large import loads
 from stores.large.disks import create_image, mounted
-from stores.large.subjects import HISTORY, Postgresql, Rewind, Running
+from stores.large.events import KINDS
+from stores.large.loads import Figures
+from stores.large.subjects import HISTORY, Baseline, Limit, Postgresql, Rewind, Running
 from stores.postgresql_servers import PostgresqlServers
 from tables import OUTPUT, conditions, publish
 
@@ -31,7 +34,6 @@ from rewind.bench.machine import sample_machine_load
 from rewind.bench.report import format_figure
 
 SUBJECTS: dict[str, type[Rewind | Postgresql]] = {"rewind": Rewind, "postgresql": Postgresql}
-STORED_EVENT_BYTES = 1170  # An event takes at least this much in either store.
 IMAGE_SPARE_BYTES = 16 << 30  # for PostgreSQL's WAL and a node's disk reserve; unused space takes no room
 REPLAYED_SHARE = 8  # A replay reads an eighth of the store, which is more than fits into memory.
 
@@ -46,6 +48,12 @@ REPLAYED_SHARE = 8  # A replay reads an eighth of the store, which is more than 
     default="0,10",
     metavar="N,…",
     help="The time that each disk adds to a read. 0 is this machine's disk as it is.",
+)
+@click.option("--in-memory/--no-in-memory", default=True, help="Also measure without a memory limit, with all cached.")
+@click.option("--events", "kinds", type=click.Choice(list(KINDS)), multiple=True, default=list(KINDS))
+@click.option("--rounds", type=click.IntRange(1), default=1, help="The stores take turns, and medians are reported.")
+@click.option(
+    "--baseline", type=click.Path(exists=True, dir_okay=False), help="The Python of another Rewind to measure."
 )
 @click.option("--store", "stores", type=click.Choice(list(SUBJECTS)), multiple=True, default=list(SUBJECTS))
 @click.option(
@@ -66,6 +74,10 @@ def main(
     factor: float,
     seconds: float,
     delays_ms: list[int],
+    in_memory: bool,
+    kinds: tuple[str, ...],
+    rounds: int,
+    baseline: str | None,
     stores: tuple[str, ...],
     data: Path | None,
     fill_only: bool,
@@ -82,78 +94,99 @@ def main(
         limits = stack.enter_context(MemoryLimits(cgroup or MemoryLimits.default_parent()))
         data = data or Path(stack.enter_context(TemporaryDirectory(prefix="rewind-large-")))
         memory_bytes = memory_mb * MEGABYTE
-        streams = max(1, round(factor * memory_bytes / STORED_EVENT_BYTES / HISTORY))
+        streams = {kind: max(1, round(factor * memory_bytes / KINDS[kind] / HISTORY)) for kind in kinds}
         subjects = [SUBJECTS[name](port_base, memory_bytes) for name in stores]
-        images = [_filled_image(subject, data, streams, port_base) for subject in subjects]
+        subjects += [Baseline(port_base, memory_bytes, baseline)] if baseline else []
+        images = {
+            (each, kind): _filled_image(each, data, streams[kind], kind, port_base)
+            for each, kind in product(subjects, kinds)
+        }
         if fill_only:
             return
-        load = sample_machine_load([])
-        found: dict[str, dict[str, float]] = {}
-        for delay_ms in delays_ms:
-            for subject, image in zip(subjects, images, strict=True):
-                column = f"{subject.title}, " + (f"disk of {delay_ms} ms" if delay_ms else "this machine's disk")
-                say(column)
-                began_s = time.monotonic()
-                with (
-                    mounted(image, delay_ms / 1000) as disk,
-                    subject.running(disk, partial(limits.limiting, memory_bytes)) as running,
-                ):
-                    found[column] = {"start: seconds": time.monotonic() - began_s}
-                    found[column] |= _measure(subject.name, running, streams, seconds)
-        size = f"{streams * HISTORY:,} events in {streams:,} streams, {memory_mb} MB of memory for each server"
-        measured = conditions(size, f"Before the run: {load.summary}")
-        publish("large_store", {"conditions": measured, "figures": _table(found)}, found, output)
+        load, limit = sample_machine_load([]), partial(limits.limiting, memory_bytes)
+        places: dict[str, tuple[int, Limit | None]] = {"in memory": (0, None)} if in_memory else {}
+        places |= {f"disk of {each} ms" if each else "this machine's disk": (each, limit) for each in delays_ms}
+        found: dict[str, defaultdict[str, list[Figures]]] = {kind: defaultdict(list) for kind in kinds}
+        for kind, place, number in product(kinds, places, range(rounds)):
+            for subject in subjects[:: -1 if number % 2 else 1]:
+                say(f"{kind}: {subject.title}, {place}")
+                figures = _run(subject, images[subject, kind], *places[place], (seconds, streams[kind], kind))
+                found[kind][f"{subject.title}, {place}"].append(figures)
+        sizes = ", ".join(f"{count:,} streams of {kind}" for kind, count in streams.items())
+        measured = conditions(f"{sizes}, {memory_mb} MB of memory for each server", f"Before the run: {load.summary}")
+        publish("large_store", {"conditions": measured, **{kind: _table(found[kind]) for kind in kinds}}, found, output)
 
 
-def _filled_image(subject: Rewind | Postgresql, data: Path, streams: int, port_base: int) -> Path:
+def _filled_image(subject: Rewind | Postgresql, data: Path, streams: int, kind: str, port_base: int) -> Path:
     """Return the image of a filled store, which an earlier run may have left. A store remembers its ports."""
-    image = data / f"{subject.name}-{streams}-streams-port-{port_base}.img"
+    image = data / f"{subject.name}-{streams}-{kind}-port-{port_base}.img"
     if not image.exists():
         say(f"filling {subject.title}")
         data.mkdir(parents=True, exist_ok=True)
-        server_bytes = 2 * streams * HISTORY * STORED_EVENT_BYTES
+        server_bytes = 2 * streams * HISTORY * KINDS[kind]
         check_disk_space(data, server_bytes, "lower --memory-mb or --factor")
         unfinished = image.with_suffix(".unfinished")
         try:
             create_image(unfinished, NODES * server_bytes + IMAGE_SPARE_BYTES)
             with mounted(unfinished) as disk:
-                subject.fill(disk, streams)
+                subject.fill(disk, streams, kind)
             unfinished.rename(image)
         finally:
             unfinished.unlink(missing_ok=True)
     return image
 
 
-def _measure(store: str, running: Running, streams: int, seconds: float) -> Iterator[tuple[str, float]]:
-    """Run each load beside the other appends, and yield the figures by name."""
-    measured: list[tuple[Callable[..., Awaitable[loads.Figures]], tuple[Any, ...]]] = [
-        (loads.idle, (seconds / 4,)),
-        (loads.commands, (seconds, streams)),
-        (loads.replay, (streams * HISTORY // REPLAYED_SHARE,)),
-    ]
-    context = get_context("spawn")
-    with context.Manager() as manager, ProcessPoolExecutor(2, context) as pool:
-        for load, arguments in measured:
-            begun, ended = manager.Event(), manager.Event()
-            appends = pool.submit(loads.run, loads.other_appends, store, running.address, begun, ended)
-            try:
-                while not begun.wait(0.1) and not appends.done():
-                    continue
-                elections = running.elections() if running.elections else 0
-                figures = pool.submit(loads.run, load, store, running.address, *arguments).result()
-            finally:
-                ended.set()
-            figures |= appends.result()
-            if running.elections:
-                figures["elections"] = running.elections() - elections
-            yield from ((f"{load.__name__}: {name}", value) for name, value in figures.items())
+def _run(
+    subject: Rewind | Postgresql, image: Path, delay_ms: int, limit: Limit | None, commands: tuple[float, int, str]
+) -> Figures:
+    """Start a store, and run each load beside the other appends. Without a `limit` its files are cached first."""
+    seconds, streams, _ = commands
+    with mounted(image, delay_ms / 1000) as disk:
+        files = list(disk.glob(subject.data_files))
+        found = {"disk space of a server: MB": sum(file.stat().st_size for file in files) / NODES / MEGABYTE}
+        for file in () if limit else files:
+            with file.open("rb") as source, Path(os.devnull).open("wb") as nowhere:
+                shutil.copyfileobj(source, nowhere, MEGABYTE)
+        began_s = time.monotonic()
+        with subject.running(disk, limit or nullcontext) as running:
+            found["start: seconds"] = time.monotonic() - began_s
+            found |= _measure(subject, running, "idle", seconds / 4)
+            found |= _measure(subject, running, "commands", *commands)
+            return found | _measure(subject, running, "replay", streams * HISTORY // (REPLAYED_SHARE if limit else 1))
 
 
-def _table(found: dict[str, dict[str, float]]) -> list[list[str]]:
+def _measure(subject: Rewind | Postgresql, running: Running, load: str, *arguments: object) -> Figures:
+    """Run a function of `stores.large.loads` beside the other appends, each in a process of its own."""
+
+    def start(name: str, *arguments: object) -> subprocess.Popen[bytes]:
+        call = json.dumps([name, subject.client, running.address, *arguments])
+        command = subject.python, "-m", "stores.large.loads", call
+        return subprocess.Popen(command, cwd=Path(__file__).parent, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def finish(process: subprocess.Popen[bytes]) -> Figures:
+        printed, _ = process.communicate()
+        if process.returncode:
+            raise BenchError(f"a client of {subject.title} has failed; see its error above")
+        return dict(json.loads(printed))
+
+    with start("other_appends") as appends:
+        assert appends.stdout is not None
+        appends.stdout.readline()
+        elections = running.elections() if running.elections else 0
+        with start(load, *arguments) as measured:
+            figures = finish(measured) | finish(appends)
+    if running.elections:
+        figures["elections"] = running.elections() - elections
+    return {f"{load}: {name}": value for name, value in figures.items()}
+
+
+def _table(found: Mapping[str, list[Figures]]) -> list[list[str]]:
+    """Return the medians of the rounds. Elections are summed, because a median would hide one."""
     rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
-    for column, figures in found.items():
-        for name, value in figures.items():
-            rows[name][column] = str(value) if isinstance(value, int) else format_figure(value)
+    for column, rounds in found.items():
+        for name in rounds[0]:
+            values = [each[name] for each in rounds]
+            rows[name][column] = str(sum(values)) if name.endswith("elections") else format_figure(median(values))
     return [["", *found], *([name, *(cells.get(column, "-") for column in found)] for name, cells in rows.items())]
 
 

@@ -1,17 +1,18 @@
 """The loads of `large_store.py`. Each runs in a process of its own, so that one client does not delay the other."""
 
 import asyncio
+import json
 import os
 import random
 import statistics
+import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from importlib import import_module
-from threading import Event
 from typing import Any
 from uuid import uuid4
 
-from stores.large.subjects import EVENT_BYTES, stream_name
+from stores.large.events import EVENT_BYTES, content, stream_name
 from stores.system import Client
 
 COMMANDS_IN_FLIGHT = 16
@@ -20,22 +21,19 @@ APPEND_INTERVAL_S = 0.02
 Figures = dict[str, float]
 
 
-def run(load: Callable[..., Awaitable[Figures]], store: str, address: Mapping[str, Any], *arguments: Any) -> Figures:
+async def run(name: str, store: str, address: Mapping[str, Any], *arguments: Any) -> Figures:
     """Connect to a store, and run a load with that client and the arguments."""
-
-    async def connected() -> Figures:
-        made: type[Client] = getattr(import_module(f"stores.{store}_client"), f"{store.capitalize()}Client")
-        client = await made.connect(address, COMMANDS_IN_FLIGHT if load is commands else 1)
-        try:
-            return await load(client, *arguments)
-        finally:
-            await client.close()
-
-    return asyncio.run(connected())
+    load: Callable[..., Awaitable[Figures]] = globals()[name]
+    made: type[Client] = getattr(import_module(f"stores.{store}_client"), f"{store.capitalize()}Client")
+    client = await made.connect(address, COMMANDS_IN_FLIGHT if load is commands else 1)
+    try:
+        return await load(client, *arguments)
+    finally:
+        await client.close()
 
 
-async def other_appends(client: Client, begun: Event, ended: Event) -> Figures:
-    """Append to new streams at a steady rate, however long each append takes, from `begun` until `ended`."""
+async def other_appends(client: Client) -> Figures:
+    """Print an empty line, and append to new streams at a steady rate until standard input ends."""
     data = [os.urandom(EVENT_BYTES)]
 
     async def timed() -> float:
@@ -44,9 +42,10 @@ async def other_appends(client: Client, begun: Event, ended: Event) -> Figures:
         return time.monotonic() - began_s
 
     await asyncio.gather(*(timed() for _ in range(100)))  # This opens a session in each partition.
-    begun.set()
+    print(flush=True)  # noqa: T201
+    ended = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
     appends: list[asyncio.Future[float]] = []
-    while not appends or not ended.is_set():
+    while not appends or not ended.done():
         appends.append(asyncio.ensure_future(timed()))
         await asyncio.sleep(APPEND_INTERVAL_S)
     return _latencies("other appends", await asyncio.gather(*appends))
@@ -58,10 +57,10 @@ async def idle(_client: Client, seconds: float) -> Figures:
     return {}
 
 
-async def commands(client: Client, seconds: float, streams: int) -> Figures:
+async def commands(client: Client, seconds: float, streams: int, kind: str = "random") -> Figures:
     """Read random streams whole, and append to each with the expected version. None is used twice."""
-    names = map(stream_name, random.sample(range(streams), streams))
-    data, latencies_s, began_s = os.urandom(EVENT_BYTES), list[float](), time.monotonic()
+    names = (stream_name(number, kind) for number in random.sample(range(streams), streams))
+    data, latencies_s, began_s = content(0, 1, kind).data, list[float](), time.monotonic()
 
     async def one_after_the_other() -> None:
         while (now_s := time.monotonic()) < began_s + seconds and (name := next(names, None)):
@@ -83,3 +82,7 @@ async def replay(client: Client, events: int) -> Figures:
 
 def _latencies(name: str, seconds: list[float]) -> Figures:
     return {f"{name}, median ms": 1000 * statistics.median(seconds), f"{name}, longest ms": 1000 * max(seconds)}
+
+
+if __name__ == "__main__":
+    json.dump(asyncio.run(run(*json.loads(sys.argv[1]))), sys.stdout)

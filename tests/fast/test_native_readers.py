@@ -10,7 +10,7 @@ from zlib import crc32
 
 import msgpack
 import pytest
-from fuzzing.alterations import PARSER_SEEDS, altered_entry
+from fuzzing.alterations import PARSER_SEEDS, altered, altered_entry
 from fuzzing.stored_logs import STREAMS, StoredLog
 from long_runs import scaled
 from xxhash import xxh3_128_digest
@@ -24,12 +24,13 @@ from rewind_cluster.protocol.client_messages import pack_chunk
 from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import MatchRow
 from rewind_node.partition.applied.applying import EventIndex
-from rewind_node.partition.reads import range_reader, stream_reader
+from rewind_node.partition.reads import chunks, range_reader, stream_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.index import segment_tree, stream_blocks
 
 SEEDS = range(scaled(4))
 MUCH = 1 << 40
@@ -43,6 +44,8 @@ MODULES = {
     "add_entries": range_reader,
     "read_parts": stream_reader,
     "read_part": stream_reader,
+    "packed_chunk": chunks,
+    "_row_in": segment_tree,
     "unpack_position": layout,
     "_decode_range": rows,
     "_decode_chunk": rows,
@@ -83,7 +86,10 @@ def read_range(log, context, after, selection=ALL, limits=UNLIMITED, reverse=Fal
 
 
 def read_stream(log, context, stream, after=None, count_max=MUCH, bytes_max=MUCH, reverse=False):
-    return StreamReader(log.store, log.index).chunk(context, stream, after, count_max, bytes_max, reverse=reverse)
+    log.index.cache.drop_partition(1)
+    chunk, frame = chunks.packed_chunk(log.store, log.index, context, stream, after, count_max, bytes_max, reverse)
+    assert frame == pack_chunk(chunk.appends)
+    return chunk
 
 
 def read_entry(log, original, selection, reverse):
@@ -161,10 +167,12 @@ def test_a_read_from_any_position_advances_and_gives_what_the_uncompacted_log_do
 def test_chunks_and_their_events_are_the_same(agreed, seed):
     log = StoredLog(seed, 60)
     choice = log.chance.choice
+    if seed % 2:
+        log.expire(1 + seed % 5)
 
-    for _ in range(60):
+    for _ in range(150):
         stream, reverse = choice(STREAMS), choice([False, True])
-        limits = choice([None, 3, 10]), choice([1, 7, MUCH]), choice([1, 3000, MUCH])
+        limits = choice([None, log.chance.randrange(40)]), choice([1, 7, MUCH]), choice([1, 3000, MUCH, MUCH])
         chunk = agreed(read_stream, log, choice([1, 1, 2]), stream, *limits, reverse)
 
         assert isinstance(agreed(decode_chunk, pack_chunk(chunk.appends), reverse), list)
@@ -219,6 +227,36 @@ def test_altered_entries_are_read_identically(agreed, seed):
             agreed(read_entry, log, original, log.chance.choice(SELECTIONS), log.chance.random() < 0.5)
             agreed(lambda *read: read_stream(*read).appends, log, original.context, stream)
         log.store.engine.put(layout.log_table(1), [(key, entry.data)])
+
+
+@pytest.mark.parametrize("seed", PARSER_SEEDS)
+def test_altered_blocks_of_the_index_are_read_identically(agreed, monkeypatch, seed):
+    monkeypatch.setattr(stream_blocks, "VALUE_BYTES_MAX", 300)
+    log, errors = StoredLog(seed, 40, sizes=(1,)), 0
+
+    for key, value in list(log.store.engine.scan(layout.STREAMS, b"\0", b"\xff")):
+        context = layout.SEGMENT_KEY.unpack_from(key)[1]
+        for stream in [each for each in STREAMS if each.encode() in value] * 10:
+            resealed = layout.seal(key, altered(value[:-4], log.chance))
+            log.store.engine.put(layout.STREAMS, [(key, log.chance.choice([resealed, resealed, value[:-1]]))])
+            agreed(log.index.streams.segments.row_at, context, stream, log.chance.randrange(20))
+            errors += "DamagedError" in agreed(lambda *read: read_stream(*read)[:3], log, context, stream)
+        log.store.engine.put(layout.STREAMS, [(key, value)])
+
+    assert errors
+
+
+def test_a_command_reads_its_stream_and_fills_the_cache_without_the_reference(agreed):
+    log = StoredLog(1, 90, sizes=(5,))
+    log.index.cache.bytes_max = MUCH
+
+    def read():
+        return [(read_stream(log, 1, "bé", after), dict(log.index.cache.streams)) for after in (None, 7)]
+
+    expected = agreed(read)
+    with patch.object(StreamReader, "chunk", None):
+        assert read() == expected
+    assert all(cached for _, cached in expected)
 
 
 def test_entries_are_decoded_identically(native):
@@ -287,9 +325,9 @@ def test_small_entries_of_every_format_are_read_without_the_reference(reverse):
 
     with patch.object(RangeRead, "add_entry", None), patch.object(StoredRuns, "part", None):
         ranges = [(read_range(log, 1, after, each, reverse=reverse), each) for each in SELECTIONS if not each.tag_query]
-        chunks = [read_stream(log, 1, stream, reverse=reverse) for stream in ("bé", "b-erased")]
+        streams = [read_stream(log, 1, stream, reverse=reverse) for stream in ("bé", "b-erased")]
     decoded = [decode_range(pack_rows(found.rows), found, each, reverse)[-1] for found, each in ranges]
-    decoded += [decode_chunk(pack_chunk(each.appends), reverse) for each in chunks]
+    decoded += [decode_chunk(pack_chunk(each.appends), reverse) for each in streams]
 
     assert len({(each.data[1], each.is_gap) for each in log.entries}) == 4
     assert not any(gc.is_tracked(events[0]) for events in decoded)  # Those of the reference are tracked.

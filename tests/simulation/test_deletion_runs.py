@@ -30,7 +30,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import GroupState
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.deletion_table import DeletionTable
-from rewind_node.partition.reads import large_parts
+from rewind_node.partition.reads import chunks
 from rewind_node.partition.reads.range_reader import RangeReader
 
 
@@ -300,7 +300,7 @@ def large_plan() -> Plan:
 
 LARGE_MUTATIONS = {
     "a later piece repeats an event": Change(
-        large_parts.trim_chunk,
+        chunks.trim_chunk,
         "- boundary = max(0, after + 1 - part.first_version)\n+ boundary = max(0, after - part.first_version)",
     ),
     "paused subscriptions are forgotten": Change(

@@ -3,7 +3,7 @@
 # Cython would check each byte, and create three objects for each slice. That is a third of the cost of a small entry.
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memchr, memcmp, memcpy
 
 cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's CRC-32, repeated so that a build needs no zlib headers.
 cdef uint32_t CRC_START = 0xFFFFFFFF
@@ -29,6 +29,23 @@ cdef inline uint64_t number_at(bytes data, Py_ssize_t start, int size):
 cdef inline bint has_at(bytes data, Py_ssize_t start, bytes part, Py_ssize_t size) except -1:
     """Return whether the first `size` bytes of `part` are in `data` at `start`."""
     return not memcmp(slice_at(data, start, start + size), slice_at(part, 0, size), size)
+
+
+cdef inline int compare_slices(
+    bytes data, Py_ssize_t start, Py_ssize_t stop, bytes other, Py_ssize_t other_start, Py_ssize_t other_stop
+) except -2:
+    """Return -1, 0 or 1 if a slice sorts before, with or after another."""
+    cdef Py_ssize_t size = stop - start, other_size = other_stop - other_start, order
+    order = memcmp(slice_at(data, start, stop), slice_at(other, other_start, other_stop), min(size, other_size))
+    order = order or size - other_size
+    return (order > 0) - (order < 0)
+
+
+cdef inline Py_ssize_t find_nul(bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
+    """Return the place of the first zero byte in a slice, or its end."""
+    cdef const uint8_t *at = slice_at(data, start, stop)
+    cdef const uint8_t *found = <const uint8_t *>memchr(at, 0, stop - start)
+    return stop if found == NULL else start + (found - at)
 
 
 cdef inline bint is_printable(bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:

@@ -15,7 +15,6 @@ from rewind_cluster.protocol.client_messages import (
     StreamIs,
     StreamsAre,
     VersionIs,
-    pack_chunk,
     upgrade_for_deletions,
 )
 from rewind_cluster.protocol.ranges import (
@@ -34,7 +33,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.deletion.contexts import DELETED
 from rewind_node.partition.deletion.expiry import due_position
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
-from rewind_node.partition.reads.large_parts import trim_chunk
+from rewind_node.partition.reads.chunks import packed_chunk
 from rewind_node.partition.reads.range_reader import ENTRY_COST_BYTES, Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import Chunk, StreamReader
@@ -60,6 +59,7 @@ class ReadReplies:
     def __init__(self, replica: Replica, index: EventIndex, cluster_map: ClusterMap, ranges: RangeReader) -> None:
         self.index = index
         self.reader = StreamReader(replica.store, index)
+        self._store = replica.store
         self._log = replica.raft.log
         self._clock = replica.node.clock
         self._outbox = replica.node.outbox
@@ -136,15 +136,9 @@ class ReadReplies:
 
     # Short form: `serve_cached_stream`.
     def _serve_stream(self, client: Client, message: ReadStream) -> None:
-        chunk = self.reader.chunk(
-            message.context,
-            message.stream,
-            message.after,
-            max(1, min(message.count_max, CHUNK_EVENTS_MAX)),
-            max(1, min(message.bytes_max, CHUNK_BYTES_MAX)),
-            reverse=message.reverse,
-            may_be_short=True,
-        )
+        limits = max(1, min(message.count_max, CHUNK_EVENTS_MAX)), max(1, min(message.bytes_max, CHUNK_BYTES_MAX))
+        place = message.context, message.stream, message.after
+        chunk, frame = packed_chunk(self._store, self.index, *place, *limits, message.reverse)
         position = self.index.position(message.context)
         expired, truncated = 0, chunk.truncated
         if message.context in self.index.deletions.contexts:
@@ -156,7 +150,6 @@ class ReadReplies:
                     client, message.request, Code.INVALID, upgrade_for_deletions(f"stream {message.stream!r}")
                 )
                 return
-        chunk = trim_chunk(chunk, message.after, reverse=message.reverse)
         answer = StreamIs(
             message.request,
             chunk.version,
@@ -167,7 +160,7 @@ class ReadReplies:
             truncated,
             expired,
         )
-        self._outbox.send(client, answer, pack_chunk(chunk.appends))
+        self._outbox.send(client, answer, frame)
         self._outbox.bytes += chunk.opened_bytes  # a small event may be in a large record
 
     def _serve_all(self, client: Client, message: ReadAll) -> None:

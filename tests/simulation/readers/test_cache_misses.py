@@ -19,7 +19,7 @@ WRITING_READ = Plant(
     "an attempt is repeated, and its writes are not undone",
     0,
     (),
-    (Change(ReadReplies._serve_stream, "+ self.index.engine.commit()\n  chunk = self.reader.chunk("),),
+    (Change(ReadReplies._serve_stream, "+ self.index.engine.commit()\n  expired, truncated = 0, chunk.truncated"),),
 )
 
 

@@ -26,7 +26,7 @@ METADATAS = (
 
 
 class StoredLog:
-    """Partition 1 of a store, with the contexts 1 and 2. The later half of the position index is in memory."""
+    """Partition 1 of a store, with the contexts 1 and 2. The later half of each index is in memory."""
 
     def __init__(
         self,
@@ -44,6 +44,10 @@ class StoredLog:
         self.originals = [self._index_new_entry(number) for number in range(1, length // 2)]
         self.index.positions.freeze()
         self.index.positions.write()
+        self.index.streams.freeze()
+        while not self.index.streams.write(length):
+            pass
+        self.index.streams.finish_checkpoint(length // 2 - 1)
         self.originals += [self._index_new_entry(number) for number in range(length // 2, length + 1)]
         deletions = self._delete(length)
         entries = [

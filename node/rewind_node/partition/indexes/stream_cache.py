@@ -79,11 +79,11 @@ class StreamCache:
         return found
 
     # Short form: `advance`.
-    def put(self, key: Key, rows: list[ChunkRow], last_version: int) -> None:
+    def put(self, key: Key, rows: list[ChunkRow], last_version: int, packed: bytes = b"") -> None:
         """Replace a stream's rows with consecutive ones that end at `last_version`, unless those are too large."""
         if sum(map(len, map(_events, rows))) > CACHED_STREAM_BYTES_MAX:
             return
-        packed = bytes(memoryview(pack_chunk(rows)))  # The copy leaves out the encoder's spare room.
+        packed = bytes(memoryview(packed or pack_chunk(rows)))  # The copy leaves out the encoder's spare room.
         if (replaced := self.streams.get(key)) is None:
             self._keys[key[0]].setdefault(key[1], set()).add(key)
         else:

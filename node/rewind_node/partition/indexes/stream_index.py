@@ -334,6 +334,20 @@ class StreamIndex:
         if oldest is None or after + 1 < _first_version(_rows(oldest)[0]):
             yield from self.segments.lookups(context, stream, min(after, VERSION_MAX), count_max)
 
+    def sources(self, context: int, stream: str, after: int, count_max: int) -> tuple[list[bytes], list[bytes]]:
+        """Return where the native reader finds `rows`: the keys of segments, and then the packed rows in memory.
+
+        The rows may begin earlier. They are cut only where they have more than `count_max` events.
+        """
+        in_memory: list[bytes] = []
+        for tables in self._frozen, self._fresh:
+            if rows := _rows(tables.get(context, _EMPTY).get(stream, [])):
+                start = max(0, bisect_right(rows, after, key=_first_version) - 1)
+                in_memory += rows[start : start + count_max + 2]
+        if in_memory and _first_version(in_memory[0]) <= after + 1:
+            return [], in_memory
+        return [segment.key for segment in self.segments.candidates(context, stream.encode())], in_memory
+
     def _rows_by_table(
         self, context: int, stream: str, after: int, since: int, *, reverse: bool
     ) -> Iterator[Iterator[StreamRow]]:

@@ -21,6 +21,7 @@ from operator import attrgetter
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import native_fast_path
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import delete_index_range
 from rewind_node.storage.base.layout import StreamRow
@@ -80,8 +81,8 @@ class StreamSegments:
         if self._last_rows and version == layout.U64_MAX and (context, stream) in self._last_rows:
             return self._last_rows[context, stream]
         name = stream.encode()
-        for segment in reversed(self._candidates(context, name)):
-            row = self._row_in(segment, name, version)
+        for segment in reversed(self.candidates(context, name)):
+            row = _row_in(self._engine, segment.key, name, version)
             if row is not None:
                 return row
         return None
@@ -105,14 +106,10 @@ class StreamSegments:
         segments = self._catalogue.segments.get(context)
         return not segments or not suspects(map(_FILTER, segments), (checksum,))
 
-    def _row_in(self, segment: Segment, name: bytes, version: int) -> StreamRow | None:
-        _, block = self._blocks(segment).holding(row_key(name, version))
-        return block.row_at(name, version)
-
     def _blocks(self, segment: Segment) -> Blocks:
         return Blocks(self._engine, segment.key)
 
-    def _candidates(self, context: int, name: bytes) -> list[Segment]:
+    def candidates(self, context: int, name: bytes) -> list[Segment]:
         """Return the segments that may hold a stream, oldest first."""
         segments = self._catalogue.segments.get(context)
         if not segments:
@@ -128,7 +125,7 @@ class StreamSegments:
             if (context, streams[offset]) in self._last_rows:
                 if self._last_rows[context, streams[offset]] is not None:
                     return False
-            elif self._row_in(segments[number], streams[offset].encode(), layout.U64_MAX) is not None:
+            elif _row_in(self._engine, segments[number].key, streams[offset].encode(), layout.U64_MAX) is not None:
                 return False
         return True
 
@@ -139,7 +136,7 @@ class StreamSegments:
         `after`. Segments that end before the entry `since` are skipped.
         """
         name = stream.encode()
-        segments = self._candidates(context, name)
+        segments = self.candidates(context, name)
         if since:
             segments = [segment for segment in segments if segment.through >= since]
         by_block = self._rows_reversed if reverse else self._rows_forward
@@ -149,7 +146,7 @@ class StreamSegments:
     def lookups(self, context: int, stream: str, after: int, count_max: int) -> Iterator[Lookup]:
         """Yield the lookups with which a forward read of `rows` begins in each segment, for `count_max` events."""
         name = stream.encode()
-        for segment in self._candidates(context, name)[:count_max]:  # Each has at least one event.
+        for segment in self.candidates(context, name)[:count_max]:  # Each has at least one event.
             key = segment.key + row_key(name, after)
             yield layout.STREAMS, key, 1, True
             yield layout.STREAMS, key, 1, False  # LMDB reads the value at which a search ends.
@@ -291,6 +288,12 @@ class StreamSegments:
                 return count
         del self._garbage[key]
         return count
+
+
+@native_fast_path(StreamRow, layout.STREAMS)
+def _row_in(engine: Tables, segment: bytes, name: bytes, version: int) -> StreamRow | None:
+    _, block = Blocks(engine, segment).holding(row_key(name, version))
+    return block.row_at(name, version)
 
 
 def _first_to_merge(segments: Sequence[Segment]) -> int | None:

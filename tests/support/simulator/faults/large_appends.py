@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from rewind.core.order import read as ordered_read
 from rewind.core.reading import reads
-from rewind_node.partition.reads import large_parts
+from rewind_node.partition.reads import chunks
 from simulator.connection import LISTENER, Connection, Frames
 from simulator.randomness import source
 
@@ -26,7 +26,7 @@ WRITE_US_MAX = 30_000  # A large message takes up to this long to leave, and lon
 def small_size_limits() -> Iterator[None]:
     """Lower the size from which an append is large, within the block."""
     with (
-        patch.object(large_parts, "PART_BYTES_MAX", LARGE_BYTES),
+        patch.object(chunks, "PART_BYTES_MAX", LARGE_BYTES),
         patch.object(reads, "PREFETCHED_ROW_BYTES_MAX", LARGE_BYTES),
         patch.object(ordered_read, "PREFETCHED_ROW_BYTES_MAX", LARGE_BYTES),
     ):

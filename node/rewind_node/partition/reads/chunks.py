@@ -1,4 +1,4 @@
-"""Large parts in a stream's chunks. A *part* is the events of one append to one stream, and can have 8 MiB.
+"""A stream's chunks, as they are sent. A *part* is the events of one append to one stream, and can have 8 MiB.
 
 Readers hold two chunks each, and a gateway runs many readers. So a large part is sent in pieces, which every client
 accepts, because it goes on after the last version that it got.
@@ -8,8 +8,15 @@ from bisect import bisect_right
 from itertools import accumulate
 
 from rewind_cluster.columns import pack_events, unpack_events
-from rewind_cluster.protocol.client_messages import ChunkRow
-from rewind_node.partition.reads.stream_reader import Chunk
+from rewind_cluster.fast import native_fast_path
+from rewind_cluster.protocol.client_messages import ChunkRow, pack_chunk
+from rewind_cluster.wire import Frame
+from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
+from rewind_node.partition.reads.stream_reader import SHORT_CHUNK_PARTS_MIN, Chunk, StoredRuns, StreamReader, read_parts
+from rewind_node.storage.base.errors import NotCachedError
+from rewind_node.storage.base.layout import STREAMS
+from rewind_node.storage.log.store import Store, StreamRow
 
 PART_BYTES_MAX = 1024 * 1024  # Each piece costs the node a read of the whole part, so smaller pieces would be slow.
 
@@ -38,3 +45,34 @@ def trim_chunk(chunk: Chunk, after: int | None, *, reverse: bool) -> Chunk:
         packed = pack_events(events.slice(start, start + len(kept)))
         others.append(ChunkRow(part.first_version + start, part.position + start, part.timestamp + start, packed))
     return chunk._replace(appends=others, more=chunk.more or len(kept) < len(wanted))
+
+
+@native_fast_path(
+    Chunk,
+    StreamRow,
+    StoredRuns,
+    NotCachedError,
+    STREAMS,
+    (read_parts, trim_chunk),
+    SHORT_CHUNK_PARTS_MIN,
+    CACHED_STREAM_BYTES_MAX,
+)
+def packed_chunk(
+    store: Store,
+    index: EventIndex,
+    context: int,
+    stream: str,
+    after: int | None,
+    count_max: int,
+    bytes_max: int,
+    reverse: bool,
+) -> tuple[Chunk, Frame]:
+    """Return the chunk that answers a read, and its packed parts.
+
+    The native version takes a command's read: forward to the end of a stream that is not in the stream cache, and has
+    nothing deleted, erased or expired.
+    """
+    reader = StreamReader(store, index)
+    chunk = reader.chunk(context, stream, after, count_max, bytes_max, reverse=reverse, may_be_short=True)
+    chunk = trim_chunk(chunk, after, reverse=reverse)
+    return chunk, pack_chunk(chunk.appends)

@@ -287,15 +287,17 @@ async def test_waits_end_normally_in_a_task_that_has_had_a_cancellation(cluster,
         assert await asyncio.create_task(clean_up(world)) == ([], [])
 
 
+async def fail_in_a_group():
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(after_many_turns(refuse))
+
+
+async def time_out():
+    async with asyncio.timeout(0):
+        await asyncio.Future()
+
+
 async def test_a_handler_is_retried_after_a_failed_task_group_and_after_a_timeout_of_its_own(cluster, tmp_path):
-    async def fail_in_a_group():
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(after_many_turns(refuse))
-
-    async def time_out():
-        async with asyncio.timeout(0):
-            await asyncio.Future()
-
     steps = [fail_in_a_group, time_out, lambda: None]
     async with new_context(cluster, tmp_path) as world:
         view = AsyncProjection(world.store, "log", CODEC, sqlite(world.path), lambda *_: steps.pop(0)())
@@ -303,6 +305,24 @@ async def test_a_handler_is_retried_after_a_failed_task_group_and_after_a_timeou
             await view.wait_for((await world.store.append("source", EVENT)).token, timeout=WAIT_S)
 
     assert steps == []
+
+
+@pytest.mark.parametrize("places", [(0, 1), (1, 2), (2, 2)], ids=["two handlers", "handler and hook", "one hook"])
+async def test_a_timeout_after_a_caught_task_group_does_not_end_a_projection(cluster, tmp_path, places):
+    calls = []
+
+    async def call(*_):
+        calls.append(len(calls))
+        for place, step in zip(places, (fail_in_a_group, time_out), strict=True):
+            with suppress(ExceptionGroup, TimeoutError):
+                if place == calls[-1]:
+                    await step()
+
+    async with new_context(cluster, tmp_path) as world:
+        await world.store.append("source", [EVENT] * 2)
+        await AsyncProjection(world.store, "log", CODEC, sqlite(world.path), call, after_commit=call).catch_up()
+
+    assert calls == [0, 1, 2]
 
 
 async def test_a_cancellation_that_comes_with_a_timeout_is_not_lost():

@@ -77,7 +77,7 @@ class Blocking:
         return False
 
     async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine that uses a database. Nothing cancels it."""
+        """Run a coroutine that uses a database or calls a hook. Nothing cancels it."""
         return await coroutine
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:

@@ -144,15 +144,16 @@ class ProjectionWorker(Runner):
         return partial(self._apply, {event: await self._reconstruct(event) for event in erased})
 
     async def _apply(self, tombstones: Mapping[Event, Tombstone], tx: Any, events: Sequence[Event]) -> None:
-        self._runtime.forget_cancellations()
         for event in events:
             try:
                 if (value := self._codec.decode(event)) is not None:
                     if type(value) is Tombstone:
                         value = tombstones.get(event, value)
                     await resolve(self._handler(tx, value, event))
+                    self._runtime.forget_cancellations()
                     await self._checkpoint.check_handler(tx)
             except Exception as error:
+                self._runtime.forget_cancellations()
                 if self._checkpoint.can_roll_back and is_outage(error):
                     raise
                 raise ProjectionFailed(self.name, event) from error
@@ -164,8 +165,11 @@ class ProjectionWorker(Runner):
             await self._checkpoint.after_commit(partial(self._notify, self._after_commit, applied))
 
     async def _notify(self, after_commit: Callable[[Sequence[Event]], object], events: Sequence[Event]) -> None:
-        try:
+        async def call() -> None:
             await resolve(after_commit(events))
+
+        try:
+            await self._runtime.isolate(call())  # Its failed `TaskGroup` must not mark this task as cancelled.
         except (Exception, asyncio.CancelledError) as error:  # The batch is committed, so there is nothing to retry.
             if not isinstance(error, Exception) and self._runtime.is_cancelled():
                 raise  # Otherwise the hook has only awaited something else that was cancelled.

@@ -453,3 +453,13 @@ def test_it_starts_with_a_warning_if_there_is_no_room_for_its_marks(store, caplo
 
         assert target(full) == [1]
     assert "cannot declare the type 'Added'" in caplog.text
+
+
+def test_one_that_writes_no_event_needs_no_permission_to_append(store, monkeypatch):
+    react = Mock(return_value={})
+    append(store, "source", 1)
+    monkeypatch.setattr(store, "append_many", Mock(side_effect=rewind.AccessDenied("no")))
+
+    Reactor(commands_on(store), "r", CODEC, react, after=None).catch_up()
+
+    assert react.call_count == 1

@@ -15,7 +15,7 @@ from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Runtime, resolve
 from rewind.app.codec import Codec, UndecodableEvent
 from rewind.app.commands.command_ids import key_of
-from rewind.errors import RewindError, StaleMark, TooLarge
+from rewind.errors import AccessDenied, RewindError, StaleMark, TooLarge
 from rewind.events import TIMERS_TYPE, Event
 from rewind_cluster.names import STREAM_BYTES_MAX
 
@@ -68,7 +68,7 @@ class DeclaredTypes:
         try:
             with suppress(StaleMark):  # Another process was faster.
                 await resolve(self._runtime.store.append_many([], marks={mark_name(self._name, event_type): 1}))
-        except TooLarge as error:
+        except (AccessDenied, TooLarge) as error:
             text = "reactor %r cannot declare the type %r, so stop its older versions before that type is written: %s"
             log.warning(text, self._name, event_type, error)
 

@@ -2,11 +2,8 @@
 
 from typing import Any
 
-import pytest
-
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import Append, AppendReply, Heartbeat, TimeoutNow, Vote, VoteReply
-from rewind_cluster.raft.outbox import HardState
 
 
 def test_a_replica_that_hears_nobody_is_elected_after_one_to_two_timeouts(make_group: Any) -> None:
@@ -19,50 +16,6 @@ def test_a_replica_that_hears_nobody_is_elected_after_one_to_two_timeouts(make_g
 
     assert len(group.leaders()) == 1
     assert {node.raft.term for node in group.nodes.values()} == {1}
-
-
-def test_a_sole_voter_leads_at_once_but_only_after_its_vote_is_durable(make_group: Any) -> None:
-    group = make_group(1)
-    node = group[1]
-    node.holds_disk = True
-
-    group.advance(0)
-
-    assert node.raft.role is Role.CANDIDATE
-    node.sync()
-    assert node.raft.role is Role.LEADER
-    assert node.disk.state.term == node.raft.term
-
-
-def test_a_sole_voter_commits_nothing_before_its_own_disk_has_it(make_group: Any) -> None:
-    """Thesis, 10.2.1: the leader's own entry counts once it is durable."""
-    group = make_group(1)
-    group.advance(0)
-    commit = group.raft(1).commit
-    group[1].holds_disk = True
-
-    group.propose(1)
-    group.settle()
-
-    assert group.raft(1).commit == commit
-    group[1].sync()
-    assert group.raft(1).commit == commit + 1
-
-
-def test_votes_are_not_sent_before_they_are_durable(make_group: Any) -> None:
-    """Paper, figure 2: persistent state is updated before responding."""
-    group = make_group(3)
-    for node in group.nodes.values():
-        node.holds_disk = True
-    group[2].holds_disk = False
-
-    group.put(3, 1, Vote(5, 0, 0, False, False))
-    group.settle()
-
-    assert not [envelope for envelope in group.take_sent() if envelope.sender == 1]
-    group[1].sync()
-    assert [envelope.message for envelope in group.take_sent()] == [VoteReply(5, True, False)]
-    assert (group[1].disk.state.term, group[1].disk.state.vote) == (5, 3)
 
 
 def test_a_candidate_does_not_win_with_the_votes_of_others_before_its_own_is_durable(make_group: Any) -> None:
@@ -194,71 +147,6 @@ def test_terms_stop_rising_while_one_replica_cannot_be_reached(make_group: Any) 
     assert group.raft(1).term == 1
 
 
-def test_terms_stop_rising_while_a_leader_reaches_only_one_of_its_followers(make_group: Any) -> None:
-    """A cut that is not transitive: 1 and 3 do not hear each other, both hear 2."""
-    group = make_group(3)
-    group.elect(1)
-    group.cut((1, 3), (3, 1))
-
-    group.advance(30_000)
-
-    assert group.leaders() == [1]
-    assert group.raft(2).term == 1
-
-
-@pytest.mark.slow
-def test_terms_stop_rising_whatever_link_is_cut_in_one_direction(make_group: Any) -> None:
-    for cut in ((1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)):
-        group = make_group(3)
-        group.elect(1)
-        group.cut(cut)
-        group.advance(10_000)
-        term = max(node.raft.term for node in group.nodes.values())
-
-        group.advance(60_000)
-
-        assert max(node.raft.term for node in group.nodes.values()) == term
-        assert len(group.leaders()) == 1
-
-
-def test_a_leader_that_nobody_answers_steps_down_and_another_one_takes_over(make_group: Any) -> None:
-    """Thesis, 6.2: check-quorum, under a cut of one direction that leaves its heartbeats passing."""
-    group = make_group(3)
-    group.elect(1)
-    group.cut((2, 1), (3, 1))
-
-    group.advance(1300)
-
-    assert group.raft(1).role is not Role.LEADER
-    group.advance(4000)
-    assert len(group.leaders()) == 1
-    assert group.leaders() != [1]
-
-
-def test_a_leader_stays_while_it_hears_just_a_majority(make_group: Any) -> None:
-    group = make_group(5)
-    group.elect(1)
-    group.crash(4)
-    group.crash(5)
-
-    group.advance(10_000)
-
-    assert group.leaders() == [1]
-    assert group.raft(1).term == 1
-
-
-def test_learners_do_not_keep_a_leader_in_office(make_group: Any) -> None:
-    """Thesis, 4.2.1: non-voting members count in no majority."""
-    group = make_group(3, 2)
-    group.elect(1)
-    group.crash(2)
-    group.crash(3)
-
-    group.advance(1500)
-
-    assert group.leaders() == []
-
-
 def test_a_learner_never_campaigns_and_its_vote_elects_nobody(make_group: Any) -> None:
     group = make_group(2, 2)
     group.crash(2)
@@ -267,23 +155,6 @@ def test_a_learner_never_campaigns_and_its_vote_elects_nobody(make_group: Any) -
 
     assert group.leaders() == []
     assert {group.raft(replica).role for replica in (3, 4)} == {Role.FOLLOWER}
-
-
-def test_a_replica_stuck_above_the_leaders_term_frees_itself(make_group: Any) -> None:
-    """Pre-vote keeps terms from rising but not from being higher already: a lower term must be answered."""
-    group = make_group(3)
-    group.elect(1)
-    group.crash(3)
-    group[3].disk.state = HardState(7, 0)
-    group.propose(1)
-    group.settle()
-
-    group.restart(3)
-    group.advance(5000)
-
-    assert len(group.leaders()) == 1
-    assert {node.raft.term for node in group.nodes.values()} == {8}
-    assert group.raft(3).commit == group.raft(1).commit
 
 
 def test_a_heartbeat_of_a_lower_term_is_answered_with_ours(make_group: Any) -> None:

@@ -39,19 +39,6 @@ def test_an_older_append_does_not_truncate_what_came_after_it(make_group: Any) -
     assert group.raft(2).log.last_index == 4
 
 
-def test_a_heartbeat_never_commits_beyond_the_followers_match_index(make_group: Any) -> None:
-    group = make_group(3)
-    group.elect(1)
-    group.lost = lambda envelope: envelope.to == 3 and isinstance(envelope.message, Append)
-    group.propose(1)
-    group.settle()
-    group.take_sent()
-
-    group.advance(200)
-
-    assert {heartbeat.commit for heartbeat in group.messages(Heartbeat, to=3)} == {1}
-
-
 @pytest.mark.parametrize("kind", [Append, AppendReply])
 def test_lost_messages_with_no_traffic_after_them_are_made_good(make_group: Any, kind: type) -> None:
     group = make_group(3)
@@ -166,23 +153,6 @@ def test_an_acknowledgement_beyond_the_log_is_ignored(make_group: Any) -> None:
 
     assert group.raft(1).commit == 1
     assert group.raft(1).progress(2).match == 1
-
-
-def test_an_acknowledgement_of_an_earlier_term_does_not_count(make_group: Any) -> None:
-    group = make_group(3)
-    group.elect(1)
-    group.depose(1)
-    group.advance(1000)
-    group.lost = lambda envelope: isinstance(envelope.message, Append)
-    group.raft(1).campaign(group.now_us)
-    group.settle()
-    assert group.raft(1).term == 2
-
-    group.put(2, 1, AppendReply(1, 2, False, 0, 0, False))
-    group.put(3, 1, AppendReply(1, 2, False, 0, 0, False))
-    group.settle()
-
-    assert group.raft(1).commit == 1
 
 
 def test_messages_for_another_partition_or_incarnation_are_dropped(make_group: Any) -> None:

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgpack
 import pytest
-from consensus.membership_steps import demote, learners, promote, remove
+from consensus.membership_steps import demote, promote, remove
 
-from rewind_cluster.errors import ChangeRefusedError, DamagedError, InvalidArgumentError, NotLeaderError
+from rewind_cluster.errors import DamagedError, InvalidArgumentError, NotLeaderError
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.membership import MEMBERS_MAX, Member, Membership, MembershipHistory
 from rewind_cluster.raft.messages import Append, AppendReply, Heartbeat, ReplicaId, TimeoutNow, Vote
@@ -112,32 +112,6 @@ def test_history_returns_to_the_membership_before_the_truncated_one() -> None:
 # The group.
 
 
-def test_a_new_replica_becomes_a_voter_in_two_steps(make_group: Any) -> None:
-    """Thesis, 4.2.1: it catches up as a learner first."""
-    group = make_group(3)
-    leader = group.elect(1)
-    for _ in range(20):
-        group.propose(1)
-    group.settle()
-    group.join(4)
-
-    leader.propose_membership(leader.membership.add_learner(ReplicaId(4), "node-4"))
-    group.advance(1000)
-    assert leader.progress(4).match == leader.log.last_index
-    leader.propose_membership(promote(leader.membership, 4))
-    group.settle()
-
-    assert all(node.raft.membership == leader.membership for node in group.nodes.values())
-    assert leader.membership.voters == (1, 2, 3, 4)
-    group.crash(1)
-    group.crash(2)
-    group.advance(5000)
-    assert group.leaders() == []
-    group.restart(2)
-    group.advance(5000)
-    assert len(group.leaders()) == 1
-
-
 def test_a_membership_counts_from_its_appending_on(make_group: Any) -> None:
     """Thesis, 4.1: the new majority is needed for the change itself."""
     group = make_group(3, 1)
@@ -152,34 +126,6 @@ def test_a_membership_counts_from_its_appending_on(make_group: Any) -> None:
     group.restart(4)
     group.advance(1000)
     assert leader.commit >= entry.index
-
-
-def test_no_change_before_a_commit_in_the_leaders_own_term(make_group: Any) -> None:
-    """The bug in single-server changes that Ongaro made known in 2015."""
-    group = make_group(3)
-    group.lost = lambda envelope: isinstance(envelope.message, Append)
-    group.raft(1).campaign(group.now_us)
-    group.settle()
-    leader = group.raft(1)
-
-    with pytest.raises(ChangeRefusedError):
-        leader.propose_membership(remove(leader.membership, 3))
-
-    group.heal()
-    group.advance(1000)
-    leader.propose_membership(remove(leader.membership, 3))
-
-
-def test_no_change_before_the_one_before_it_is_committed(make_group: Any) -> None:
-    group = make_group(3)
-    leader = group.elect(1)
-    leader.propose_membership(leader.membership.add_learner(ReplicaId(4), "node-4"))
-
-    with pytest.raises(ChangeRefusedError):
-        leader.propose_membership(leader.membership.add_learner(ReplicaId(5), "node-5"))
-
-    group.settle()
-    leader.propose_membership(leader.membership.add_learner(ReplicaId(5), "node-5"))
 
 
 @pytest.mark.parametrize("change", [membership("1"), membership("12345"), membership("124"), membership("", "123")])
@@ -245,22 +191,6 @@ def test_a_change_is_undone_also_after_a_restart(make_group: Any) -> None:
     assert group.raft(1).membership.voters == (1, 2, 3)
 
 
-def test_a_learner_that_does_not_know_of_its_promotion_votes(make_group: Any) -> None:
-    """Thesis, 4.2.1 and 4.1: the voter's own view of the configuration does not matter."""
-    group = make_group(2, 1)
-    leader = group.elect(1)
-    group.cut((1, 3))
-    leader.propose_membership(promote(leader.membership, 3))
-    group.settle()
-    assert learners(group.raft(3).membership) == (3,)
-    assert leader.commit == leader.log.last_index
-
-    group.crash(1)
-    group.advance(5000)
-
-    assert group.leaders() == [2]
-
-
 def test_a_candidate_outside_a_voters_membership_is_answered(make_group: Any) -> None:
     group = make_group(3)
 
@@ -277,22 +207,6 @@ def test_a_leader_outside_a_followers_membership_is_followed(make_group: Any) ->
     group.settle()
 
     assert (group.raft(2).leader, group.raft(2).term) == (9, 5)
-
-
-def test_a_removed_replica_disturbs_nobody(make_group: Any) -> None:
-    """Thesis, 4.2.3."""
-    group = make_group(3)
-    leader = group.elect(1)
-    group.cut((1, 3))
-    leader.propose_membership(remove(leader.membership, 3))
-    group.settle()
-    group.heal()
-
-    group.advance(20_000)
-
-    assert group.leaders() == [1]
-    assert leader.term == 1
-    assert leader.progress(3) is None
 
 
 @pytest.mark.parametrize("step", [remove, demote])

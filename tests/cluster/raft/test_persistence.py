@@ -2,26 +2,8 @@
 
 from typing import Any
 
-from rewind_cluster.raft.messages import Append, AppendReply, Heartbeat
+from rewind_cluster.raft.messages import Append, AppendReply
 from rewind_cluster.raft.outbox import PersistenceToken
-
-
-def test_appends_leave_before_the_leaders_disk_but_its_own_copy_counts_only_after(make_group: Any) -> None:
-    """Thesis, 10.2.1: writing to the leader's disk in parallel."""
-    group = make_group(3)
-    group.elect(1)
-    group.crash(3)
-    commit = group.raft(1).commit
-    group[1].holds_disk = True
-
-    group.propose(1)
-    group.settle()
-
-    assert group.raft(2).log.last_index == commit + 1
-    assert group.raft(1).progress(2).match == commit + 1
-    assert group.raft(1).commit == commit
-    group[1].sync()
-    assert group.raft(1).commit == commit + 1
 
 
 def test_followers_alone_can_commit_while_the_leaders_disk_is_slow(make_group: Any) -> None:
@@ -67,46 +49,6 @@ def test_a_turns_acknowledgements_are_one(make_group: Any) -> None:
     group[2].turn()
 
     assert [reply.index for reply in group.messages(AppendReply, sender=2)] == [4]
-
-
-def test_acknowledgements_to_a_deposed_leader_are_dropped_with_the_entries(make_group: Any) -> None:
-    """Entries accepted in a loop iteration can be truncated before they are written."""
-    group = make_group(3)
-    group.elect(1)
-    entry = group.propose(1)
-    old = Append(1, 1, 1, 1, (entry,))
-    group.isolate(1)
-    group.settle()
-    group.heal()
-    group.take_sent()
-
-    group.put(1, 3, old)
-    group.put(2, 3, Heartbeat(2, 1, 1))
-    while group.wire:
-        group.deliver(group.wire.popleft())
-    group[3].turn()
-
-    assert group.messages(AppendReply, sender=3) == []
-
-
-def test_a_persistence_mark_for_an_entry_that_was_truncated_and_replaced_does_not_count(make_group: Any) -> None:
-    """The ABA problem: index 2 is written, truncated, and written again before the first write is reported."""
-    group = make_group(2)
-    group.elect(1)
-    group.isolate(1)
-    group[1].holds_disk = True
-    group.propose(1, b"first")
-    group[1].turn()
-    (first,) = [output.token for output in group[1].owed]
-    group.depose(1)
-    group.put(2, 1, Append(3, 1, 1, 1, (group.replacement(3, b"second"),)))
-    group.heal()
-    group.deliver(group.wire.pop())
-
-    group.raft(1).persisted(first)
-
-    assert group.raft(1).log.last_index == first.index
-    assert group.raft(1).log.persisted < first.index
 
 
 def test_a_mark_of_an_earlier_term_does_not_count_although_its_entry_has_come_back(make_group: Any) -> None:

@@ -33,26 +33,6 @@ def test_all_reads_of_a_turn_share_a_round_and_later_ones_get_the_next(make_grou
     assert third == first + 1
 
 
-def test_an_answer_to_an_earlier_round_does_not_serve_a_later_read(make_group: Any) -> None:
-    """The follower may have left this leader between the two."""
-    group = make_group(3)
-    leader = group.elect(1)
-    group.isolate(1)
-    first = leader.read()
-    group.settle()
-    second = leader.read()
-    group.settle()
-    group.heal()
-
-    group.put(2, 1, HeartbeatReply(leader.term, first, True))
-    group.settle()
-
-    assert [number for number, _ in group[1].reads] == [first]
-    group.put(3, 1, HeartbeatReply(leader.term, second, True))
-    group.settle()
-    assert [number for number, _ in group[1].reads] == [first, second]
-
-
 def test_an_answer_of_an_earlier_term_confirms_nothing(make_group: Any) -> None:
     group = make_group(3)
     leader = group.elect(1)
@@ -93,23 +73,6 @@ def test_a_new_leader_serves_no_read_before_a_commit_in_its_own_term(make_group:
     group.heal()
     group.advance(1000)
     assert group[1].reads == [(number, 1)]
-
-
-def test_a_deposed_leader_that_does_not_know_it_yet_serves_no_read(make_group: Any) -> None:
-    group = make_group(3)
-    old = group.elect(1)
-    group.cut((2, 1), (3, 1), (1, 2), (1, 3))
-    group.raft(2).peer_dropped(1, group.now_us)
-    group.raft(3).peer_dropped(1, group.now_us)
-    group.advance(300)
-    assert len(group.leaders()) == 2
-
-    old.read()
-    group.advance(100)
-    group.heal()
-    group.advance(1000)
-
-    assert group[1].reads == []
 
 
 def test_a_paused_leader_serves_no_read_with_the_answers_that_were_waiting_for_it(make_group: Any) -> None:

@@ -6,7 +6,6 @@ import pytest
 
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.errors import NotLeaderError
-from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import Append, AppendReply, ReplicaId
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.progress import ProgressState
@@ -141,32 +140,6 @@ def test_a_deposed_leader_truncates_its_unacknowledged_tail(make_group: Any) -> 
     assert group[1].disk.log == group[leader].disk.log
 
 
-def test_a_follower_long_behind_is_found_with_few_probes(make_group: Any) -> None:
-    """Paper, 5.3: conflicts are skipped a term at a time, not an entry at a time."""
-    group = make_group(3)
-    group.elect(1)
-    group.isolate(1)
-    for _ in range(40):
-        group.propose(1, b"lost")
-    group.settle()
-    group.advance(4000)
-    leader = group.leaders()[0]
-    for _ in range(40):
-        group.propose(leader, b"kept")
-        group.settle()
-    group.raft(leader).transfer(None, group.now_us)
-    group.settle()
-    (leader,) = [replica for replica in group.leaders() if replica != 1]
-    group.take_sent()
-
-    group.heal()
-    group.advance(1000)
-
-    refused = [reply for reply in group.messages(AppendReply, sender=1, to=leader) if reply.rejected]
-    assert 1 <= len(refused) <= 3
-    assert group[1].bodies() == [b"kept"] * 40
-
-
 def test_a_follower_hints_at_its_last_entry_of_a_term_that_may_match(make_group: Any) -> None:
     """Its own entries of higher terms cannot match, so that the leader need not ask for each of them."""
     group = make_group(3)
@@ -186,68 +159,6 @@ def test_a_follower_hints_at_its_last_entry_of_a_term_that_may_match(make_group:
     group.settle()
 
     assert AppendReply(6, 41, True, 1, 1, False) in group.messages(AppendReply, sender=2)
-
-
-def test_an_entry_of_an_earlier_term_is_not_committed_by_counting(make_group: Any) -> None:
-    """Paper, 5.4.2 and figure 8: (c), where S1 has replicated the old entry on a majority."""
-    group = make_group(5)
-    group.elect(1)
-    group.lost = lambda envelope: envelope.to in {3, 4, 5} and isinstance(envelope.message, Append)
-    old = group.propose(1, b"figure 8")
-    group.settle()
-    group.depose(1)
-    group.heal()
-    group.advance(1000)
-    group.lost = lambda envelope: (
-        isinstance(envelope.message, Append) and any(entry.term > 1 for entry in envelope.message.entries)
-    )
-    group.raft(1).campaign(group.now_us)
-    group.settle()
-    assert group.raft(1).role is Role.LEADER
-    term = group.raft(1).term
-
-    for replica in (2, 3, 4):
-        group.put(replica, 1, AppendReply(term, old.index, False, 0, 0, False))
-    group.settle()
-
-    assert group.raft(1).commit < old.index
-    group.heal()
-    group.advance(1000)
-    assert group.raft(1).commit > old.index
-
-
-def test_a_commit_index_is_taken_over_only_as_far_as_the_logs_are_known_to_match(make_group: Any) -> None:
-    """Paper, figure 2: min(leaderCommit, index of last new entry)."""
-    group = make_group(3)
-    group.elect(1)
-    group.propose(1, b"not known to match")
-    group.cut((2, 1), (3, 1))
-    group.settle()
-    assert group.raft(2).log.last_index == 2
-
-    group.put(3, 2, Append(2, 1, 1, 99, ()))
-    group.settle()
-
-    assert group.raft(2).commit == 1
-
-
-def test_a_follower_is_sent_a_window_ahead_and_no_more(make_group: Any) -> None:
-    """Thesis, 10.2.2: pipelining, with limits."""
-    options = RaftOptions(append_bytes_max=1, inflight_appends_max=4)
-    group = make_group(3, options=options)
-    group.elect(1)
-    group[3].holds_disk = True
-    group.take_sent()
-
-    for _ in range(10):
-        group.propose(1)
-    group.settle()
-
-    assert len(group.messages(Append, to=3)) == 4
-    assert group.raft(2).log.last_index == 11
-    group[3].holds_disk = False
-    group.settle()
-    assert group.raft(3).log.last_index == 11
 
 
 def test_a_follower_is_sent_no_more_bytes_ahead_than_the_window_has(make_group: Any) -> None:

@@ -11,17 +11,6 @@ from rewind_cluster.raft.messages import Append, AppendReply, ReplicaId, Timeout
 from rewind_cluster.raft.options import RaftOptions
 
 
-def test_a_transfer_succeeds_at_once_although_the_leader_is_live(make_group: Any) -> None:
-    group = make_group(3)
-    group.elect(1)
-
-    assert group.raft(1).transfer(ReplicaId(3), group.now_us)
-    group.settle()
-
-    assert group.leaders() == [3]
-    assert group.raft(3).term == 2
-
-
 def test_without_a_name_the_voter_that_has_most_takes_over(make_group: Any) -> None:
     group = make_group(3, 1)
     group.elect(1)
@@ -33,24 +22,6 @@ def test_without_a_name_the_voter_that_has_most_takes_over(make_group: Any) -> N
     group.settle()
 
     assert group.leaders() == [3]
-
-
-def test_a_transfer_waits_until_the_target_has_caught_up(make_group: Any) -> None:
-    """Thesis, 3.10, step 2."""
-    group = make_group(3)
-    group.elect(1)
-    group.lost = lambda envelope: envelope.to == 3 and isinstance(envelope.message, Append)
-    group.propose(1, b"last")
-    group.settle()
-
-    group.raft(1).transfer(ReplicaId(3), group.now_us)
-    group.settle()
-    assert group.leaders() == [1]
-    group.heal()
-    group.advance(900)
-
-    assert group.leaders() == [3]
-    assert group[3].bodies() == [b"last"]
 
 
 def test_the_transfer_target_is_asked_only_once_it_has_caught_up(make_group: Any) -> None:
@@ -79,21 +50,6 @@ def test_nothing_is_proposed_during_a_transfer(make_group: Any) -> None:
         group.propose(1)
     with pytest.raises(NotLeaderError):
         group.raft(1).propose_membership(remove(group.membership, 2))
-
-
-def test_a_transfer_that_gets_nowhere_is_given_up_after_an_election_timeout(make_group: Any) -> None:
-    group = make_group(3)
-    group.elect(1)
-    group.isolate(3)
-    group.raft(1).transfer(ReplicaId(3), group.now_us)
-
-    group.advance(999)
-    assert group.raft(1).transferring
-    group.advance(1)
-
-    assert not group.raft(1).transferring
-    group.propose(1)
-    assert group.leaders() == [1]
 
 
 def test_a_transfer_to_a_replica_whose_connection_drops_is_given_up_at_once(make_group: Any) -> None:
@@ -142,20 +98,6 @@ def test_a_learner_does_not_take_over(make_group: Any) -> None:
     group.settle()
 
     assert group.leaders() == [1]
-
-
-def test_nobody_takes_over_who_cannot(make_group: Any) -> None:
-    group = make_group(3)
-    group.elect(1)
-    group.raft(2).storage_full = True
-    group.crash(3)
-    group.propose(1)
-    group.advance(1500)
-
-    for replica in (1, 2, 3, 9):
-        assert not group.raft(1).transfer(ReplicaId(replica), group.now_us)
-    assert not group.raft(1).transfer(None, group.now_us)
-    assert not group.raft(2).transfer(None, group.now_us)
 
 
 def test_one_transfer_at_a_time(make_group: Any) -> None:

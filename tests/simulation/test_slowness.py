@@ -39,7 +39,7 @@ BUGS = {  # the fault, the finding, and the function with the condition that nev
     "feed ignores the leader's position": (
         LINK,
         CONSUMER_BEHIND,
-        feeds.Subscriptions.answered,
+        feeds.Subscriptions._probe_answered,
         "request.error is None and request.result > feed.through",
     ),
 }

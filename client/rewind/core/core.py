@@ -385,16 +385,14 @@ class Core:
 
     def _request_done(self, request: Request) -> None:
         """Pass a completed request to the component that made it, or to the shell if the application made it."""
-        if request.future is None and (  # Only the shell gives a request a future.
-            self._writers.session_opened(request, self._work.completed)
-            or self.subscriptions.answered(request)
-            or self.groups.answered(request)
-            or self._cuts.answered(request)
-        ):
-            self._dirty = True
-            self._in_flight -= 1
-        else:
+        on_done, request.on_done = request.on_done, None
+        if on_done is not None:
+            on_done(request)
+        elif not self._writers.session_opened(request, self._work.completed):
             self._work.completed.append(request)
+            return
+        self._dirty = True
+        self._in_flight -= 1
 
     def _requeue_lost(self, connection: Connection) -> None:
         """Requeue a connection's messages in flight: they may or may not have arrived, and no answer will come."""

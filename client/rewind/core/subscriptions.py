@@ -19,6 +19,7 @@ regularly asks the partition's leader for the newest position, and leaves a repl
 import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from rewind.core.base.connection import LEVEL_RECHECK_US, UNRESPONSIVE_US, Connection
 from rewind.core.base.request_types import ReadConsistency, get_position
@@ -86,8 +87,6 @@ class Subscriptions:
         self.active: dict[SubscriptionState, list[PartitionFeed]] = {}  # no feeds are listed if shared ones serve it
         self._unassigned: list[PartitionFeed] = []  # feeds that wait for a replica
         self._assigned: dict[tuple[str, int], PartitionFeed] = {}  # keyed by address and subscription number
-        self._probes: dict[Request, PartitionFeed] = {}
-        self._rereads: dict[Request, Reread] = {}
         self._failed_rereads: list[Reread] = []  # they are repeated at the next check
         self._consumed: deque[Batch] = deque()  # consumers add to this from their own threads
         self._leaders: frozenset[str] = frozenset()  # the nodes that lead data partitions
@@ -193,11 +192,11 @@ class Subscriptions:
         """Send a request for events that a consumer must read again, and repeat it until the consumer gets them."""
         if feed.subscription in self.active:
             request = make_request()
-            self._rereads[request] = feed, make_request
+            request.on_done = partial(self._reread_answered, (feed, make_request))
             self._submit(request, now_us)
 
-    def _reread_answered(self, request: Request) -> None:
-        feed, _ = reread = self._rereads.pop(request)
+    def _reread_answered(self, reread: Reread, request: Request) -> None:
+        feed, _ = reread
         if feed.subscription not in self.active:
             return
         if request.error is None:
@@ -519,21 +518,13 @@ class Subscriptions:
         newest = ReadConsistency(fresh=True, at_least=0)
         probe = get_position(feed.subscription.origin, feed.partition, newest, PROBE_TIMEOUT_US)
         feed.start_probe(probe, now_us)
-        self._probes[probe] = feed
+        probe.on_done = partial(self._probe_answered, feed)
         self._submit(probe, now_us)
 
-    def answered(self, request: Request) -> bool:
-        """Handle a completed request, and return whether it belonged to a feed."""
-        if request in self._rereads:
-            self._reread_answered(request)
-            return True
-        feed = self._probes.pop(request, None)
-        if feed is None:
-            return self._fanout.answered(request)
+    def _probe_answered(self, feed: PartitionFeed, request: Request) -> None:
         feed.probe = None
         if request.error is None and request.result > feed.through:
             if feed.probed_us - feed.moved_us >= IDLE_CHECK_US and feed.is_starved:
                 feed.expected = (request.result, request.sent_us)
             else:  # The time counts from the answer, because a busy leader's position is newer than the request.
                 feed.leader_position = (request.result, self._check_us)
-        return True

@@ -128,6 +128,7 @@ class Request(Call[Result]):
         "make",
         "node_id",
         "not_before_us",
+        "on_done",
         "partition",
         "retry_codes",
         "sent_us",
@@ -167,6 +168,7 @@ class Request(Call[Result]):
         self.unanswered = 0  # attempts that may have taken effect
         self.damaged_attempts = 0
         self.last_refusal: Failed | None = None
+        self.on_done: Callable[[Request], None] | None = None  # The core calls it in place of waking a caller.
 
     def describe(self) -> str:
         """Return a description for error messages."""

@@ -73,7 +73,7 @@ class LocalMember:
         self._claiming: dict[int, int] = {}  # the partitions being claimed, and since when
         self._claim_after_us: dict[int, int] = {}
         self._claim_subscriptions: dict[PartitionClaim, SubscriptionState] = {}
-        self._pending: dict[Request, Callable[[Request], None]] = {}
+        self._pending: set[Request] = set()
         self._evicted_reads: set[Request] = set()  # the pending requests that read evicted events
         self._read_after_us = 0  # the earliest retry after a failed read of evicted events
         self._is_heartbeat_pending = False
@@ -137,11 +137,10 @@ class LocalMember:
             self.deliveries.left = True
         self.deliveries.end(error)
 
-    def answered(self, request: Request) -> bool:
-        """Handle a completed request, and return whether it belonged to this member."""
-        accept = self._pending.pop(request, None)
-        if accept is None or self.has_ended:
-            return accept is not None
+    def _answered(self, accept: Callable[[Request], None], request: Request) -> None:
+        self._pending.remove(request)
+        if self.has_ended:
+            return
         code = None if request.error is None or request.last_refusal is None else request.last_refusal.code
         # A read of one parked or evicted event, which is answered with `AllIs`, is retried whatever its error.
         can_end_member = request.answer is not AllIs
@@ -156,7 +155,6 @@ class LocalMember:
                     claim.scheduled_us = 0
             self._flush_log()
         self.due_us = 0
-        return True
 
     def _is_overtaken(self, request: Request) -> bool:
         """Return whether retention has overtaken the member: evicted events have expired, and it may not skip them."""
@@ -179,7 +177,8 @@ class LocalMember:
         self.end(advised(EventsDeleted(problem), Advice("skip_expired=True", "--skip-expired", "skip_expired=true")))
 
     def _begin(self, request: Request, accept: Callable[[Request], None], now_us: int) -> None:
-        self._pending[request] = accept
+        self._pending.add(request)
+        request.on_done = partial(self._answered, accept)
         self._submit(request, now_us)
 
     def _failed(self, what: str, partition: int, request: Request) -> None:
@@ -538,7 +537,3 @@ class Groups:
         """Return when `tick` is due."""
         due = [member.due_us for member in self.members.values() if not member.has_ended]
         return min(due) if due else None
-
-    def answered(self, request: Request) -> bool:
-        """Handle a completed request, and return whether it belonged to a member."""
-        return any(member.answered(request) for member in self.members.values())

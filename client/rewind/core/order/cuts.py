@@ -177,7 +177,8 @@ class _PendingCut:
                     view = ReadConsistency(fresh=True, at_least=at_least, begun=True)
                     search = seek_time(timestamp, request.origin, partition, view, max(1, request.deadline_us - now_us))
                     self.missing.append(partition)
-                    self._cuts.submit(search, partial(self._found, found), now_us)
+                    search.on_done = partial(self._found, found)
+                    self._cuts.submit(search, now_us)
         self._finish_if_complete()
 
     def _found(self, found: dict[int, int], search: Request) -> None:
@@ -212,7 +213,7 @@ class _PendingCut:
 class Cuts:
     """The pending cuts of a core, and the resolvers that ask the leaders for them.
 
-    `begin` submits a request to the core, and `done` is called with each `CutRequest` that has ended.
+    `submit` sends a request through the core, and `done` is called with each `CutRequest` that has ended.
     """
 
     def __init__(
@@ -221,18 +222,15 @@ class Cuts:
         routing: Routing,
         clock: HybridClock,
         random: Callable[[], float],
-        begin: Callable[[Request, int], None],
+        submit: Callable[[Request, int], None],
         done: Callable[[Request], None],
     ) -> None:
         self.resolvers: dict[int, Resolver] = {}  # A context has one while a cut or a subscription needs it.
-        self._make_resolver = partial(
-            Resolver, connections=connections, routing=routing, random=random, submit=self.submit
-        )
+        self._make_resolver = partial(Resolver, connections=connections, routing=routing, random=random, submit=submit)
         self._clock = clock
-        self._begin = begin
+        self.submit = submit
         self._done = done
         self._pending: dict[_PendingCut, None] = {}
-        self._callbacks: dict[Request, Callable[[Request], None]] = {}
 
     def add(self, request: CutRequest) -> None:
         """Begin a cut."""
@@ -256,18 +254,6 @@ class Cuts:
         del resolver.listeners[listener]
         if not resolver.listeners:
             del self.resolvers[context]
-
-    def submit(self, request: Request, done: Callable[[Request], None], now_us: int) -> None:
-        """Begin a request, and have `done` called when it has ended."""
-        self._callbacks[request] = done
-        self._begin(request, now_us)
-
-    def answered(self, request: Request) -> bool:
-        """Handle the end of a request, and return whether `submit` had begun it."""
-        done = self._callbacks.pop(request, None)
-        if done is not None:
-            done(request)
-        return done is not None
 
     def dispatch(self, now_us: int) -> bool:
         """Send the requests that are due, and return whether one lacks a leader."""

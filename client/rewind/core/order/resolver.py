@@ -26,8 +26,7 @@ from rewind_cluster.protocol.ranges import Cut, CutIs, CutRow
 REQUEST_TIMEOUT_US = WARN_AFTER_US
 NOW_CLOCK = 0  # A `Cut` with this `clock` asks for the node's current time.
 
-# This submits a request. Its arguments are the request, a function to call when it has ended, and the current time.
-Submit = Callable[[Request, Callable[[Request], None], int], None]
+Submit = Callable[[Request, int], None]  # It sends a request through the core, at the given time.
 
 
 class Listener(Protocol):
@@ -126,9 +125,9 @@ class Resolver:
             if channel.request is None and channel.not_before_us <= now_us:
                 clock = NOW_CLOCK if is_now else max(wanted[partition] for partition in partitions)
                 channel.request = self._request(node_id, partitions, clock)
-                done = partial(self._answered, channel, partitions, clock, self._next_number)
+                channel.request.on_done = partial(self._answered, channel, partitions, clock, self._next_number)
                 self._next_number += 1
-                self._submit(channel.request, done, now_us)
+                self._submit(channel.request, now_us)
 
     def _request(self, node_id: str, partitions: list[int], clock: int) -> Request:
         # Once the cluster has the feature level for cuts, a node that answers `INVALID` has merely not learnt that yet.

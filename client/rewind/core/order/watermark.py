@@ -109,7 +109,8 @@ class Watermark:
         if self._start_cut is None and not self._is_cutting:
             self._is_cutting = True
             request = CutRequest(self._subscription.origin, tuple(self._partitions), WARN_AFTER_US)
-            self._cuts.submit(request, self._start_cut_ended, now_us)
+            request.on_done = self._start_cut_ended
+            self._cuts.submit(request, now_us)
         for number, partition in self._partitions.items():
             if partition.promised < self._latest and len(partition.promises) < PROMISES_MAX:
                 self._resolve(number, partition, now_us)

@@ -22,7 +22,7 @@ from enum import Enum, auto
 from functools import partial
 from itertools import dropwhile
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import Protocol
 
 from rewind.core.base.expiry import check_overtaken, stream_forgotten
 from rewind.core.base.request_types import (
@@ -460,7 +460,8 @@ class SharedFeed:
         request = get_position(
             self.source.origin, self.source.partition, ReadConsistency(fresh=True, at_least=0), READ_TIMEOUT_US
         )
-        self._fanout.submit(request, partial(self._head_answered, subscribers_waiting), now_us)
+        request.on_done = partial(self._head_answered, subscribers_waiting)
+        self._fanout.submit(request, now_us)
 
     def _head_answered(self, subscribers_waiting: list[Subscriber], request: Request) -> None:
         self._is_requesting_head = False
@@ -481,44 +482,25 @@ class SharedFeed:
         subscriber.budget.used += size
         # A replica that has reached the position of the feed's lease has applied the same deletions.
         subscriber.lease, consistency = self._lease, consistency.from_here(self._lease.position)
-        accept: Callable[[Any], None]
-        if not subscriber.reads_by_position:
-            after = subscriber.version
-            accept = partial(self._accept_chunk, subscriber)
-            make_request = partial(
-                read_chunk,
-                subscription.origin,
-                partition,
-                subscription.stream,
-                consistency,
-                READ_TIMEOUT_US,
-                count_max=CHUNK_EVENTS_MAX,
-            )
+        origin, timeout_us = subscription.origin, READ_TIMEOUT_US
+        if subscriber.reads_by_position:
+            read = partial(read_range, origin, partition, consistency, timeout_us, subscription.event_filter)
+            request = read(after=subscriber.through, count_max=RANGE_EVENTS_MAX, bytes_max=size, reverse=False)
         else:
-            after = subscriber.through
-            accept = partial(self._accept_range, subscriber)
-            make_request = partial(
-                read_range,
-                subscription.origin,
-                partition,
-                consistency,
-                READ_TIMEOUT_US,
-                subscription.event_filter,
-                count_max=RANGE_EVENTS_MAX,
-            )
+            read = partial(read_chunk, origin, partition, subscription.stream, consistency, timeout_us)
+            request = read(after=subscriber.version, count_max=CHUNK_EVENTS_MAX, bytes_max=size, reverse=False)
         self._reads_in_flight += 1
-        request = make_request(after=after, bytes_max=size, reverse=False)
-        self._fanout.submit(request, partial(self._read_answered, subscriber, accept, size), now_us)
+        request.on_done = partial(self._read_answered, subscriber, size)
+        self._fanout.submit(request, now_us)
 
-    def _read_answered(
-        self, subscriber: Subscriber, accept: Callable[[Any], None], size: int, request: Request
-    ) -> None:
+    def _read_answered(self, subscriber: Subscriber, size: int, request: Request) -> None:
         self._reads_in_flight -= 1
         self._fanout.due[self] = None
         error = request.error
         if error is None and subscriber in self.subscribers:
+            accept = self._accept_range if subscriber.reads_by_position else self._accept_chunk
             try:
-                accept(request.result)
+                accept(subscriber, request.result)
             except (ProtocolError, EventsDeleted) as rejection:
                 error = rejection
         subscriber.budget.release(size)
@@ -608,10 +590,9 @@ class Fanout:
         self.shared_feeds: dict[Source, SharedFeed] = {}
         self.due: dict[SharedFeed, None] = {}  # the shared feeds that have work in `dispatch`
         self._host = host
-        self._submit = submit
+        self.submit = submit
         self._subscribers: dict[SubscriptionState, list[Subscriber]] = {}
         self._subscriber_count = 0
-        self._requests: dict[Request, Callable[[Request], None]] = {}
         self._failed: dict[Subscriber, RewindError] = {}
 
     def add(self, subscription: SubscriptionState, prefix: str) -> None:
@@ -652,18 +633,6 @@ class Fanout:
         for shared in due:
             if shared.subscribers:
                 shared.dispatch(now_us)
-
-    def submit(self, request: Request, done: Callable[[Request], None], now_us: int) -> None:
-        """Begin a request, and have `done` called when it has ended."""
-        self._requests[request] = done
-        self._submit(request, now_us)
-
-    def answered(self, request: Request) -> bool:
-        """Handle the end of a request, and return whether it was one of the shared feeds'."""
-        done = self._requests.pop(request, None)
-        if done is not None:
-            done(request)
-        return done is not None
 
     def retry(self, subscriber: Subscriber, error: RewindError) -> None:
         """Have a subscriber repeat its request at the next `tick`."""

@@ -107,6 +107,13 @@ class Raft(Elector):
         }
         log.mark_committed(commit)
 
+    def check(self) -> None:
+        """Assert the invariants. Tests call this after each turn, and production never does."""
+        assert self.commit <= self.log.last_index >= self.log.persisted
+        assert (self._leadership is not None) == (self.role is Role.LEADER)
+        if self._leadership is not None:
+            self._leadership.check(self.term, self.membership)
+
     def step(self, envelope: Envelope, now_us: int) -> None:
         """Handle a message; one for another partition or replica is dropped."""
         if envelope.partition != self.partition or envelope.to != self.replica:

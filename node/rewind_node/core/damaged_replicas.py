@@ -16,7 +16,7 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries
 from rewind_node.partition.applied.applying import apply_to_map
-from rewind_node.partition.repair import FETCH_ENTRIES, Repair
+from rewind_node.partition.repair import FETCH_ENTRIES, Repair, RepairPhase
 from rewind_node.partition.replica import APPLY_BYTES_MAX, Replica
 from rewind_node.state import State
 
@@ -82,7 +82,7 @@ class DamagedReplicas:
         repair = None if wait else next((each for each in self._state.repairs.values() if each.has_work), None)
         if repair is not None:
             repair.work()
-            if repair.done:
+            if repair.phase is RepairPhase.DONE:
                 self._finish_repair(repair.partition, repair)
             elif repair.wanted is not None:
                 self._fetch_entries(repair, repair.wanted)

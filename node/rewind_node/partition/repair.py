@@ -21,6 +21,7 @@ different number of entries than was counted, because it may have lost an unknow
 
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum, auto
 
 from msgspec.structs import replace
 
@@ -93,23 +94,27 @@ class LogCheck:
         self.covered += entry.index - entry.first_index
 
 
-class Repair:
-    """The repair of one replica. `wanted` is the first entry to fetch from the leader, or None.
+class RepairPhase(Enum):
+    """The steps of a repair. The first two alternate until the whole log is verified."""
 
-    `fork_index`: the last entry that the partition has inherited from another cluster.
-    """
+    VERIFYING = auto()
+    FETCHING = auto()  # It waits for the leader's copy of the entry at which verifying has stopped.
+    DROPPING_INDEXES = auto()
+    DONE = auto()
+    UNREPAIRABLE = auto()
+
+
+class Repair:
+    """The repair of one replica. `fork_index`: the last entry that its partition has inherited from another cluster."""
 
     def __init__(self, store: Store, partition: int, reason: str, fork_index: int = 0) -> None:
         self.partition = partition
         self.reason = reason
-        self.wanted: int | None = None
+        self.phase = RepairPhase.VERIFYING
         self.repaired = 0
-        self.done = False
-        self.unrepairable = False
         self._store = store
         self._check = LogCheck(store, partition)
         self._fork_index = fork_index
-        self._verified = False
         self._last_corrupt = 0  # the index at which corruption was last found
         self._state = self._read_state()
         # A log that ends before what was applied has lost its end: that is fetched as well.
@@ -133,18 +138,26 @@ class Repair:
         return 0 if self._state is None else self._state.replica
 
     @property
+    def wanted(self) -> int | None:
+        """The first entry to fetch from the leader, or None."""
+        return self._check.next_index if self.phase is RepairPhase.FETCHING else None
+
+    @property
+    def unrepairable(self) -> bool:
+        """Whether the repair has given up."""
+        return self.phase is RepairPhase.UNREPAIRABLE
+
+    @property
     def has_work(self) -> bool:
         """Whether the repair can go on without entries from the leader."""
-        return not (self.unrepairable or self.wanted is not None or self.done)
+        return self.phase in (RepairPhase.VERIFYING, RepairPhase.DROPPING_INDEXES)
 
     def work(self) -> None:
         """Do one slice of the repair."""
-        if not self.has_work:
-            return
         try:
-            if not self._verified:
+            if self.phase is RepairPhase.VERIFYING:
                 self._verify()
-            else:
+            elif self.phase is RepairPhase.DROPPING_INDEXES:
                 self._drop_indexes()
         except DamagedError as error:
             self.give_up(f"its stored data cannot be repaired: {error}")
@@ -152,8 +165,7 @@ class Repair:
     def give_up(self, reason: str) -> None:
         """Take the replica out of service permanently, and record the reason."""
         self.reason = f"{reason}, so it {REPLACED}"
-        self.wanted = None
-        self.unrepairable = True
+        self.phase = RepairPhase.UNREPAIRABLE
 
     def _drop_indexes(self) -> None:
         """Drop a slice of the indexes, and rewrite the state each time, in case it has been corrupted since."""
@@ -166,7 +178,8 @@ class Repair:
         term = max(state.term, self._check.term)
         vote = state.vote if term == state.term else 0
         self._store.put_replica_state(self.partition, replace(state, applied=0, term=term, vote=vote))
-        self.done = self._store.delete_index_rows(self.partition, DROP_ROWS)
+        if self._store.delete_index_rows(self.partition, DROP_ROWS):
+            self.phase = RepairPhase.DONE
 
     def _verify(self) -> None:
         try:
@@ -174,7 +187,7 @@ class Repair:
             if self._check.walk(end, SLICE_BYTES):
                 self._store.put_covered(self.partition, self._check.covered)
                 self._store.last_index(self.partition)  # raises unless the end of the log is now certain
-                self._verified = True
+                self.phase = RepairPhase.DROPPING_INDEXES
         except DamagedError:
             self._handle_corruption()
 
@@ -193,7 +206,7 @@ class Repair:
         if self._is_intact(index) or self._store.has_lost_rows(self.partition, index - 1):
             self.give_up(f"the pages of its log are inconsistent at entry {index}")
         else:
-            self.wanted = index
+            self.phase = RepairPhase.FETCHING
 
     def _is_intact(self, index: int) -> bool:
         entry = self._stored(index)
@@ -270,7 +283,7 @@ class Repair:
         self._end = max(state.applied, state.membership_index)
         self._check = LogCheck(self._store, self.partition)
         self._last_corrupt = 0
-        self.wanted = None
+        self.phase = RepairPhase.VERIFYING
 
     def _restore_entries(self, entries: Sequence[Entry]) -> None:
         # The leader has sent only the rest of a gap, and cannot know the digest before it. The local log supplies that.
@@ -287,12 +300,11 @@ class Repair:
             try:
                 self._check.advance(entry)
             except DamagedError as error:
-                self.wanted = self._check.next_index
                 raise ProtocolError(f"what the leader sent does not fit: {error}") from error
             self._put(entry)
             if major_faults() > faults_max:
                 break
-        self.wanted = None
+        self.phase = RepairPhase.VERIFYING
 
     def _raise_horizon(self, horizon: int) -> None:
         """Store the horizon of fetched compacted entries: the index of the snapshot that makes up for what they lack.

@@ -35,8 +35,8 @@ class Run:
         self.log: list[Event] = []
         self.expired = self.fed = 0
         granted = Granted(1, 0, (), (), (), feature_levels.V0_3, (), [])
-        self.claim = PartitionClaim(1, granted, ClaimTerms(10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
-        self.answers: deque[tuple[str, BacklogGap | list[Event]]] = deque()
+        self.claim = PartitionClaim(1, granted, ClaimTerms(Filter(), 10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
+        self.answers: deque[tuple[Backlog, BacklogGap | list[Event]]] = deque()
         self.held: list[HeldEvent] = []
         self.delivered: list[Event] = []
 
@@ -71,9 +71,8 @@ class Run:
         self.claim._evict(self.claim.window.queues)
 
     def read(self) -> None:
-        for backlog in self.claim.to_read():
-            self.claim.reading.add(backlog.stream)
-            self.answers.append((backlog.stream, self._answer(backlog)))
+        for backlog in self.claim.begin_reads(len(STREAMS)):
+            self.answers.append((backlog, self._answer(backlog)))
 
     def _answer(self, backlog: Backlog) -> BacklogGap | list[Event]:
         left = self.left(backlog.stream)
@@ -86,12 +85,7 @@ class Run:
 
     def receive(self) -> None:
         if self.answers:
-            stream, answer = self.answers.popleft()
-            self.claim.reading.remove(stream)
-            if isinstance(answer, BacklogGap):
-                self.claim.window.skip(stream, answer)
-            else:
-                self.claim.put_backlog(answer, Filter(), LEASE, NOW_US)
+            self.claim.end_read(*self.answers.popleft(), LEASE, NOW_US)
 
 
 @pytest.mark.parametrize("first_seed", [0, 100])
@@ -104,6 +98,7 @@ def test_each_event_that_is_left_is_delivered_once_and_in_order(first_seed: int)
 
         for action in run.random.choices(actions, weights, k=150):
             action()
+            run.claim.check()
         for action in draining * 2 * len(run.log):
             action()
 

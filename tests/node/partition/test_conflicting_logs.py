@@ -11,7 +11,7 @@ from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.core import damaged_replicas
 from rewind_node.partition import repair
-from rewind_node.partition.repair import Repair
+from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import ReplicaState, Store
@@ -99,7 +99,7 @@ def test_truncating_a_membership_restores_the_previous_one(place):
     store.engine.crash()
     after = store.replica_state(0)
 
-    assert begun.done
+    assert begun.phase is RepairPhase.DONE
     assert store.last_index(0) == 1
     assert (after.membership, after.membership_index) == (MEMBERS.pack(), 0)
 
@@ -144,7 +144,7 @@ def test_a_conflicting_tail_of_a_higher_term_is_truncated_once_a_later_term_comm
     for _ in range(3):
         begun.work()
 
-    assert begun.done
+    assert begun.phase is RepairPhase.DONE
     assert store.last_index(0) == 2, "all but the first of them, of which nothing was told"
 
 
@@ -206,4 +206,4 @@ def test_rows_hidden_by_a_corrupt_key_are_truncated_with_the_others(tmp_path):
     store.engine.close()
 
     assert left == 4
-    assert begun.done
+    assert begun.phase is RepairPhase.DONE

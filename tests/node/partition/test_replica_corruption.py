@@ -24,7 +24,7 @@ from rewind_node.core import damaged_replicas
 from rewind_node.core import replicas as replicas_module
 from rewind_node.health.status import status
 from rewind_node.partition import repair
-from rewind_node.partition.repair import Repair
+from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import ReplicaState, Store
 
@@ -504,6 +504,6 @@ def test_a_repair_that_adds_or_removes_a_membership_changes_the_stored_one(known
         repair.work()
     after = store.replica_state(0)
 
-    assert repair.done
+    assert repair.phase is RepairPhase.DONE
     assert (after.membership_index, after.membership) == ((0, first.pack()) if known_index else (3, second.pack()))
     assert (after.term, after.vote) == (5, 1)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
-from rewind_node.partition.repair import FETCH_ENTRIES, Repair
+from rewind_node.partition.repair import FETCH_ENTRIES, Repair, RepairPhase
 from rewind_node.storage.base.layout import U64
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.store import ReplicaState, Store
@@ -131,7 +131,7 @@ class Damaged:
 
     def _repair_once(self, reason: str) -> Repair:
         repair = Repair(self.store, PARTITION, reason)
-        while not (repair.done or repair.unrepairable):
+        while not (repair.phase is RepairPhase.DONE or repair.unrepairable):
             repair.work()
             if repair.wanted is not None:
                 first = repair.wanted
@@ -211,7 +211,7 @@ def test_a_log_ends_where_it_did_though_neither_key_nor_body_of_its_last_entry_i
     repair = Repair(damaged.store, PARTITION, "damaged")
     while repair.wanted is None:
         repair.work()
-        assert not repair.done
+        assert repair.phase is not RepairPhase.DONE
     ends = damaged.store.last_index(PARTITION)
     damaged.repair()
 
@@ -248,7 +248,7 @@ def test_no_flipped_bit_of_the_last_key_ends_a_log_elsewhere(
     repairs = damaged.repair()
 
     assert len(repairs) == 1
-    assert repairs[0].done
+    assert repairs[0].phase is RepairPhase.DONE
     assert repairs[0].repaired == 0, "nothing was lost"
     assert damaged.load().last_index == count
     assert damaged.read() == [entry.data for entry in damaged.entries]
@@ -271,7 +271,7 @@ def test_a_log_that_lost_keys_and_bodies_of_its_last_entries_is_repaired_whole_o
 
     if lost > 1 and repairs[-1].unrepairable:  # several damaged keys can be equal to those of sound rows
         return
-    assert repairs[-1].done
+    assert repairs[-1].phase is RepairPhase.DONE
     assert damaged.load().last_index == count
     assert damaged.read() == [entry.data for entry in damaged.entries]
 
@@ -327,5 +327,5 @@ def test_an_end_that_is_truly_gone_is_fetched_up_to_what_was_applied(damaged: Da
 
     repair = damaged._repair_once("its end is gone")
 
-    assert repair.done
+    assert repair.phase is RepairPhase.DONE
     assert damaged.load().last_index == ENTRIES

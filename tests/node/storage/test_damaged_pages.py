@@ -11,7 +11,7 @@ import pytest
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.partition.repair import Repair
+from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.layout import U64
 from rewind_node.storage.base.tables import Pair
@@ -68,7 +68,7 @@ def repaired(repair: Repair, entries: list[Entry]) -> Repair:
     """Work on a repair, with a leader that has all entries, until it ends."""
     for _ in range(SLICES_MAX):
         repair.work()
-        if repair.done or repair.unrepairable:
+        if repair.phase is RepairPhase.DONE or repair.unrepairable:
             return repair
         if repair.wanted is not None:
             repair.received(repair.wanted, [entry.data for entry in entries[repair.wanted - 1 :]])

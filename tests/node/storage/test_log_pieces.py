@@ -10,7 +10,7 @@ import pytest
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.partition.repair import Repair
+from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.log_pieces import KEY, PIECE_BYTES, REST_BYTES
 from rewind_node.storage.log.store import ReplicaState, Store
@@ -145,7 +145,7 @@ def test_a_corrupt_missing_or_foreign_piece_is_corruption_of_its_entry_and_is_re
     with pytest.raises(DamagedError, match="entry 7"):
         Entry.decode(cut.entry(1, 7))
     repair = repaired(cut, entries)
-    assert (repair.done, repair.repaired) == (True, 1)
+    assert (repair.phase is RepairPhase.DONE, repair.repaired) == (True, 1)
     assert_whole(cut, entries)
 
 
@@ -162,7 +162,7 @@ def repaired(store: Store, entries: list[Entry]) -> Repair:
     repair = Repair(store, 1, "damaged")
     for _ in range(1000):
         repair.work()
-        if repair.done or repair.unrepairable:
+        if repair.phase is RepairPhase.DONE or repair.unrepairable:
             return repair
         if repair.wanted is not None:
             repair.received(repair.wanted, [entry.data for entry in entries[repair.wanted - 1 :]][:1])
@@ -204,7 +204,7 @@ def test_an_entry_is_replaced_though_a_key_of_its_pieces_is_corrupt_on_its_page(
     store = Store(LmdbEngine.open(tmp_path))
     repair = repaired(store, entries)
 
-    assert repair.done
+    assert repair.phase is RepairPhase.DONE
     assert_whole(store, entries)
     store.engine.close()
 

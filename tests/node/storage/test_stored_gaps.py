@@ -9,7 +9,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_node.formation.log_report import read_log_report
 from rewind_node.partition.applied.snapshots import SnapshotState
-from rewind_node.partition.repair import LogCheck, Repair
+from rewind_node.partition.repair import LogCheck, Repair, RepairPhase
 from rewind_node.storage.base import layout
 from rewind_node.storage.log.prepared import Prepared
 from rewind_node.storage.log.store import ReplicaState
@@ -110,7 +110,7 @@ def test_a_corrupt_count_of_covered_indexes_is_repaired_without_the_leader(store
     with pytest.raises(DamagedError, match="may end at 6 or 10"):
         store.last_index(1)
 
-    assert repair(store).done
+    assert repair(store).phase is RepairPhase.DONE
     assert store.last_index(1) == len(entries)
 
 
@@ -127,7 +127,7 @@ def test_a_log_is_repaired_from_a_leader_whose_gaps_differ(store, entries, row, 
     if leader_gap:
         leader[leader_gap[0] - 1 : leader_gap[1]] = [gap_of(entries, *leader_gap)]
 
-    assert repair(store, leader).done
+    assert repair(store, leader).phase is RepairPhase.DONE
     assert store.last_index(1) == 10
     assert LogCheck(store, 1).walk(10, 1 << 20)
 
@@ -138,7 +138,7 @@ def test_a_corrupt_gap_at_the_end_of_a_log_does_not_shorten_it(store, entries):
     gap[20] ^= 1
     store.engine.put("log:1", [(layout.U64.pack(7), bytes(gap))])
 
-    assert repair(store, entries).done
+    assert repair(store, entries).phase is RepairPhase.DONE
     assert store.last_index(1) == 7
 
 
@@ -147,7 +147,7 @@ def test_a_repair_waits_for_a_leader_that_has_compacted_less(store, entries):
     store.engine.put("log:1", [(layout.U64.pack(7), b"no entry")])
 
     assert repair(store, entries, compacted=8).wanted == 3
-    assert repair(store, [gap_of(entries, 3, 7)], compacted=9).done
+    assert repair(store, [gap_of(entries, 3, 7)], compacted=9).phase is RepairPhase.DONE
     assert store.known_state(1).compacted == 9
 
 

@@ -11,7 +11,6 @@ import pytest
 from rewind import ANY, NOW, NewEvent
 from rewind.calls import deleting
 from rewind.calls.steps import run_steps
-from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.groups.deliveries import Deliveries
 from rewind_cluster import feature_levels
 from rewind_cluster.deletion.erasure import ERASED_REASON
@@ -48,9 +47,7 @@ class Subscriber:
             start.accept(partition, execute(world, request))
         self.state, feeds = start.subscription(), self.client.core.subscriptions
         self.state.window = window or self.state.window
-        self.state.consumer = self.buffer = LeasedBuffer(
-            self.state, feeds, self.client.tell, lambda: self.client.monotonic_us
-        )
+        self.state.consumer = self.buffer = self.client.make_buffer(self.state)
         self.client.tell(partial(feeds.add, self.state))
 
     def take(self, limit_us=3 * S):

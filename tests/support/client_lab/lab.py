@@ -8,6 +8,7 @@ from typing import Any
 
 from fakes.cluster import FakeCluster
 from fakes.slow_link import SlowLink
+from state_checks import check_client
 
 from rewind.calls.calls import Calls
 from rewind.core.appends.append import Append
@@ -90,6 +91,7 @@ class Lab:
                 for frames in messages:
                     self._send(address, frames)
             moved = self._hand_on(work) or moved
+            check_client(self.core)
             moved = self._carry() or moved
             news = self.cluster.pushes(self.now_us)
             self.push(news)

@@ -11,6 +11,7 @@ from itertools import groupby
 from random import Random
 
 import msgpack
+from state_checks import check_all
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import DamagedError
@@ -140,6 +141,7 @@ class Node:
             self._steady_turn()
         while True:
             output = self.raft.take()
+            check_all([self.raft])
             self.reads.extend(output.reads)
             self.damage = self.damage or output.damage
             self.group.send(output.early)

@@ -32,7 +32,7 @@ from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StreamReader
-from rewind_node.partition.repair import Repair
+from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import segment_tree
@@ -279,7 +279,7 @@ class ModelReplica:
             if repair.wanted is not None:
                 self.crash()
                 return
-        while not repair.done:
+        while repair.phase is not RepairPhase.DONE:
             assert not repair.unrepairable, repair.reason
             self._fetch(repair, source, count)
             repair.work()

@@ -252,7 +252,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                SharedFeed._replay,
+                SharedFeed._deliver_history,
                 """
                 - found += selected
                 + pass

@@ -2,7 +2,6 @@
 
 from planted.plant import Change, Plant
 from rewind.core.groups.claim import PartitionClaim
-from rewind.core.groups.member import LocalMember
 from rewind.core.groups.report import Reporting
 from rewind.core.groups.window import Window
 from rewind_node.partition.applied.group_state import GroupState, _union
@@ -25,7 +24,7 @@ PLANTS = (
             Change(
                 PartitionClaim._deliver,
                 """
-                  self.delivered += 1
+                  self._delivered_count += 1
                 + self.reporting.settled(held.position, now_us, urgent=False)
                 """,
             ),
@@ -146,9 +145,9 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                LocalMember._settle,
+                PartitionClaim.begin_report,
                 """
-                  claim.state = ClaimState.RELEASING
+                  self.state = ClaimState.RELEASING
                 + report = type(report)([], [], [], [])
                 """,
             ),
@@ -343,7 +342,7 @@ PLANTS = (
             Change(
                 PartitionClaim._skip_through,
                 """
-                - self.reporting.filtered(self._scanned + 1, through)
+                - self.reporting.filtered(self.scanned + 1, through)
                 + pass
                 """,
             ),

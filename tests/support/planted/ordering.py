@@ -170,9 +170,9 @@ PLANTS = (
         "appends in flight are read although they are not after that time, so `until` and `after` overlap",
         _PendingCut.__init__,
         """
+          self._phase = _Phase.RESOLVING if request.until is not None and self._lowest <= seen else _Phase.WAITING
         + if request.after is not None and request.until is None:
-        +     self._target = 1
-          self._ticket = 0
+        +     self._phase, self._target = _Phase.RESOLVING, 1
         """,
     ),
     _plant(

@@ -15,6 +15,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from types import CodeType, FunctionType
 from typing import Any
+from unittest import mock
+
+import state_checks
 
 MARKS = {"-": (True, False), "+": (False, True), " ": (True, True)}  # whether a line stands there before, and after
 BETWEEN_HUNKS = "..."
@@ -68,8 +71,15 @@ class Plant:
 @contextmanager
 def planted(plant: Plant) -> Iterator[None]:
     """Plant a bug within the block. Raise `PlantError` if its patch does not apply."""
+    with mock.patch.object(state_checks, "ENABLED", new=False), changed(*plant.changes):
+        yield
+
+
+@contextmanager
+def changed(*changes: Change | Returns) -> Iterator[None]:
+    """Change functions within the block. Unlike `planted`, it leaves the `check()` methods on."""
     with ExitStack() as stack:
-        for change in plant.changes:
+        for change in changes:
             function = _function(change.where)
             stack.enter_context(_swapped(function, _variant(function, change)))
         yield

@@ -12,6 +12,7 @@ from typing import Protocol
 
 import msgpack
 from scenarios.wording import envelope_line, name_of, output_words
+from state_checks import check_all
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import DamagedError
@@ -119,6 +120,7 @@ class Replica:
         """Run a turn, and those that follow from it without the disk."""
         while self.up:
             output = self.raft.take()
+            check_all([self.raft])
             self._report_changes(output)
             self._send(output.early)
             if not output.writes and not output.late:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from histories.uncompacted import RecordingStore
+from state_checks import check_all
 
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord
@@ -363,6 +364,7 @@ class Host(Machine):
             self._crash_within(self._crash_step, begun_us)
         transport.dial(node.state.peers.dialled)
         self._plan_next(node)
+        check_all([replica.raft for replica in node.state.replicas.values()])
         for listener in world.turn_listeners:
             listener(self)
 

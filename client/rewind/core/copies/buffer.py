@@ -47,6 +47,19 @@ class LeasedBuffer(BaseBuffer):
         self._wait_until_us: int | None = None  # The consumer waits for such reads until this time.
         self._final: tuple[str, bool] | None = None  # `checkpoint` and `caught_up` at the end
 
+    def check(self) -> None:
+        """Assert the invariants. Tests call this after each turn, and production never does."""
+        assert self.ended == (self._final is not None)
+        assert not (self.ended and (self._next or self._aside)), "an ended buffer keeps no events"
+        assert not (self._state.ordered and self._aside), "no event overtakes another in an ordered subscription"
+        assert self._aside.keys() <= self._requested, "events are set aside only until a read is answered"
+        for batch in self._withheld:
+            assert batch.feed.partition in self._aside, "credit is withheld only for events that are set aside"
+        positions: dict[int, int] = {}
+        for event, _ in chain(*self._aside.values(), self._next):
+            assert event.position > positions.get(event.partition, 0), "a partition's events stay in order"
+            positions[event.partition] = event.position
+
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the popped events and the filtered events around them."""

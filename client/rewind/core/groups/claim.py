@@ -1,8 +1,10 @@
 """A member's claim on one partition: which events can be delivered now, and the outcome of those that were.
 
-A claim is a lease on a partition, granted by its leader. Events arrive from a feed in *ranges* (`Batch`). An event is
-*begun* when it moves from its range into the claim's *window*, the bounded set of events in progress. It is then *open*
-until it is *settled*: acknowledged or parked. Outcomes reach the cluster in reports, see `rewind.core.groups.report`.
+A claim is a lease on a partition, granted by its leader. Events arrive from a feed in *ranges* (`Batch`), and move one
+by one into the claim's *window*, the bounded set of events in progress. There an event is *open* until it is *settled*:
+acknowledged or parked. Outcomes reach the cluster in reports, see `rewind.core.groups.report`. The usual way is:
+
+    put() -> incoming -> window: QUEUED -> READY -> take() -> DELIVERED -> ack() -> SETTLED -> begin_report()
 
 The events of a stream are delivered one at a time, each after the previous one is settled. Streams are independent. A
 nacked event waits for its retry, and blocks only its own stream, see `rewind.core.groups.window`. After `max_attempts`
@@ -13,17 +15,19 @@ range of versions that is read again later. The cluster stores backlogs and retr
 which `reporting.keeps_waits` indicates. At a lower level the claim makes no backlogs.
 
 Three parts beside this module have rules of their own: `incoming` holds the ranges, `poison` makes sure that a crash is
-blamed on the right event, and `rereading` reads an event again if its copy may be outdated.
+blamed on the right event, and `rereading` reads an event again if it may have been erased since it arrived. That is
+so once the event's own `lease` has ended, which has nothing to do with the lease on the partition.
 
 Settlements under an old claim are fenced off, whatever the clocks say.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from heapq import heappop, heappush
 
+from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch
 from rewind.core.groups.failures import Blame
@@ -32,7 +36,7 @@ from rewind.core.groups.intervals import Intervals
 from rewind.core.groups.poison import ISOLATION_US, PoisonGuard
 from rewind.core.groups.report import ACK_INTERVAL_US, NEVER_US, Report, Reporting, encodable
 from rewind.core.groups.rereading import Rereading
-from rewind.core.groups.window import OPEN_BYTES_MAX, EventState, OpenEvent, Window
+from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap, EventState, OpenEvent, Window, content_bytes
 from rewind.core.reading.rereader import CopyLease, Missing, Rereader
 from rewind.events import Event
 from rewind_cluster import feature_levels
@@ -42,6 +46,9 @@ LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner without a confirmation for 
 UNPARKED_RETRY_US = 30_000_000  # retry interval for parking an event when the parked events are at their limit
 SLOW_US = 1_000_000  # a full window that settles fewer than `SLOW_EVENTS` in this time has its queues evicted
 SLOW_EVENTS = 100  # above this rate other streams soon get their turn, so eviction would not pay
+REPLAYS_MAX = 16  # this many parked events are being read or delivered at once
+
+ReadResult = Event | Missing | list[Event] | BacklogGap  # The first two are for an event, the others for a backlog.
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -78,6 +85,7 @@ class ClaimTerms:
     `retries_go_alone`: each redelivery is a batch of its own, for consumers whose whole batch fails when they crash.
     """
 
+    event_filter: Filter
     max_attempts: int
     window: int
     requested_us: int
@@ -96,8 +104,37 @@ class ClaimState(IntEnum):
     DROPPED = auto()
 
 
+@dataclass(slots=True)
+class _Replays:
+    """The parked positions that an operator has asked to redeliver."""
+
+    requested: set[int]
+    begun: set[int] = field(default_factory=set)  # from the read of the event until its outcome is confirmed
+
+
+@dataclass(slots=True)
+class _EvictedReads:
+    """The reads that bring back what was evicted from the window."""
+
+    loading: dict[HeldEvent, None] = field(default_factory=dict)  # events that are due, but lack their data
+    streams: set[str] = field(default_factory=set)  # each of these has a read in flight
+
+
+@dataclass(slots=True)
+class _FullWindow:
+    """The progress of a window that has no room for the next event."""
+
+    since_us: int | None = None  # since when it has been full, with nothing settled or evicted
+    review_us: int = NEVER_US  # when to evict its queues, unless `settled` has reached `SLOW_EVENTS`
+    settled: int = 0
+
+
 class PartitionClaim:
-    """A partition that a member holds. `on_consumed` is called with each range whose last event was begun."""
+    """A partition that a member holds. Only its own methods change it, and `check` says how its fields must agree.
+
+    `Deliveries` calls it for the application. `LocalMember` sends the requests that the `begin_` methods ask for, and
+    passes their results back. `on_consumed` is called with each range whose last event has entered the window.
+    """
 
     def __init__(
         self,
@@ -109,38 +146,61 @@ class PartitionClaim:
     ) -> None:
         self.partition = partition
         self.epoch = granted.epoch
-        self.checkpoint = granted.checkpoint
-        self.confirmed_us = terms.requested_us
-        self.reporting = Reporting(terms.requested_us, granted.backlogs, terms.ack_interval_us)
-        self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
-        self.window = Window[HeldEvent](terms.window, granted.backlogs, terms.window_bytes)
-        self.replays = set(granted.replays)  # parked positions whose replay is requested and not begun
-        self.replaying: set[int] = set()  # replays that are begun and not yet confirmed as settled
-        self.reading: set[str] = set()  # streams whose evicted events are being read
-        self.wants_reads = False  # more evicted events may have to be read
         self.state = ClaimState.DELIVERING
-        self.stop_by_us = NEVER_US  # the deadline for releasing a claim that is stopping
-        self.in_doubt = False  # a report got no answer, and may have been applied
-        self.delivered = 0  # the number of events that the application holds
-        self.scheduled_us = 0  # when the core will next process this claim
-        self.full_since_us = 0  # since when the window has been full with nothing settled; 0 if it is not
         self.is_suspended = False  # it has no feed and reads nothing, to save memory
-        self.rereading = Rereading(rereader)
-        self._retries_go_alone = terms.retries_go_alone
-        self._max_attempts = terms.max_attempts
-        self._on_consumed = on_consumed
-        self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
-        self._attempts = dict(granted.attempts)  # this and `_due_us` are for events that are not begun yet
-        self._due_us = {each.position: terms.granted_us + each.delay_us for each in granted.delays}
-        has_suspects = bool(self._attempts.keys() - self._due_us.keys() or granted.backlogs)
-        self._poison = PoisonGuard[HeldEvent](has_suspects=has_suspects)
+        self.scheduled_us = 0  # when the member will next process this claim
+        self._terms = terms
+        self._stop_by_us = NEVER_US  # the deadline for releasing a claim that is stopping
+        # Events on their way into the window.
         self._incoming = IncomingRanges()
-        self._scanned = granted.checkpoint  # all events up to here were begun or found settled
+        self._on_consumed = on_consumed
+        self.scanned = granted.checkpoint  # all events up to here have entered or were skipped; a new feed starts here
+        # These positions are skipped, because they are settled or a backlog covers them.
+        self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
+        self._attempts = dict(granted.attempts)  # earlier failures, by position
+        self._retry_at_us = {each.position: terms.granted_us + each.delay_us for each in granted.delays}
+        self._replays = _Replays(set(granted.replays))
+        # The open events, and where those of each state wait.
+        self.window = Window[HeldEvent](terms.window, granted.backlogs, terms.window_bytes)
+        self.full = _FullWindow()
         self._ready: deque[HeldEvent] = deque()
         self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap by due time, then position
-        self._loading: dict[HeldEvent, None] = {}  # events that are due, but whose data must be read again
-        self._slow_us = NEVER_US  # when to check whether the full window makes progress
-        self._settled_since = 0  # events settled since `_slow_us` was set
+        self._delivered_count = 0  # the events that the application holds
+        has_suspects = bool(self._attempts.keys() - self._retry_at_us.keys() or granted.backlogs)
+        self._poison = PoisonGuard[HeldEvent](has_suspects=has_suspects)
+        # Requests to the cluster.
+        self._evicted = _EvictedReads()
+        self.rereading = Rereading(rereader)
+        self._wants_reads = False  # one of the two may need a new read
+        self.reporting = Reporting(terms.requested_us, granted.backlogs, terms.ack_interval_us)
+        self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
+        self._confirmed_us = terms.requested_us  # when the last request was sent that has renewed the lease
+        self.in_doubt = False  # a report got no answer, and may have been applied
+
+    def check(self) -> None:
+        """Assert the invariants. Tests call this after each turn, and production never does."""
+        window, poison = self.window, self._poison
+        firsts = [queue[0] for queue in window.queues.values()]
+        queued = [held for queue in window.queues.values() for held in queue]
+        assert len(queued) == len(window.open), "each open event is in one stream's queue"
+        assert window.size_bytes == sum([content_bytes(held.event) for held in queued])
+        for held in set(queued).difference(firsts):
+            assert held.state is EventState.QUEUED, "only the first event of a stream is in progress"
+        states = [held.state for held in firsts]
+        for state, waiting in (
+            (EventState.READY, self._ready),
+            (EventState.WAITING, [held for _, _, held in self._delayed]),
+            (EventState.LOADING, self._evicted.loading),
+            (EventState.QUEUED, poison.suspects),
+        ):
+            assert len(waiting) == states.count(state), f"each {state.name} event waits once"
+            assert not waiting or set(waiting) == {held for held in firsts if held.state is state}
+        assert self._delivered_count == states.count(EventState.DELIVERED), "delivered events are counted"
+        assert poison.announcing == states.count(EventState.ANNOUNCING)
+        assert EventState.SETTLED not in states
+        assert self._replays.begun.isdisjoint(self._replays.requested)
+        assert self._replays.begun.issuperset([held.position for held in queued if held.replayed])
+        assert self.state is not ClaimState.STOPPING or self._stop_by_us < NEVER_US
 
     # ── incoming events ─────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -149,29 +209,70 @@ class PartitionClaim:
         if not self._incoming.put(batch):
             self._skip_through(batch.through)
 
-    @property
-    def scanned(self) -> int:
-        """The position after which a new feed must start."""
-        return self._scanned
+    def set_suspended(self, is_suspended: bool) -> None:
+        """Free the ranges and the content of all open events, for which the feed must have ended; or continue."""
+        self.is_suspended, self.scheduled_us = is_suspended, 0
+        if is_suspended:
+            self._incoming.clear()
+            self.rereading.clear()
+            for held in self.window.open.values():
+                self.window.drop_copy(held)
 
-    def drop_copies(self) -> None:
-        """Free the ranges, and the content of all open events. The feed must have ended."""
-        self._incoming.clear()
-        self.rereading.clear()
-        for held in self.window.open.values():
-            self.window.drop_copy(held)
+    def begin_replays(self) -> list[int]:
+        """Return the parked positions to read now. The result of each read goes to `end_replay_read`."""
+        positions = sorted(self._replays.requested)[: REPLAYS_MAX - len(self._replays.begun)]
+        self._replays.requested.difference_update(positions)
+        self._replays.begun.update(positions)
+        return positions
 
-    def put_replay(self, event: Event, lease: CopyLease, now_us: int) -> None:
-        """Queue a parked event for replay."""
-        due_us = self._due_us.pop(event.position, 0)
-        held = HeldEvent(event, event.position, lease, claim=self, replayed=True, due_us=due_us)
-        if self.window.add(held):
-            self._begin(held, now_us)
+    def end_replay_read(self, position: int, found: Event | Missing | None, lease: CopyLease, now_us: int) -> None:
+        """Queue a parked event for replay. `found` is None if its read has failed."""
+        if found is None:
+            self._replays.begun.discard(position)  # the next answer to a report asks for it again
+        elif isinstance(found, Missing):
+            self.reporting.replayed(position, now_us)  # There is nothing to deliver, so it is dropped.
+        else:
+            due_us = self._retry_at_us.pop(position, 0)
+            held = HeldEvent(found, position, lease, claim=self, replayed=True, due_us=due_us)
+            if self.window.add(held):
+                self._advance(held, now_us)
 
-    def put_backlog(self, events: Sequence[Event], event_filter: Filter, lease: CopyLease, now_us: int) -> None:
+    def begin_reads(self, in_flight_max: int) -> list[HeldEvent | Backlog]:
+        """Return what was evicted and must be read now, for `end_read`: events without their data, and backlogs."""
+        self._wants_reads = False
+        window, loading, reading = self.window, self._evicted.loading, self._evicted.streams
+        if not in_flight_max or not (loading or window.unread):
+            return []
+        due: dict[str, HeldEvent | Backlog] = {held.event.stream: held for held in loading}
+        due |= {stream: backlog for stream, backlog in window.unread.items() if stream not in window.queues}
+        streams = [stream for stream in due if stream not in reading]
+        if streams and not window.has_room_to_read:
+            self._evict_waiting()
+        streams = streams[: in_flight_max - len(reading)] if window.has_room_to_read else []
+        reading.update(streams)
+        return [due[stream] for stream in streams]
+
+    def end_read(self, wanted: HeldEvent | Backlog, found: ReadResult | None, lease: CopyLease, now_us: int) -> None:
+        """Continue with what was read. `found` is None if the read has failed, and `begin_reads` then repeats it."""
+        stream = wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream
+        self._evicted.streams.remove(stream)
+        if isinstance(found, BacklogGap):
+            self.window.skip(stream, found)
+        elif isinstance(found, list):
+            self._put_backlog(found, lease, now_us)
+        elif found is not None:
+            assert isinstance(wanted, HeldEvent)
+            del self._evicted.loading[wanted]
+            if isinstance(found, Missing):  # It was deleted or has expired.
+                self._settle(wanted, now_us, urgent=False)
+            else:
+                self.window.load(wanted, found, lease)
+                self._advance(wanted, now_us)
+
+    def _put_backlog(self, events: Sequence[Event], lease: CopyLease, now_us: int) -> None:
         """Queue the next events of a backlog, as many as there is room for."""
-        last = None
-        reached = max(self._scanned, self._settled.highest)
+        last, prefix, types = None, self._terms.event_filter.prefix, self._terms.event_filter.types
+        reached = max(self.scanned, self._settled.highest)
         for event in events:
             # If all events of a stream expire, a new stream can reuse its name, and the read returns the new events.
             # They must not overtake the feed, which may still bring events of the old stream.
@@ -181,34 +282,10 @@ class PartitionClaim:
             if last is not None and not self.window.has_room_to_read:
                 break
             last = event
-            if event.stream.startswith(event_filter.prefix) and (
-                event_filter.types is None or event.type in event_filter.types
-            ):
+            if event.stream.startswith(prefix) and (types is None or event.type in types):
                 self._enter_new(event, lease, now_us)
         if last is not None:
             self.window.mark_read(last)
-
-    def put_data(self, held: HeldEvent, event: Event, lease: CopyLease, now_us: int) -> None:
-        """Continue with an event whose data was read again."""
-        del self._loading[held]
-        self.window.load(held, event, lease)
-        self._begin(held, now_us)
-
-    def drop_missing(self, held: HeldEvent, now_us: int) -> None:
-        """Settle an event whose data cannot be read again, because it was deleted or has expired."""
-        del self._loading[held]
-        self._settle(held, now_us, urgent=False)
-
-    def to_read(self) -> list[HeldEvent | Backlog]:
-        """Return what was evicted and must be read now: events without their data, and backlogs."""
-        window = self.window
-        if not self._loading and not window.unread:
-            return []
-        due: list[HeldEvent | Backlog] = [held for held in self._loading if held.event.stream not in self.reading]
-        due += [each for name, each in window.unread.items() if name not in window.queues and name not in self.reading]
-        if due and not window.has_room_to_read:
-            self._evict_waiting()
-        return due if window.has_room_to_read else []
 
     # ── delivery ────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -220,7 +297,7 @@ class PartitionClaim:
                 suspect = poison.isolated
                 if suspect.state is not EventState.READY:
                     break
-                if self._is_current(suspect, now_us):
+                if self._ensure_current(suspect, now_us):
                     ready.remove(suspect)
                     poison.isolate(suspect, now_us)
                     return self._deliver(suspect, now_us)
@@ -230,13 +307,13 @@ class PartitionClaim:
                     suspect = poison.suspects.popleft()
                     poison.isolate(suspect, now_us)
                     self._announce(suspect, now_us)
-                elif not self._begin_next(now_us):
+                elif not self._enter_next(now_us):
                     break
-            if ready and self._is_current(ready[0], now_us):
+            if ready and self._ensure_current(ready[0], now_us):
                 return self._deliver(ready.popleft(), now_us)
         return None
 
-    def _is_current(self, held: HeldEvent, now_us: int) -> bool:
+    def _ensure_current(self, held: HeldEvent, now_us: int) -> bool:
         """Return whether a ready event may be delivered. Otherwise it is being read again, or is gone and settled."""
         if now_us < held.lease.until_us:
             return True
@@ -251,24 +328,28 @@ class PartitionClaim:
 
     def _find_again(self, event: Event, now_us: int) -> tuple[Event, CopyLease] | Missing | None:
         """Return an event as it was read again, or None if the member has to read it or to end."""
-        found = self.rereading.find(event, now_us, is_replay=event.position in self.replaying)
+        found = self.rereading.find(event, now_us, is_replay=event.position in self._replays.begun)
         if found is None:
-            self.wants_reads = True
+            self._wants_reads = True
         return found
 
-    def check_upcoming(self, now_us: int) -> None:
+    def end_reread(self, request: Request, now_us: int) -> None:
+        """Resume delivery, because `rereading.request` has ended."""
+        self.rereading.ended(request, now_us)
+
+    def refresh_upcoming(self, now_us: int) -> None:
         """Have the next event read again if it is outdated, without delivering it."""
         if self._is_held_back(now_us):
             return
         if self._ready:
-            self._is_current(self._ready[0], now_us)
+            self._ensure_current(self._ready[0], now_us)
         elif (batch := self._incoming.current or self._incoming.open_next()) and now_us >= batch.lease.until_us:
             assert self._incoming.upcoming is not None
             self._find_again(self._incoming.upcoming, now_us)
 
     def _deliver(self, held: HeldEvent, now_us: int) -> HeldEvent:
         held.state = EventState.DELIVERED
-        self.delivered += 1
+        self._delivered_count += 1
         if self._poison.serial_until_us == NEVER_US:
             self._poison.serial_until_us = now_us + ISOLATION_US
         return held
@@ -282,32 +363,32 @@ class PartitionClaim:
 
     def goes_alone(self, held: HeldEvent) -> bool:
         """Return whether an event must be a batch of its own."""
-        return held.suspect or held.replayed or (self._retries_go_alone and held.attempts > 0)
+        return held.suspect or held.replayed or (self._terms.retries_go_alone and held.attempts > 0)
 
     def is_isolating(self, now_us: int) -> bool:
         """Return whether the member must deliver nothing but this claim's suspect."""
         return not self.lost and self._poison.is_isolating(now_us)
 
     def _is_held_back(self, now_us: int) -> bool:
-        """Return whether delivery must pause: the claim is ending or in doubt, or a rule on poison events applies."""
+        """Return whether to pause delivery: the claim ends or may have ended, or a reread or a poison rule applies."""
         if self.state is not ClaimState.DELIVERING or not self.is_ours(now_us):
             return True
-        return self.rereading.holds_back or self._poison.holds_back(now_us, self.delivered)
+        return self.rereading.holds_back or self._poison.holds_back(now_us, self._delivered_count)
 
     def is_ours(self, time_us: int) -> bool:
         """Return whether the lease, as last confirmed, was certainly valid at a time."""
-        return time_us - self.confirmed_us < LEASE_TRUST_US
+        return time_us - self._confirmed_us < LEASE_TRUST_US
 
-    def _begin_next(self, now_us: int) -> bool:
+    def _enter_next(self, now_us: int) -> bool:
         """Move the next received event into the window, and return whether there was one."""
         incoming = self._incoming
         batch = incoming.current or incoming.open_next()
         if batch is None:
             return False
         if not self.window.has_room and not self._evict_waiting():
-            self.full_since_us = self.full_since_us or now_us
-            if self._slow_us == NEVER_US:
-                self._slow_us, self._settled_since = now_us + SLOW_US, 0
+            self.full.since_us = self.full.since_us or now_us
+            if self.full.review_us == NEVER_US:
+                self.full.review_us, self.full.settled = now_us + SLOW_US, 0
             return False
         event = incoming.upcoming
         assert event is not None
@@ -316,14 +397,14 @@ class PartitionClaim:
             # The event belongs to a new stream that reuses the name of an expired one. The old stream's backlog already
             # covers its version and would lose it, so it waits until that backlog has ended.
             return False
-        if position - 1 > self._scanned:
+        if position - 1 > self.scanned:
             self._skip_through(position - 1)
         if has_backlog:
             self.window.extend_backlog(event)
             self._skip_through(position)
         elif position not in self._settled:
             self._enter_new(event, batch.lease, now_us)
-        self._scanned = position
+        self.scanned = position
         if incoming.advance():
             self._skip_through(batch.through)
             self._on_consumed(batch)
@@ -331,35 +412,35 @@ class PartitionClaim:
 
     def _skip_through(self, through: int) -> None:
         """Report the positions up to `through` as settled: a filter excluded them, or a backlog covers them."""
-        if through > self._scanned:
-            self._settled.add(self._scanned + 1, through)
-            self.reporting.filtered(self._scanned + 1, through)
-            self._scanned = through
+        if through > self.scanned:
+            self._settled.add(self.scanned + 1, through)
+            self.reporting.filtered(self.scanned + 1, through)
+            self.scanned = through
 
     def _enter_new(self, event: Event, lease: CopyLease, now_us: int) -> None:
         """Add an event to the window with its earlier attempts. One that failed without a retry delay is a suspect."""
         held = HeldEvent(event, event.position, lease, claim=self)
         if event.position in self._attempts:
             held.attempts = self._attempts.pop(event.position)
-            held.suspect = event.position not in self._due_us
-            held.due_us = self._due_us.pop(event.position, 0)
+            held.suspect = event.position not in self._retry_at_us
+            held.due_us = self._retry_at_us.pop(event.position, 0)
         if self.window.add(held):
-            self._begin(held, now_us)
+            self._advance(held, now_us)
 
-    def _begin(self, held: HeldEvent, now_us: int) -> None:
+    def _advance(self, held: HeldEvent, now_us: int) -> None:
         """Take the next step toward delivering an event that is the first of its stream.
 
         Normally only a redelivery is announced. During serial delivery a first attempt is announced too if other events
         are blocked, because the cluster could otherwise blame one of those, at a lower position, for a crash.
         """
-        if held.attempts >= self._max_attempts:
+        if held.attempts >= self._terms.max_attempts:
             self._start_parking(held, f"failed {held.attempts} times", now_us)
         elif held.due_us > now_us:
             self._delay(held, held.due_us)
         elif not held.loaded:
             held.state = EventState.LOADING
-            self._loading[held] = None
-            self.wants_reads = True
+            self._evicted.loading[held] = None
+            self._wants_reads = True
         elif held.suspect:
             held.state = EventState.QUEUED
             self._poison.suspects.append(held)
@@ -401,7 +482,7 @@ class PartitionClaim:
         queues = self.window.queues
         for stream in sorted((each for each in streams if len(queues[each]) > 1), key=lambda each: -len(queues[each])):
             for held in self.window.evict(stream):
-                self.full_since_us = 0
+                self.full.since_us = None
                 self._settled.add(held.position, held.position)
                 self.reporting.filtered(held.position, held.position)
                 if held.attempts and held.position not in self.window.open:
@@ -411,7 +492,7 @@ class PartitionClaim:
 
     def ack(self, held: HeldEvent, now_us: int) -> None:
         """Acknowledge an event."""
-        self.delivered -= 1
+        self._delivered_count -= 1
         self._settle(held, now_us, urgent=self._poison.record_outcome(held, now_us))
 
     def _settle(self, held: HeldEvent, now_us: int, *, urgent: bool) -> None:
@@ -427,11 +508,11 @@ class PartitionClaim:
 
         `counts`: whether this delivery was a failed attempt.
         """
-        self.delivered -= 1
+        self._delivered_count -= 1
         urgent = self._poison.record_outcome(held, now_us)
         held.attempts += counts
         held.suspect = False
-        if held.attempts >= self._max_attempts:
+        if held.attempts >= self._terms.max_attempts:
             self._start_parking(held, f"given back {held.attempts} times", now_us)
             return
         self._delay(held, now_us + retry_after_us)
@@ -445,11 +526,11 @@ class PartitionClaim:
         Only certain blame parks it. A replay's attempts cannot be reported, so it is parked again at its first failure.
         Lesser blame never counts the last attempt, and blame that is shared with a batch counts none.
         """
-        is_last = held.attempts + 1 >= self._max_attempts
+        is_last = held.attempts + 1 >= self._terms.max_attempts
         if held.replayed or (is_last and blame is Blame.CERTAIN):
             self.park(held, f"its consumer ended with {reason}", now_us)
             return
-        self.delivered -= 1
+        self._delivered_count -= 1
         self._poison.record_outcome(held, now_us)
         held.attempts += not is_last and blame is not Blame.SHARED
         held.suspect = True
@@ -458,7 +539,7 @@ class PartitionClaim:
 
     def park(self, held: HeldEvent, reason: str, now_us: int) -> None:
         """Park (dead-letter) an event."""
-        self.delivered -= 1
+        self._delivered_count -= 1
         self._poison.record_outcome(held, now_us)
         held.attempts += 1
         self._start_parking(held, reason, now_us)
@@ -476,18 +557,18 @@ class PartitionClaim:
     def _close(self, held: HeldEvent, now_us: int) -> None:
         """Remove a settled event, so that the next of its stream can be delivered."""
         held.state = EventState.SETTLED
-        self.full_since_us = 0
-        self._settled_since += 1
+        self.full.since_us = None
+        self.full.settled += 1
         following = self.window.remove(held)
         if following is not None:
-            self._begin(following, now_us)
-        elif self.window.unread or self._loading:
-            self.wants_reads = True
+            self._advance(following, now_us)
+        elif self.window.unread or self._evicted.loading:
+            self._wants_reads = True
 
     # ── reports to the cluster ──────────────────────────────────────────────────────────────────────────────────────
 
     def begin_report(self, now_us: int) -> Report:
-        """Return the next report, which is then in flight.
+        """Return the next report, which is then in flight. A stopped claim's last report makes it `RELEASING`.
 
         Its `blocked_below` tells the cluster not to blame lower positions: they wait, or are behind a waiting event.
         """
@@ -495,16 +576,16 @@ class PartitionClaim:
         if self._has_blocked:
             firsts = (queue[0] for queue in self.window.queues.values())
             active = [held.position for held in firsts if held.state is not EventState.WAITING and not held.replayed]
-            blocked_below = min([self._scanned + 1, *active])
-        return self.reporting.begin(
-            now_us, blocked_below, self.window.backlogs(), is_last=self.state is not ClaimState.DELIVERING
-        )
+            blocked_below = min([self.scanned + 1, *active])
+        is_last = self.state is not ClaimState.DELIVERING
+        report = self.reporting.begin(now_us, blocked_below, self.window.backlogs(), is_last=is_last)
+        if self.state is ClaimState.STOPPING and self._release_due_us <= now_us and not self.reporting.has_unreported:
+            self.state = ClaimState.RELEASING
+        return report
 
-    def observe_level(self, level: int, now_us: int) -> None:
-        """Record the cluster's feature level: after an upgrade, it can store the running retry delays."""
-        if level >= feature_levels.V0_3 and not self.reporting.keeps_waits:
-            self.reporting.keeps_waits = True
-            self._report_delays(now_us)
+    def align_reports(self, clock_offset_us: int) -> None:
+        """Time the reports by the leader's monotonic clock, which is so far ahead of ours."""
+        self.reporting.clock_offset_us = clock_offset_us
 
     def _report_delays(self, now_us: int) -> None:
         """Report the remaining delay of each nacked event. Suspects and events that wait to be parked have none."""
@@ -517,26 +598,35 @@ class PartitionClaim:
         report = self.reporting.in_flight
         return report is None or not (report.may_wait and self.is_ours(now_us) and self.window.has_room)
 
-    def renew(self, requested_us: int) -> None:
-        """Renew the lease from `requested_us`, when a request was sent that the cluster has accepted."""
-        self.confirmed_us = max(self.confirmed_us, requested_us)
+    def report_failed(self, retry_us: int, *, is_unanswered: bool) -> None:
+        """Queue the outcomes of the report in flight again. `is_unanswered`: the cluster may have applied it."""
+        self.in_doubt |= is_unanswered
+        self.reporting.put_back(retry_us)
 
-    def confirmed(self, unparked: Sequence[int], replays: Sequence[int], requested_us: int) -> list[HeldEvent]:
-        """Handle a confirmed report, and return the `unparked` events, which the cluster had no room to park.
+    def report_confirmed(
+        self, unparked: Sequence[int], replays: Sequence[int], level: int, requested_us: int
+    ) -> list[HeldEvent]:
+        """Renew the lease, and return the `unparked` events, which the cluster had no room to park.
 
-        `replays`: the parked positions whose replay is requested and not acknowledged. `requested_us`: when the report
-        was sent.
+        `replays`: the parked positions whose replay is requested and not acknowledged. `level`: the cluster's feature
+        level. `requested_us`: when the report was sent.
         """
+        self.in_doubt, self._confirmed_us = False, max(self._confirmed_us, requested_us)
+        if self.state is ClaimState.RELEASING:
+            return []
+        if level >= feature_levels.V0_3 and not self.reporting.keeps_waits:  # The cluster was upgraded.
+            self.reporting.keeps_waits = True
+            self._report_delays(requested_us)
         report = self.reporting.confirmed()
         awaited = self._poison.unconfirmed
-        if not (awaited or self.replays or replays or report.replayed or report.attempts or report.parks):
+        if not (awaited or self._replays.requested or replays or report.replayed or report.attempts or report.parks):
             return []
         self._poison.report_confirmed(self.reporting)
-        self.replaying.difference_update(report.replayed)
+        self._replays.begun.difference_update(report.replayed)
         for attempt in report.attempts:
             self._announcement_confirmed(attempt)
         refused = [self._parked(park, park.position in unparked, requested_us) for park in report.parks]
-        self.replays = set(replays) - self.replaying
+        self._replays.requested = set(replays) - self._replays.begun
         return [held for held in refused if held is not None]
 
     def _announcement_confirmed(self, attempt: Attempt) -> None:
@@ -553,7 +643,7 @@ class PartitionClaim:
         if unparked:
             self._delay(held, now_us + UNPARKED_RETRY_US)
             return held
-        self.replaying.discard(held.position)
+        self._replays.begun.discard(held.position)
         self._settled.add(held.position, held.position)
         self._close(held, now_us)
         return None
@@ -566,64 +656,73 @@ class PartitionClaim:
             return False
         self.rereading.tick(now_us)
         self._poison.tick(now_us)
-        if now_us >= self._slow_us:
-            self._slow_us = NEVER_US
-            if self._settled_since < SLOW_EVENTS and not self.window.has_room:
+        if now_us >= self.full.review_us:
+            self.full.review_us = NEVER_US
+            if self.full.settled < SLOW_EVENTS and not self.window.has_room:
                 self._evict(self.window.queues)
         while self._delayed and self._delayed[0][0] <= now_us:
             _, _, held = heappop(self._delayed)
             if held.reason is not None:
                 self._start_parking(held, held.reason, now_us)
             else:
-                self._begin(held, now_us)
+                self._advance(held, now_us)
         return True
 
     def _next_tick_us(self) -> int:
         delayed_us = self._delayed[0][0] if self._delayed else NEVER_US
-        return min(delayed_us, self._poison.next_tick_us(), self._slow_us, self.rereading.until_us)
+        return min(delayed_us, self._poison.next_tick_us(), self.full.review_us, self.rereading.until_us)
+
+    def process_at(self, time_us: int) -> None:
+        """Record when the member will next process this claim; 0 means at once."""
+        self.scheduled_us = time_us
 
     @property
     def may_be_due_earlier(self) -> bool:
         """Whether `due_us` may be before `scheduled_us`. It is a quick no while events are simply acknowledged."""
-        if self.wants_reads or self._delayed or self.state is not ClaimState.DELIVERING:
+        if self._wants_reads or self._delayed or self.state is not ClaimState.DELIVERING:
             return True
         if self._poison.serial_until_us or self._poison.isolated:
             return True
         reporting, scheduled_us = self.reporting, self.scheduled_us
-        return self._slow_us < scheduled_us or (reporting.due_us < scheduled_us and reporting.in_flight is None)
+        return self.full.review_us < scheduled_us or (reporting.due_us < scheduled_us and reporting.in_flight is None)
 
     def due_us(self) -> int:
-        """Return when the core must next process this claim."""
-        if self.wants_reads:
+        """Return when the member must next process this claim, which may be before `scheduled_us`."""
+        if self._wants_reads:
             return 0
         if self.reporting.in_flight is not None:
             return self._next_tick_us()
-        report_due_us = min(self.reporting.due_us, self.release_due_us)
+        report_due_us = min(self.reporting.due_us, self._release_due_us)
         return min(self._next_tick_us(), max(report_due_us, self.reporting.not_before_us))
 
     @property
-    def release_due_us(self) -> int:
+    def _release_due_us(self) -> int:
         """The time at which to release a stopped claim: at once (0), unless the application still holds events."""
         if self.state is ClaimState.DELIVERING:
             return NEVER_US
-        return self.stop_by_us if self.delivered and self.state is ClaimState.STOPPING else 0
+        return self._stop_by_us if self._delivered_count and self.state is ClaimState.STOPPING else 0
 
     @property
     def lost(self) -> bool:
-        """Whether its events can no longer be settled."""
+        """Whether its events can no longer be settled, be it after an orderly release."""
         return self.state >= ClaimState.RELEASING
 
     def stop(self, stop_by_us: int, now_us: int) -> None:
         """Stop delivering. The claim is released once the application holds no event, or at `stop_by_us`."""
-        assert self.state is ClaimState.DELIVERING
-        self.state, self.stop_by_us = ClaimState.STOPPING, stop_by_us
-        self._report_delays(now_us)  # by our monotonic clock, whatever has happened to the nodes' clocks meanwhile
+        self._stop_by_us = min(self._stop_by_us, stop_by_us)
+        if self.state is ClaimState.DELIVERING:
+            self.state = ClaimState.STOPPING
+            self._report_delays(now_us)  # by our monotonic clock, whatever has happened to the nodes' clocks meanwhile
+
+    def drop(self) -> None:
+        """End the claim, because it was released or fenced off, or its member has ended."""
+        self.state = ClaimState.DROPPED
 
     def describe_queues(self) -> str:
         """Return what fills the window, for the log."""
         stream, queue = max(self.window.queues.items(), key=lambda item: len(item[1]), default=("", ()))
         return (
-            f"its window is full: {self.delivered} events are neither acknowledged, given back nor parked, "
+            f"its window is full: {self._delivered_count} events are neither acknowledged, given back nor parked, "
             f"{len(self._delayed)} wait for a retry, and the longest queue is that of stream {stream!r}, {len(queue)}"
         )
 

@@ -113,7 +113,7 @@ class Deliveries:
         batch: list[HeldEvent] = []
         now_us = self.clock()
         for claim in self._schedule:
-            claim.check_upcoming(now_us)
+            claim.refresh_upcoming(now_us)
             if claim.may_be_due_earlier:
                 self._wake_core_if_due(claim)
         if self.reread_wait_us():
@@ -234,7 +234,7 @@ class Deliveries:
         """Bring the claim's next processing forward if needed, and wake the core unless it is due by then anyway."""
         due_us = claim.due_us()
         if due_us < claim.scheduled_us:
-            claim.scheduled_us = due_us
+            claim.process_at(due_us)
             if due_us < self.due_us:
                 self.due_us = due_us
                 self.run_in_core(self.on_due_earlier)
@@ -255,7 +255,7 @@ class Deliveries:
 
     def drop(self, claim: PartitionClaim) -> None:
         """Drop a claim. Its delivered events can no longer be settled."""
-        claim.state = ClaimState.DROPPED
+        claim.drop()
         self._schedule.pop(claim, None)
         if self.claims.get(claim.partition) is claim:
             del self.claims[claim.partition]

@@ -39,7 +39,6 @@ from rewind_cluster.protocol.ranges import AllIs
 REVOKE_TIMEOUT_US = 5_000_000  # the application gets this long to settle its events of a revoked partition
 RETRY_US = 200_000  # retry delay after a failure; up to twice that for a claim that another member holds
 FULL_US = 30_000_000  # a full window in which nothing is settled for so long is worth a warning
-REPLAYS_MAX = 16  # per partition, this many parked events are being read or delivered at once
 READS_MAX = 4  # per partition, this many reads of evicted events run at once; each returns 1 MiB or one append
 READ_TIMEOUT_US = 5_000_000
 # These codes fail a request, but not the member: its claim has ended, or another member holds the partition.
@@ -152,7 +151,7 @@ class LocalMember:
             with self.deliveries.lock:
                 accept(request)
                 if (claim := self.deliveries.claims.get(request.partition)) is not None:
-                    claim.scheduled_us = 0
+                    claim.process_at(0)
             self._flush_log()
         self.due_us = 0
 
@@ -255,26 +254,28 @@ class LocalMember:
         self._log(
             logging.INFO, "%s: has partition %d from position %d on", self._description, partition, granted.checkpoint
         )
-        spec = self._spec
-        terms = ClaimTerms(spec.max_attempts, spec.window, requested_us, self.deliveries.clock(), spec.ack_interval_us)
+        spec, now_us = self._spec, self.deliveries.clock()
+        terms = ClaimTerms(
+            spec.event_filter, spec.max_attempts, spec.window, requested_us, now_us, spec.ack_interval_us
+        )
         if spec.broker is not None:
             terms = replace(terms, window_bytes=OPEN_BYTES_MAX // len(spec.starts), retries_go_alone=True)
         # It has no filter, because a replayed event may have been parked by a member with another.
         rereader = Rereader(spec.origin, Filter(), skip_expired=spec.skip_expired)
         claim = PartitionClaim(partition, granted, terms, self._on_consumed, rereader)
-        claim.reporting.clock_offset_us = self._subscriptions.leader_clock_offset_us(partition)
+        claim.align_reports(self._subscriptions.leader_clock_offset_us(partition))
         self.deliveries.claims[partition] = claim
         if spec.broker is not None:
-            claim.is_suspended = True
+            claim.set_suspended(True)
             spec.broker.granted(claim)
 
     def set_suspended(self, claim: PartitionClaim, is_suspended: bool) -> None:
         """End a claim's feed and free its copies of events, or let it continue. Its deliveries stay valid."""
         with self.deliveries.lock:
-            claim.is_suspended, claim.scheduled_us, self.due_us = is_suspended, 0, 0
+            self.due_us = 0
             if is_suspended:
                 self._unsubscribe(claim)
-                claim.drop_copies()
+            claim.set_suspended(is_suspended)
 
     def received(self, claim: PartitionClaim, batch: Batch) -> None:
         """Queue a range in its claim, unless its feed has ended: after a suspension it would leave a gap."""
@@ -295,15 +296,14 @@ class LocalMember:
             claim.stop(now_us + (REVOKE_TIMEOUT_US if broker is None else broker.revoke_timeout_us), now_us)
         if claim.state is not ClaimState.DELIVERING:
             if self.leaving:
-                claim.stop_by_us = min(claim.stop_by_us, now_us)
+                claim.stop(now_us, now_us)
             self._unsubscribe(claim)
         elif not claim.is_suspended:
             self._subscribe(claim, now_us)
-            if claim.replays:
-                self._replay(claim, now_us)
+            self._replay(claim, now_us)
             self._check_full(claim, now_us)
         if self._all_due:
-            claim.reporting.clock_offset_us = self._subscriptions.leader_clock_offset_us(claim.partition)
+            claim.align_reports(self._subscriptions.leader_clock_offset_us(claim.partition))
         if claim.tick(now_us):
             self.deliveries.schedule(claim)
         self._read_evicted(claim, now_us)
@@ -311,7 +311,7 @@ class LocalMember:
         if claim.reporting.in_flight is None and due_us <= now_us:
             self._settle(claim, now_us)
             due_us = claim.due_us()
-        claim.scheduled_us = min(due_us, self._read_after_us if self._read_after_us > now_us else NEVER_US)
+        claim.process_at(min(due_us, self._read_after_us if self._read_after_us > now_us else NEVER_US))
 
     def _subscribe(self, claim: PartitionClaim, now_us: int) -> None:
         if claim not in self._claim_subscriptions:
@@ -336,16 +336,14 @@ class LocalMember:
     def _check_full(self, claim: PartitionClaim, now_us: int) -> None:
         """Record a failure, for the log, while the window has been full without progress for `FULL_US`."""
         what = "handing out events of"
-        if claim.full_since_us and now_us - claim.full_since_us >= FULL_US:
-            self._failure_log.record_failure(what, claim.partition, claim.describe_queues(), claim.full_since_us)
+        if claim.full.since_us and now_us - claim.full.since_us >= FULL_US:
+            self._failure_log.record_failure(what, claim.partition, claim.describe_queues(), claim.full.since_us)
         else:
             self._failure_log.record_success(what, claim.partition, now_us)
 
     def _settle(self, claim: PartitionClaim, now_us: int) -> None:
         """Send a claim's next report. A stopped claim's last report releases it, and from then on it counts as lost."""
         report = claim.begin_report(now_us)
-        if claim.state is ClaimState.STOPPING and claim.release_due_us <= now_us and not claim.reporting.has_unreported:
-            claim.state = ClaimState.RELEASING
         request = requests.settle(self._spec, claim, report, release=claim.state is ClaimState.RELEASING)
         self._begin(request, partial(self._settled, claim), now_us)
 
@@ -353,52 +351,44 @@ class LocalMember:
         """Handle the result of a report: confirm it, drop a claim that was fenced off, or queue the report again."""
         if self.deliveries.claims.get(claim.partition) is not claim:
             return
-        claim.in_doubt = request.error is not None and (claim.in_doubt or request.unanswered > 0)
         if request.error is None:
             self._failure_log.record_success("settling", claim.partition, request.sent_us)
             self._confirmed(claim, request.result, request.sent_us)
-        elif request.last_refusal is not None and request.last_refusal.code == Code.FENCED:
+            return
+        claim.report_failed(request.sent_us + RETRY_US, is_unanswered=request.unanswered > 0)
+        if request.last_refusal is not None and request.last_refusal.code == Code.FENCED:
             self._log(
                 logging.INFO, "%s: lost partition %d: %s", self._description, claim.partition, request.last_refusal.text
             )
-            claim.reporting.confirmed()  # this only clears the report, which was refused as a whole
             self._drop(claim)
         else:
-            claim.reporting.put_back(request.sent_us + RETRY_US)
             self._failed("settling", claim.partition, request)
 
     def _confirmed(self, claim: PartitionClaim, settled: SettleResult, requested_us: int) -> None:
         is_awaited = claim.awaits_confirmation(self.deliveries.clock())
-        claim.renew(requested_us)
-        if claim.state is ClaimState.RELEASING:
-            self._log(logging.INFO, "%s: released partition %d", self._description, claim.partition)
-            self._drop(claim)
-            return
-        claim.observe_level(settled.level, requested_us)
-        for refused in claim.confirmed(settled.unparked, settled.replays, requested_us):
+        for refused in claim.report_confirmed(settled.unparked, settled.replays, settled.level, requested_us):
             self._log(
                 logging.WARNING,
                 "%s: no room to park position %d of partition %d, so its stream waits; replay or discard some",
                 self._description, refused.position, claim.partition,
             )  # fmt: skip
-        if is_awaited:
+        if claim.state is ClaimState.RELEASING:
+            self._log(logging.INFO, "%s: released partition %d", self._description, claim.partition)
+            self._drop(claim)
+        elif is_awaited:
             self.deliveries.schedule(claim)
 
     # ── evicted events ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def _read_evicted(self, claim: PartitionClaim, now_us: int) -> None:
         """Start reading the evicted events whose turn has come: one event's data, or a stream's backlog."""
-        claim.wants_reads = False
-        if claim.state is not ClaimState.DELIVERING or claim.is_suspended or now_us < self._read_after_us:
-            return
-        if (reread := claim.rereading.request) is not None and reread not in self._pending:
+        may_read = claim.state is ClaimState.DELIVERING and not claim.is_suspended and now_us >= self._read_after_us
+        if may_read and (reread := claim.rereading.request) is not None and reread not in self._pending:
             self._begin(reread, partial(self._reread, claim), now_us)
-        for each in claim.to_read()[: READS_MAX - len(claim.reading)]:
+        for each in claim.begin_reads(READS_MAX if may_read else 0):
             if isinstance(each, HeldEvent):
-                claim.reading.add(each.event.stream)
                 request = requests.read_event(self._spec.origin, claim.partition, each.position, READ_TIMEOUT_US)
             else:
-                claim.reading.add(each.stream)
                 request = requests.read_backlog(self._spec.origin, claim.partition, each, READ_TIMEOUT_US)
             self._evicted_reads.add(request)
             self._begin(request, partial(self._evicted_read, claim, each), now_us)
@@ -406,7 +396,7 @@ class LocalMember:
     def _reread(self, claim: PartitionClaim, request: Request) -> None:
         if not claim.lost:
             self._record_read(claim, request)
-            claim.rereading.ended(request, self.deliveries.clock())
+            claim.end_reread(request, self.deliveries.clock())
             self.deliveries.schedule(claim)
 
     def _record_read(self, claim: PartitionClaim, request: Request) -> bool:
@@ -420,41 +410,28 @@ class LocalMember:
         return request.error is None
 
     def _evicted_read(self, claim: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
-        claim.reading.discard(wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream)
-        if claim.lost or not self._record_read(claim, request):
-            return
-        now_us, lease = self.deliveries.clock(), CopyLease(request.sent_us + COPY_AGE_MAX_US)
-        if isinstance(wanted, HeldEvent) and isinstance(request.result, Missing):
-            claim.drop_missing(wanted, now_us)
-        elif isinstance(wanted, HeldEvent):
-            claim.put_data(wanted, request.result, lease, now_us)
-        elif isinstance(request.result, BacklogGap):
-            claim.window.skip(wanted.stream, request.result)
-        else:
-            claim.put_backlog(request.result, self._spec.event_filter, lease, now_us)
-        self.deliveries.schedule(claim)
+        if not claim.lost:
+            lease = CopyLease(request.sent_us + COPY_AGE_MAX_US)
+            claim.end_read(wanted, request.result, lease, self.deliveries.clock())
+            if self._record_read(claim, request):
+                self.deliveries.schedule(claim)
 
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _replay(self, claim: PartitionClaim, now_us: int) -> None:
         """Start reading the parked events that an operator has asked to redeliver."""
-        for position in sorted(claim.replays)[: REPLAYS_MAX - len(claim.replaying)]:
-            claim.replays.discard(position)
-            claim.replaying.add(position)
+        for position in claim.begin_replays():
             request = requests.read_event(self._spec.origin, claim.partition, position, READ_TIMEOUT_US)
             self._begin(request, partial(self._read_replay, claim, position), now_us)
 
     def _read_replay(self, claim: PartitionClaim, position: int, request: Request) -> None:
         if claim.lost:
             return
+        claim.end_replay_read(position, request.result, CopyLease(request.sent_us + COPY_AGE_MAX_US), request.sent_us)
         if request.error is not None:
             self._failed("reading parked events of", claim.partition, request)
-            claim.replaying.discard(position)  # the next answer to a report asks for it again
-        elif isinstance(request.result, Missing):
-            claim.reporting.replayed(position, request.sent_us)  # There is nothing to deliver, so it is dropped.
         else:
             self._failure_log.record_success("reading parked events of", claim.partition, request.sent_us)
-            claim.put_replay(request.result, CopyLease(request.sent_us + COPY_AGE_MAX_US), request.sent_us)
             self.deliveries.schedule(claim)
 
 

@@ -9,7 +9,7 @@ from rewind.events import Event
 
 
 class Rereading:
-    """The read that a claim's delivery waits for, if any. The member sends `request`, and passes it to `ended`."""
+    """The read that a claim's delivery waits for, if any. The member sends `request`, which then comes to `ended`."""
 
     def __init__(self, rereader: Rereader) -> None:
         self.request: Request | None = None

@@ -14,6 +14,7 @@ A context's `Resolver` sends the questions of rounds 1 and 2, and caches each pa
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NoReturn
 
@@ -104,6 +105,15 @@ def _end_of_microsecond(timestamp: int) -> int:
     return timestamp | ((1 << COUNTER_BITS) - 1)
 
 
+class _Phase(Enum):
+    """The steps of a cut, in their order. It begins again if the clocks or a leader's cluster map are behind."""
+
+    WAITING = auto()  # for `not_before_us`
+    READING_CLOCKS = auto()  # round 1
+    RESOLVING = auto()  # round 2
+    FINDING_POSITIONS = auto()  # round 3
+
+
 class _PendingCut:
     """The progress of one `CutRequest`. `seen`: the highest clock that the client has received from any node."""
 
@@ -114,17 +124,19 @@ class _PendingCut:
         self._cuts = cuts
         self._resolver = cuts.listen(request.origin.context, self)
         self._lowest = max(request.until or 0, request.after or 0)  # The caller needs at least this time resolved.
-        # The target is the timestamp that all rows must reach. It is None until the leaders' clocks have been read,
-        # which is unnecessary if a node's clock is already known to have reached the requested time.
-        self._target = self._lowest if request.until is not None and self._lowest <= seen else None
-        self._ticket = 0  # It identifies the current round of reading the clocks.
-        self._result: CutResult | None = None  # It is set once the timestamp is final, before round 3.
+        self._target = self._lowest  # In round 2, all rows must reach this timestamp.
+        self._ticket = 0  # In round 1, the resolver tells by this whether a row is new enough.
+        # Round 1 is unnecessary if a node's clock is already known to have reached the requested time.
+        self._phase = _Phase.RESOLVING if request.until is not None and self._lowest <= seen else _Phase.WAITING
 
     def advance(self, now_us: int) -> None:
-        """Take the next step, if the rows for it have arrived."""
-        if self._target is None and self.not_before_us <= now_us:
+        """Take the next steps, as far as the rows for them have arrived."""
+        if self._phase is _Phase.WAITING and self.not_before_us <= now_us:
+            self._phase, self.not_before_us = _Phase.READING_CLOCKS, 0
+            self._ticket = self._resolver.want_now(self.request.partitions)
+        if self._phase is _Phase.READING_CLOCKS:
             self._read_clocks(now_us)
-        if self._target is None or self._result is not None:
+        if self._phase is not _Phase.RESOLVING:
             return
         rows = self._resolver.rows
         partitions = self.request.partitions
@@ -137,14 +149,13 @@ class _PendingCut:
         result = CutResult(timestamp, {each: rows[each] for each in partitions})
         self.missing = self.request.lagging(result.rows)
         if self.missing:
-            self._target, self._ticket, self.not_before_us = None, 0, now_us + LAGGING_POLL_US
+            self._phase, self.not_before_us = _Phase.WAITING, now_us + LAGGING_POLL_US
         else:
             self._find_positions(result, now_us)
 
     def _read_clocks(self, now_us: int) -> None:
         """Ask for the leaders' clocks, and choose the cut's timestamp when all have answered."""
         request, resolver = self.request, self._resolver
-        self._ticket, self.not_before_us = self._ticket or resolver.want_now(request.partitions), 0
         self.missing = [each for each in request.partitions if not resolver.is_current(each, self._ticket)]
         if self.missing:
             return
@@ -155,16 +166,17 @@ class _PendingCut:
             text = f"{name} is {ahead_us / 1e6:.1f} s ahead of the cluster's time, so its events are not known yet"
             self.fail(InvalidArgument(f"{text}; check its time zone and this machine's clock"))
         elif ahead_us > 0:
-            self._ticket, self.not_before_us = 0, now_us + max(ahead_us, CLOCK_POLL_MIN_US)
+            self._phase, self.not_before_us = _Phase.WAITING, now_us + max(ahead_us, CLOCK_POLL_MIN_US)
         elif request.until is not None:
-            self._target = self._lowest
+            self._phase = _Phase.RESOLVING
         else:
+            self._phase = _Phase.RESOLVING
             self._target = max(self._lowest, _end_of_microsecond(highest) if request.whole_microsecond else highest)
 
     def _find_positions(self, result: CutResult, now_us: int) -> None:
         """Run round 3: ask each partition for its position at the cut, and at `after`, as far as they are wanted."""
         request = self.request
-        self._result = result
+        self._phase = _Phase.FINDING_POSITIONS
         searches = [(result.timestamp, result.ends)] if request.find_ends else []
         if request.after is not None:
             searches.append((request.after, result.starts))
@@ -177,11 +189,11 @@ class _PendingCut:
                     view = ReadConsistency(fresh=True, at_least=at_least, begun=True)
                     search = seek_time(timestamp, request.origin, partition, view, max(1, request.deadline_us - now_us))
                     self.missing.append(partition)
-                    search.on_done = partial(self._found, found)
+                    search.on_done = partial(self._found, result, found)
                     self._cuts.submit(search, now_us)
-        self._finish_if_complete()
+        self._finish_if_complete(result)
 
-    def _found(self, found: dict[int, int], search: Request) -> None:
+    def _found(self, result: CutResult, found: dict[int, int], search: Request) -> None:
         if self not in self._resolver.listeners:  # The cut has failed or expired meanwhile.
             return
         if search.error is not None:
@@ -189,11 +201,11 @@ class _PendingCut:
             return
         found[search.partition] = search.result.after
         self.missing.remove(search.partition)
-        self._finish_if_complete()
+        self._finish_if_complete(result)
 
-    def _finish_if_complete(self) -> None:
+    def _finish_if_complete(self, result: CutResult) -> None:
         if not self.missing:
-            self.request.result = self._result
+            self.request.result = result
             self._cuts.finish(self)
 
     def fail(self, error: RewindError) -> None:

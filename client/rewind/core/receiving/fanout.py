@@ -1,12 +1,12 @@
 """Fan-out: one feed from a node serves many subscriptions of a store, so that they cost the nodes no more than one.
 
-A feed is a cursor in one partition (`rewind.core.feed`), and a *window* is the bytes that a consumer may have buffered.
-A `Subscriber` is one subscription in one partition. While it keeps up it is *attached* to the
-partition's `SharedFeed`, whose index finds the subscribers that want an event; the others cost nothing. The shared feed
-never waits for a consumer.
+A feed is a cursor in one partition (`rewind.core.feed`). `Fanout` splits each of the application's subscriptions into a
+`Subscriber` for each partition. While a subscriber keeps up it is *attached* to the partition's `SharedFeed`, whose
+index finds the subscribers that want an event; the others cost nothing. The shared feed never waits for a consumer, but
+each subscriber may have only so many bytes buffered, its *window*.
 
-A subscriber whose window is full is *detached*. Once it has room it catches up from the feed's recent history or, from
-further back, by read requests with its own filter. A subscription to one stream then reads that stream by version.
+A subscriber is *detached* at its start, and when its window is full. Once it has room it catches up (`_step`) from the
+feed's recent history or, from further back, by reads with its own filter. One that follows a stream reads by version.
 
 A subscriber gets no batch for events that it does not want, yet its checkpoint must advance past them. So while it is
 attached, its receive buffer (the queue that the application reads from) takes the position from `SharedFeed.published`.
@@ -212,6 +212,10 @@ class Index:
         # This counts subscribers by the length of their prefix. `match` looks a stream's name up cut to each length.
         self._prefix_lengths: Counter[int] = Counter()
 
+    def check(self, attached: set[Subscriber]) -> None:
+        """Assert that it has exactly these subscribers."""
+        assert set().union(*self._subscribers.values()) == attached, "the index has the attached subscribers"
+
     def add(self, subscriber: Subscriber) -> None:
         """Add a subscriber."""
         for key in subscriber.keys():  # noqa: SIM118 - it is not a mapping
@@ -261,30 +265,51 @@ class Source:
 
 
 class SharedFeed:
-    """One feed and its subscribers. It has received the events up to `_through`, and keeps those after `_oldest`."""
+    """One feed and its subscribers. It has received events up to `_through`, and keeps those after `_history_after`.
+
+    Each range from the node comes here twice: `accept` makes the subscribers' batches of it, and `put` follows when the
+    store has moved those into the receive buffers.
+    """
 
     def __init__(self, source: Source, fanout: "Fanout", host: FeedHost) -> None:
         self.source = source
         self.subscribers: dict[Subscriber, None] = {}
-        self.subscription: SubscriptionState | None = None  # the feed's own subscription; None until the head is known
+        self.upstream: SubscriptionState | None = None  # its own subscription at a node; None until a head is known
         self.published = 0  # receive buffers read this from other threads
         self._fanout = fanout
         self._host = host
         self._index = Index()
-        self._through = self._oldest = 0
+        self._through = self._history_after = 0
         self._lease = NO_LEASE  # the lease of the newest range
         self._history: deque[tuple[list[Event], int, int, CopyLease]] = deque()  # events, end position, size, lease
         self._history_bytes = 0
         self._history_bytes_max = HISTORY_BYTES
-        self._ready: list[Subscriber] = []  # subscribers that can take their next step
-        self._awaiting_head: list[Subscriber] = []  # subscribers that need the partition's newest position
-        self._ahead: list[Subscriber] = []  # subscribers that wait until the feed has reached their head
-        self._behind: deque[Subscriber] = deque()  # subscribers that are queued for a catch-up read
+        # A subscriber that is catching up waits in one of these four, or for its budget, an answer or a retry.
+        self._ready: list[Subscriber] = []  # for its next step
+        self._awaiting_head: list[Subscriber] = []  # for a request for the partition's newest position
+        self._awaiting_feed: list[Subscriber] = []  # until the feed has reached its head
+        self._awaiting_read: deque[Subscriber] = deque()  # until fewer than `READS_MAX` reads are in flight
         self._is_requesting_head = False
         self._reads_in_flight = 0
 
+    def check(self) -> None:
+        """Assert the invariants. Tests call this after each turn, and production never does."""
+        assert self.subscribers, "a feed ends with its last subscriber"
+        assert max(self._history_after, self.published) <= self._through
+        assert self._history_bytes == sum([size for _, _, size, _ in self._history]) <= self._history_bytes_max
+        assert 0 <= self._reads_in_flight <= READS_MAX
+        waiting = [*self._ready, *self._awaiting_head, *self._awaiting_feed, *self._awaiting_read]
+        assert len(waiting) == len(set(waiting)), "a subscriber waits for one thing at a time"
+        for subscriber in waiting:
+            assert subscriber.state in (SubscriberState.CATCHING_UP, SubscriberState.REMOVED)
+        assert not self._ready or self in self._fanout.due, "a feed with work is dispatched"
+        for subscriber in self.subscribers:
+            assert min(subscriber.buffered_bytes, subscriber.budget.used) >= 0
+            assert subscriber.buffered_bytes or subscriber.state is not SubscriberState.PAUSED, "only consuming resumes"
+        self._index.check({each for each in self.subscribers if each.state is SubscriberState.ATTACHED})
+
     def schedule(self, subscriber: Subscriber) -> None:
-        """Have a subscriber take its next step in `dispatch`, if half of its window is free."""
+        """Have a detached subscriber take its next step in `dispatch`, or pause it until half its window is free."""
         assert subscriber.state is not SubscriberState.ATTACHED
         if subscriber.state is SubscriberState.REMOVED:
             return
@@ -325,8 +350,8 @@ class SharedFeed:
             self._remember(events, batch.size)
         batch.feed.consumed(batch)
         # The feed has advanced, so it may now have reached the heads that these subscribers wait for.
-        early, self._ahead = self._ahead, []
-        for subscriber in early:
+        waiting, self._awaiting_feed = self._awaiting_feed, []
+        for subscriber in waiting:
             self.schedule(subscriber)
 
     def _skip_expired(self, through: int) -> None:
@@ -335,13 +360,10 @@ class SharedFeed:
             self._detach(subscriber)
             self.schedule(subscriber)
         self._history.clear()
-        self._history_bytes, self._oldest = 0, through
+        self._history_bytes, self._history_after = 0, through
 
     def put(self, batch: Batch) -> None:
-        """Publish the end of a range. The store calls this after it has queued the subscribers' batches.
-
-        This method and `end` make the shared feed the `BatchConsumer` of its own subscription.
-        """
+        """Publish the end of a range. With `end`, this makes it the `BatchConsumer` of its own subscription."""
         self.published = batch.through
 
     def end(self, error: RewindError | None) -> None:
@@ -351,7 +373,7 @@ class SharedFeed:
         self._history.append((events, self._through, size, self._lease))
         self._history_bytes += size
         while self._history_bytes > self._history_bytes_max:
-            _, self._oldest, dropped, _ = self._history.popleft()
+            _, self._history_after, dropped, _ = self._history.popleft()
             self._history_bytes -= dropped
 
     def _detach(self, subscriber: Subscriber) -> None:
@@ -396,8 +418,8 @@ class SharedFeed:
                 self._step(subscriber, now_us)
         if self._awaiting_head and not self._is_requesting_head:
             self._request_head(now_us)
-        while self._behind and self._reads_in_flight < READS_MAX:
-            subscriber = self._behind.popleft()
+        while self._awaiting_read and self._reads_in_flight < READS_MAX:
+            subscriber = self._awaiting_read.popleft()
             if subscriber in self.subscribers:
                 self._read(subscriber, now_us)
 
@@ -406,34 +428,33 @@ class SharedFeed:
         if subscriber.head is None:
             self._awaiting_head.append(subscriber)
             return
-        if self.subscription is None:
+        if self.upstream is None:
             self._start(subscriber, subscriber.head, now_us)
         # Only a read shows whether the stream still has the version at which a subscription starts.
-        if subscriber.through < self._oldest or (
-            not subscriber.reads_by_position and subscriber.through == 0 < subscriber.head
-        ):
-            self._behind.append(subscriber)
+        must_find_version = not subscriber.reads_by_position and subscriber.through == 0 < subscriber.head
+        if subscriber.through < self._history_after or must_find_version:
+            self._awaiting_read.append(subscriber)
         elif max(subscriber.through, self._through) < subscriber.head:
-            self._ahead.append(subscriber)
+            self._awaiting_feed.append(subscriber)
         else:
-            self._replay(subscriber)
+            self._deliver_history(subscriber)
 
     def _start(self, first: Subscriber, head: int, now_us: int) -> None:
         """Start the feed at the partition's head, or at its first subscriber's position if that is just behind."""
         is_near = not first.subscription.stream and head - NEAR_EVENTS <= first.through < head
-        self._through = self._oldest = self.published = first.through if is_near else head
+        self._through = self._history_after = self.published = first.through if is_near else head
         self._history_bytes_max = min(HISTORY_BYTES, first.subscription.window)
         self._lease = CopyLease(now_us + COPY_AGE_MAX_US, head)
         source = self.source
         positions = {source.partition: self._through}
-        self.subscription = SubscriptionState(
+        self.upstream = SubscriptionState(
             source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders
         )
-        self.subscription.window = first.subscription.window
-        self.subscription.consumer, self.subscription.is_shared_feed = self, True
-        self._host.add(self.subscription, now_us)
+        self.upstream.window = first.subscription.window
+        self.upstream.consumer, self.upstream.is_shared_feed = self, True
+        self._host.add(self.upstream, now_us)
 
-    def _replay(self, subscriber: Subscriber) -> None:
+    def _deliver_history(self, subscriber: Subscriber) -> None:
         """Deliver as much of the history as fits the subscriber's window, and attach it if nothing is left."""
         room = self._fanout.window(subscriber) - subscriber.buffered_bytes
         found: list[Event] = []
@@ -473,7 +494,7 @@ class SharedFeed:
     def _read(self, subscriber: Subscriber, now_us: int) -> None:
         """Send a catch-up read for a subscriber that is behind the history, or wait until its budget has room."""
         subscription, partition = subscriber.subscription, subscriber.partition
-        consistency = ReadConsistency(fresh=False, at_least=max(self._oldest, subscriber.head or 0))
+        consistency = ReadConsistency(fresh=False, at_least=max(self._history_after, subscriber.head or 0))
         budget_bytes = self._fanout.window(subscriber) * len(subscription.positions)
         if subscriber.budget.used >= budget_bytes:
             subscriber.budget.waiting.append(subscriber)
@@ -601,9 +622,8 @@ class Fanout:
         budget = ReadBudget()
         for partition in subscription.positions:
             source = Source(subscription.origin, partition, subscription.from_leaders, prefix)
-            shared = self.shared_feeds.get(source) or self.shared_feeds.setdefault(
-                source, SharedFeed(source, self, self._host)
-            )
+            if (shared := self.shared_feeds.get(source)) is None:
+                shared = self.shared_feeds[source] = SharedFeed(source, self, self._host)
             subscriber = Subscriber(subscription, partition, shared, budget)
             subscribers.append(subscriber)
             self._subscriber_count += 1
@@ -618,8 +638,8 @@ class Fanout:
             self._subscriber_count -= 1
             if not shared.subscribers:
                 del self.shared_feeds[shared.source]
-                if shared.subscription is not None:
-                    self._host.remove(shared.subscription, 0)
+                if shared.upstream is not None:
+                    self._host.remove(shared.upstream, 0)
 
     def window(self, subscriber: Subscriber) -> int:
         """Return how many bytes a subscriber may hold."""

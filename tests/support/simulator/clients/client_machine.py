@@ -4,11 +4,15 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
+from state_checks import check_all, check_client
+
 from rewind.calls.calls import Calls
 from rewind.core.appends.append import Append
 from rewind.core.base import request_types
 from rewind.core.base.requests import Call, Request
+from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.core import Core
+from rewind.core.feed import SubscriptionState
 from rewind.engine.thread import deliver_to_consumers
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Hello, Welcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, Frame
@@ -48,6 +52,7 @@ class ClientMachine(Machine):
 
     def _begin(self) -> None:
         self.calls = None
+        self._buffers: list[LeasedBuffer] = []
         addresses = [host.address for host in self.world.hosts if host.is_seed]
         client_id = f"{self.name}-{next(self._programs)}"
         self.core = Core(addresses, f"simulated {self.name}", client_id, self.random.random)
@@ -75,6 +80,11 @@ class ClientMachine(Machine):
     def on_done(self, call: Call, function: Done) -> None:
         """Call `function` when a call completes, unless the program restarts first."""
         self._in_flight[call] = function
+
+    def make_buffer(self, subscription: SubscriptionState) -> LeasedBuffer:
+        """Return a buffer for a subscription, which is checked after each turn."""
+        self._buffers.append(LeasedBuffer(subscription, self.core.subscriptions, self.tell, lambda: self.monotonic_us))
+        return self._buffers[-1]
 
     def connect(self) -> None:
         """Retry until the map and the default context are found, then set `calls`."""
@@ -145,6 +155,9 @@ class ClientMachine(Machine):
         deliver_to_consumers(work)
         for call in work.completed:
             self._complete(call)
+        check_client(core)
+        check_all(self._buffers)
+        self._buffers = [buffer for buffer in self._buffers if not buffer.ended]
         if core is self.core:  # else a callback has restarted this program
             self.due(self.clock.true_us(core.wake_us))
 

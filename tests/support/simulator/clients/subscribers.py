@@ -20,7 +20,6 @@ from histories.recording import scanned_event
 from rewind.calls.calls import Calls
 from rewind.core.base.request_types import StreamChunk
 from rewind.core.base.requests import Call
-from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import NOW, Batch, Now, StartPosition, SubscriptionState
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -208,9 +207,7 @@ class Life:
         self._keep = keep
         self._feeds = application.machine.core.subscriptions
         self._tail = tail
-        self._buffer = LeasedBuffer(
-            tail, self._feeds, application.machine.tell, lambda: application.machine.monotonic_us
-        )
+        self._buffer = application.machine.make_buffer(tail)
         begun = dict.fromkeys(tail.positions, 0)
         # Where it begins is what the application says, which need not be what the client library makes of it.
         self._after = read_checkpoint(after, tail.origin, begun) if isinstance(after, str) else begun

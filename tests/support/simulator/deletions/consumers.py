@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 
 from rewind.calls.calls import Calls
 from rewind.core.base.requests import Call
-from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.copies.read import LeasedRead
 from rewind.core.feed import NOW, Batch, StartPosition, SubscriptionState
 from rewind.core.groups.claim import HeldEvent
@@ -211,7 +210,7 @@ class Follower(Consumer):
         state = self._state = start.subscription()
         state.window = self._arguments["window_bytes"] or state.window
         state.consumer, feeds = self, self._machine.core.subscriptions
-        self._buffer = LeasedBuffer(state, feeds, self._machine.tell, lambda: self._machine.monotonic_us)
+        self._buffer = self._machine.make_buffer(state)
         self._machine.tell(partial(feeds.add, state))
         self._is_unplaced = bool(state.version) and state.start.selects_by_version and not any(state.positions.values())
         if self._is_unplaced:

@@ -49,7 +49,7 @@ class LeasedBuffer(BaseBuffer):
 
     def check(self) -> None:
         """Assert the invariants. Tests call this after each turn, and production never does."""
-        assert self.ended == (self._final is not None)
+        assert self.ended == (self._final is not None), "an ended buffer keeps its checkpoint"
         assert not (self.ended and (self._next or self._aside)), "an ended buffer keeps no events"
         assert not (self._state.ordered and self._aside), "no event overtakes another in an ordered subscription"
         assert self._aside.keys() <= self._requested, "events are set aside only until a read is answered"
@@ -137,6 +137,7 @@ class LeasedBuffer(BaseBuffer):
                 break
             else:
                 self._aside[event.partition] = [copy]
+                self._wait_until_us = now_us  # Waiting now would put `taken` back, behind the events that are aside.
         self._wait_until_us = None
         return [event for event, _ in taken]
 

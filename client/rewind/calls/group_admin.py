@@ -8,14 +8,13 @@ partition in which the group was never claimed.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from rewind import arguments
 from rewind.calls.calls import After, Calls
 from rewind.calls.old_tokens import find_start
 from rewind.calls.steps import Steps
-from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.request_types import FRESH, get_position
 from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.core.feed import Now
 from rewind.core.groups.requests import read_event
@@ -39,7 +38,6 @@ from rewind_cluster.protocol.group_messages import (
     ListParked,
     MemberRow,
     ParkedAre,
-    ParkedRow,
     ReplayParked,
     ResetGroup,
 )
@@ -52,34 +50,14 @@ PARKED_PAGE = 100  # this many parked events are read at once, usually a few meg
 CLAIM_CONFLICTS = frozenset({Code.HELD})  # retried, because the refusal only means that a claim was in progress
 
 
-@dataclass(frozen=True, slots=True)
-class Listing:
-    """The groups with state in one partition, and the requested group's members if the partition coordinates it."""
-
-    groups: list[GroupRow]
-    members: list[MemberRow]
-
-
-@dataclass(frozen=True, slots=True)
-class ParkedPage:
-    """Parked events of one partition, ascending, and whether there are more."""
-
-    rows: list[ParkedRow]
-    more: bool
-
-
 def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: int) -> Request:
-    """Return a request for one group in a partition, or with None for all. Its result is a `Listing`."""
-
-    def accept(message: GroupsAre, _: Frames) -> Listing:
-        return Listing(message.groups, message.members)
-
+    """Return a request for one group in a partition, or with None for all. Its result is a `GroupsAre`."""
     return Request(
         f"listing groups (partition {partition})",
         timeout_us,
         lambda number, deadline_us: ListGroups(number, partition, origin.context, group, deadline_us),
         GroupsAre,
-        accept,
+        lambda message, _: message,
         target=RequestTarget.LEADER,
         partition=partition,
     )
@@ -87,18 +65,14 @@ def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: i
 
 def list_parked(
     origin: Origin, partition: int, group: str, timeout_us: int, *, after: int, count_max: int
-) -> Request[ParkedPage]:
-    """Return a request for a `ParkedPage` of one partition. The page is empty if the group has no state there."""
-
-    def accept(message: ParkedAre, _: Frames) -> ParkedPage:
-        return ParkedPage(message.parked, message.more)
-
+) -> Request[ParkedAre]:
+    """Return a request for a page of one partition's parked events. It is empty if the group has no state there."""
     return Request(
         f"listing the parked events of group {group!r} (partition {partition})",
         timeout_us,
         lambda number, deadline_us: ListParked(number, partition, origin.context, group, after, count_max, deadline_us),
         ParkedAre,
-        accept,
+        lambda message, _: message,
         target=RequestTarget.LEADER,
         partition=partition,
     )
@@ -184,8 +158,7 @@ class GroupAdmin:
         rows, members = yield from self._find(name)
         # Without this, a group whose first members have not claimed their partitions yet would show no lag.
         unclaimed = [each for each in self._calls.partitions if each not in rows] if members else []
-        newest = ReadConsistency(fresh=True, at_least=0)
-        heads = yield {each: get_position(self._origin, each, newest, self._left_us) for each in unclaimed}
+        heads = yield {each: get_position(self._origin, each, FRESH, self._left_us) for each in unclaimed}
         return _status(name, rows, members, sum(heads.values()))
 
     def oldest_unsettled(self, status: GroupStatus) -> Steps[dict[int, Event | Missing]]:
@@ -198,9 +171,8 @@ class GroupAdmin:
 
         Both are lower bounds if the group has settled events beyond its checkpoint, whose positions are not known here.
         """
-        newest = ReadConsistency(fresh=True, at_least=0)
         rows = {number: row for number, row in status.partitions.items() if row.lag}
-        found = yield {each: seek_oldest(self._origin, each, newest, self._left_us) for each in rows}
+        found = yield {each: seek_oldest(self._origin, each, FRESH, self._left_us) for each in rows}
         return {
             each: (_unsettled_through(rows[each], due), _unsettled_through(rows[each], expired))
             for each, (due, _, expired) in found.items()
@@ -260,10 +232,10 @@ class GroupAdmin:
         found: list[ParkedEvent] = []
         while count := min(PARKED_PAGE, limit - len(found)):
             listing = list_parked(self._origin, partition, name, self._left_us, after=after, count_max=count)
-            page: ParkedPage = yield listing
-            positions = [row.position for row in page.rows]
+            page: ParkedAre = yield listing
+            positions = [row.position for row in page.parked]
             events = yield {each: read_event(self._origin, partition, each, self._left_us) for each in positions}
-            for row in page.rows:
+            for row in page.parked:
                 event = events[row.position]
                 if not isinstance(event, Event):
                     # The event was deleted or has expired. A placeholder still lets the operator discard it.
@@ -296,7 +268,7 @@ class GroupAdmin:
             raise InvalidArgument(f"the context has no group {name!r}: see `rewind group list`")
         return rows, members
 
-    def _list(self, name: str | None) -> Steps[dict[int, Listing]]:
+    def _list(self, name: str | None) -> Steps[dict[int, GroupsAre]]:
         requests = {each: list_groups(self._origin, each, name, self._left_us) for each in self._calls.partitions}
         return dict((yield requests))
 

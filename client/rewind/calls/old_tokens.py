@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeVar
 
 from rewind.calls.steps import Steps
-from rewind.core.base.request_types import ReadConsistency
+from rewind.core.base.request_types import FRESH
 from rewind.core.feed import StartPosition
 from rewind.core.reading.seek import SeekResult, seek_checkpoint_limit
 from rewind.errors import InvalidArgument, RewindError, StaleCheckpoint
@@ -84,9 +84,9 @@ class OldTokens:
         """Compare the tokens with their checkpoint limits. Raises `StaleCheckpoint`."""
         if not self._tokens:
             return
-        needed, consistency = self._limits_needed(), ReadConsistency(fresh=True, at_least=0)
+        needed = self._limits_needed()
         results: dict[int, SeekResult] = yield {
-            number: seek_checkpoint_limit(ancestor, self._origin, partition, consistency, self._timeout_us)
+            number: seek_checkpoint_limit(ancestor, self._origin, partition, FRESH, self._timeout_us)
             for number, (ancestor, partition) in enumerate(needed)
         }
         limits = self._shared_by_siblings({needed[number]: result.after for number, result in results.items()})

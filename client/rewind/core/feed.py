@@ -26,7 +26,7 @@ from typing import Final, Protocol
 
 from rewind.core.base.connection import Connection
 from rewind.core.base.expiry import check_overtaken
-from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.request_types import FRESH, get_position
 from rewind.core.base.requests import Request
 from rewind.core.base.retrying import Backoff
 from rewind.core.base.rows import EventList, Filter, Rows, accept_rows
@@ -392,9 +392,8 @@ class StartPosition:
     def requests(self) -> list[tuple[int, Request]]:
         """Return the requests that determine the start position, by partition. Position 0 needs no validation."""
         make_request = self._seek or get_position
-        consistency = ReadConsistency(fresh=True, at_least=0)
         return [
-            (partition, make_request(self._origin, partition, consistency, self.timeout_us))
+            (partition, make_request(self._origin, partition, FRESH, self.timeout_us))
             for partition, position in self._positions.items()
             if position != 0 or self._seek
         ]

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from rewind.core.base.connection import LEVEL_RECHECK_US, UNRESPONSIVE_US, Connection
-from rewind.core.base.request_types import ReadConsistency, get_position
+from rewind.core.base.request_types import FRESH, get_position
 from rewind.core.base.requests import FINAL_ERRORS, Request
 from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.base.rows import EventList
@@ -515,8 +515,7 @@ class Subscriptions:
         return feed.probe is None and (is_idle or (is_at_follower and feed.is_at_head))
 
     def _probe(self, feed: PartitionFeed, now_us: int) -> None:
-        newest = ReadConsistency(fresh=True, at_least=0)
-        probe = get_position(feed.subscription.origin, feed.partition, newest, PROBE_TIMEOUT_US)
+        probe = get_position(feed.subscription.origin, feed.partition, FRESH, PROBE_TIMEOUT_US)
         feed.start_probe(probe, now_us)
         probe.on_done = partial(self._probe_answered, feed)
         self._submit(probe, now_us)

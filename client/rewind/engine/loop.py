@@ -36,7 +36,7 @@ from rewind.core.pool.connections import Work
 from rewind.core.pool.keychain import Keychain
 from rewind.engine.cancellation import wait_for_all, wait_until
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
-from rewind.engine.ownership import fork_error
+from rewind.engine.ownership import OwnedEngine, fork_error
 from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
 from rewind.engine.replies import AsyncReply
 from rewind.engine.sockets import Link, Sockets
@@ -48,7 +48,7 @@ LOOP_BLOCKED_US = 2_000_000  # a loop that is blocked this long has missed two h
 logger = logging.getLogger("rewind.client")
 
 
-class LoopEngine:
+class LoopEngine(OwnedEngine):
     """The engine of an `AsyncStore`. It runs a core on the running event loop, and the store calls it on that loop."""
 
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain) -> None:
@@ -56,8 +56,7 @@ class LoopEngine:
         self._thread = threading.get_ident()
         _check_add_reader(self._loop)
         self.core = Core(addresses, program, uuid4().hex, SystemRandom().random, keychain=keychain)
-        self._pid = getpid()
-        self._closed_reason = ""  # empty while the engine accepts calls
+        super().__init__()
         self._pending = PendingCalls()
         self.in_flight_limit = InFlightLimit()
         self._capacity_waiters: deque[asyncio.Future[None]] = deque()
@@ -81,16 +80,6 @@ class LoopEngine:
         if self._closed_reason:
             raise Closed(self._closed_reason)
         self.check_loop()
-
-    @property
-    def is_ours(self) -> bool:
-        """Whether the store belongs to this process."""
-        return self._pid == getpid()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the store takes calls in this process."""
-        return not self._closed_reason and self.is_ours
 
     def check_loop(self) -> None:
         """Raise `Closed` in another process, and `InvalidArgument` on another event loop."""

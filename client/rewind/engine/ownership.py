@@ -12,7 +12,9 @@ be wrong under servers that fork in C, such as uWSGI, because Python's at-fork h
 
 import warnings
 import weakref
-from typing import Any, Generic, Protocol, TypeVar
+from abc import ABC, abstractmethod
+from os import getpid
+from typing import Any, Generic, TypeVar
 
 from rewind.errors import Closed
 
@@ -21,13 +23,24 @@ T = TypeVar("T")
 NOT_PICKLED = "a store cannot be pickled or sent to another process: call rewind.connect in the worker"
 
 
-class OwnedEngine(Protocol):
-    """The engine of a store."""
+class OwnedEngine(ABC):
+    """The engine of a store, which belongs to the process that has made it."""
+
+    def __init__(self) -> None:
+        self._pid = getpid()
+        self._closed_reason = ""  # empty while the engine accepts calls
+
+    @property
+    def is_ours(self) -> bool:
+        """Whether the store belongs to this process."""
+        return self._pid == getpid()
 
     @property
     def is_open(self) -> bool:
-        """Whether the engine accepts calls in this process."""
+        """Whether the store takes calls in this process."""
+        return not self._closed_reason and self.is_ours
 
+    @abstractmethod
     def forget(self) -> None:
         """Close once no write is in flight, without waiting for that. Called when an unclosed store is collected."""
 

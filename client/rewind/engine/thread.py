@@ -37,7 +37,7 @@ from rewind.core.pool.connections import Work
 from rewind.core.pool.keychain import Keychain
 from rewind.engine.clock import now_us
 from rewind.engine.deadlines import CallFuture, Watchdog
-from rewind.engine.ownership import fork_error
+from rewind.engine.ownership import OwnedEngine, fork_error
 from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
 from rewind.engine.relay import RELAY_US
 from rewind.engine.replies import Reply
@@ -68,7 +68,7 @@ def deliver_to_consumers(work: Work) -> None:
         subscription.consumer.end(subscription.error)
 
 
-class Engine:
+class Engine(OwnedEngine):
     """The engine of a blocking `Store`, or of an asyncio store's consumer groups. It runs a core on its own thread.
 
     `cluster_id`: the ID of the cluster that the nodes must belong to, or "" if it is not known yet.
@@ -92,8 +92,7 @@ class Engine:
         self._capacity_changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
         self._blocked_count = 0  # threads blocked by backpressure
         self._has_released = False  # an append has completed, and the blocked threads have not been woken
-        self._pid = getpid()
-        self._closed_reason = ""  # empty while the engine accepts calls
+        super().__init__()
         self._stop_us: int | None = None  # when to stop even if writes are still in flight
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_reader, selectors.EVENT_READ)
@@ -113,16 +112,6 @@ class Engine:
             raise Closed(self._closed_reason)
         if self._pid != getpid():
             raise fork_error(self._pid)
-
-    @property
-    def is_ours(self) -> bool:
-        """Whether the store belongs to this process."""
-        return self._pid == getpid()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the store takes calls in this process."""
-        return not self._closed_reason and self.is_ours
 
     def check_process(self) -> None:
         """Raise `Closed` if the store belongs to another process."""

@@ -13,13 +13,13 @@ import pytest
 from rewind.core.base.request_types import StreamChunk
 from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch
-from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
+from rewind.core.groups.claim import ClaimTerms, HeldEvent, PartitionClaim
 from rewind.core.groups.requests import _backlog_gap
 from rewind.core.groups.window import BacklogGap
 from rewind.core.reading.rereader import CopyLease, Missing
 from rewind.events import Event
 from rewind_cluster import feature_levels
-from rewind_cluster.protocol.group_messages import Backlog
+from rewind_cluster.protocol.group_messages import Backlog, ClaimIs
 
 STREAMS = "ab"
 WINDOW = 4
@@ -34,8 +34,8 @@ class Run:
         self.random = Random(seed)
         self.log: list[Event] = []
         self.expired = self.fed = 0
-        granted = Granted(1, 0, (), (), (), feature_levels.V0_3, (), [])
-        self.claim = PartitionClaim(1, granted, ClaimTerms(Filter(), 10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
+        granted = ClaimIs(0, 1, epoch=1, checkpoint=0, settled=[], attempts=[], replays=[], level=feature_levels.V0_3)
+        self.claim = PartitionClaim(granted, ClaimTerms(Filter(), 10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
         self.answers: deque[tuple[Backlog, BacklogGap | list[Event]]] = deque()
         self.held: list[HeldEvent] = []
         self.delivered: list[Event] = []

@@ -138,7 +138,7 @@ def test_polls_and_closing_return_and_consumers_end_while_the_thread_is_stuck(st
 def test_a_fork_is_noticed_without_the_hooks_of_python(store: rewind.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     with stuck(store), monkeypatch.context() as child:
         future = store.submit("s", EVENT)
-        for module in ("thread", "deadlines"):  # all that a fork in C changes, as under uWSGI
+        for module in ("ownership", "thread", "deadlines"):  # all that a fork in C changes, as under uWSGI
             child.setattr(f"rewind.engine.{module}.getpid", lambda: os.getpid() + 1)
 
         for call in (future.result, *(lambda call=call: call(store) for call, _ in CALLS.values())):

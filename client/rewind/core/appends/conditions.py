@@ -16,14 +16,12 @@ from msgspec.structs import replace
 from rewind.core.appends.append import Append
 from rewind.core.appends.in_doubt import outcome_unknown
 from rewind.core.appends.refusals import UndecidedError, not_accepted, read_failed
-from rewind.core.base.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.base.request_types import FRESH, ContextRange, read_range
 from rewind.core.base.requests import AppendSteps, Call, Request
 from rewind.core.base.retrying import Backoff
 from rewind.core.base.rows import Filter
 from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, RewindError
 from rewind_cluster.queries import ConditionRow
-
-_LINEARIZABLE = ReadConsistency(fresh=True, at_least=0)
 
 
 class ConditionalAppend:
@@ -62,7 +60,7 @@ class ConditionalAppend:
             request = read_range(
                 append.origin,
                 append.partition,
-                _LINEARIZABLE,
+                FRESH,
                 append.timeout_us,
                 event_filter,
                 after=after,

@@ -72,6 +72,9 @@ class ReadConsistency(Struct, frozen=True):
         return ReadConsistency(self.fresh, max(self.at_least, position), begun=True)
 
 
+FRESH = ReadConsistency(fresh=True, at_least=0)
+
+
 class StreamChunk(Struct, frozen=True):
     """One page of a stream: the events of whole appends, the context's newest position, and whether more follow.
 

@@ -40,7 +40,15 @@ from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap, EventState, Op
 from rewind.core.reading.rereader import CopyLease, Missing, Rereader
 from rewind.events import Event
 from rewind_cluster import feature_levels
-from rewind_cluster.protocol.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX, Attempt, Backlog, Delay, Park
+from rewind_cluster.protocol.group_messages import (
+    GROUP_LEASE_US,
+    REASON_CHARACTERS_MAX,
+    Attempt,
+    Backlog,
+    ClaimIs,
+    Park,
+    SettledIs,
+)
 
 LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner without a confirmation for longer may have been replaced
 UNPARKED_RETRY_US = 30_000_000  # retry interval for parking an event when the parked events are at their limit
@@ -56,26 +64,6 @@ class HeldEvent(OpenEvent):
     """An open event, and the claim that it is held under."""
 
     claim: "PartitionClaim"
-
-
-@dataclass(frozen=True, slots=True)
-class Granted:
-    """The state that a member receives with a granted claim.
-
-    `epoch`: the claim's fencing token. `checkpoint`: the position up to which all events are settled. `settled`: the
-    settled ranges of positions beyond it. `attempts`: positions that have failed, each with its number of failures.
-    `replays`: parked positions that an operator has asked to redeliver. `level`: the cluster's feature level.
-    `delays`: the retry delays that are still running. `backlogs`: see `rewind.core.groups.window`.
-    """
-
-    epoch: int
-    checkpoint: int
-    settled: Sequence[tuple[int, int]]
-    attempts: Sequence[tuple[int, int]]
-    replays: Sequence[int]
-    level: int
-    delays: Sequence[Delay]
-    backlogs: list[Backlog]
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,15 +125,11 @@ class PartitionClaim:
     """
 
     def __init__(
-        self,
-        partition: int,
-        granted: Granted,
-        terms: ClaimTerms,
-        on_consumed: Callable[[Batch], None],
-        rereader: Rereader,
+        self, granted: ClaimIs, terms: ClaimTerms, on_consumed: Callable[[Batch], None], rereader: Rereader
     ) -> None:
-        self.partition = partition
-        self.epoch = granted.epoch
+        backlogs = granted.backlogs or []
+        self.partition = granted.partition
+        self.epoch = granted.epoch  # the fencing token
         self.state = ClaimState.DELIVERING
         self.is_suspended = False  # it has no feed and reads nothing, to save memory
         self.scheduled_us = 0  # when the member will next process this claim
@@ -157,23 +141,23 @@ class PartitionClaim:
         self.scanned = granted.checkpoint  # all events up to here have entered or were skipped; a new feed starts here
         # These positions are skipped, because they are settled or a backlog covers them.
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
-        self._attempts = dict(granted.attempts)  # earlier failures, by position
-        self._retry_at_us = {each.position: terms.granted_us + each.delay_us for each in granted.delays}
+        self._attempts = {each.position: each.attempts for each in granted.attempts}  # earlier failures, by position
+        self._retry_at_us = {each.position: terms.granted_us + each.delay_us for each in granted.delays or ()}
         self._replays = _Replays(set(granted.replays))
         # The open events, and where those of each state wait.
-        self.window = Window[HeldEvent](terms.window, granted.backlogs, terms.window_bytes)
+        self.window = Window[HeldEvent](terms.window, backlogs, terms.window_bytes)
         self.full = _FullWindow()
         self._ready: deque[HeldEvent] = deque()
         self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap by due time, then position
         self._delivered_count = 0  # the events that the application holds
-        has_suspects = bool(self._attempts.keys() - self._retry_at_us.keys() or granted.backlogs)
+        has_suspects = bool(self._attempts.keys() - self._retry_at_us.keys() or backlogs)
         self._poison = PoisonGuard[HeldEvent](has_suspects=has_suspects)
         # Requests to the cluster.
         self._evicted = _EvictedReads()
         self.rereading = Rereading(rereader)
         self._wants_reads = False  # one of the two may need a new read
-        self.reporting = Reporting(terms.requested_us, granted.backlogs, terms.ack_interval_us)
-        self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
+        self.reporting = Reporting(terms.requested_us, backlogs, terms.ack_interval_us)
+        self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(backlogs)
         self._confirmed_us = terms.requested_us  # when the last request was sent that has renewed the lease
         self.in_doubt = False  # a report got no answer, and may have been applied
 
@@ -603,29 +587,23 @@ class PartitionClaim:
         self.in_doubt |= is_unanswered
         self.reporting.put_back(retry_us)
 
-    def report_confirmed(
-        self, unparked: Sequence[int], replays: Sequence[int], level: int, requested_us: int
-    ) -> list[HeldEvent]:
-        """Renew the lease, and return the `unparked` events, which the cluster had no room to park.
-
-        `replays`: the parked positions whose replay is requested and not acknowledged. `level`: the cluster's feature
-        level. `requested_us`: when the report was sent.
-        """
+    def report_confirmed(self, answer: SettledIs, requested_us: int) -> list[HeldEvent]:
+        """Renew the lease from when the report was sent, and return the events that the cluster had no room to park."""
         self.in_doubt, self._confirmed_us = False, max(self._confirmed_us, requested_us)
         if self.state is ClaimState.RELEASING:
             return []
-        if level >= feature_levels.V0_3 and not self.reporting.keeps_waits:  # The cluster was upgraded.
+        if answer.level >= feature_levels.V0_3 and not self.reporting.keeps_waits:  # The cluster was upgraded.
             self.reporting.keeps_waits = True
             self._report_delays(requested_us)
         report = self.reporting.confirmed()
-        awaited = self._poison.unconfirmed
+        awaited, replays = self._poison.unconfirmed, answer.replays
         if not (awaited or self._replays.requested or replays or report.replayed or report.attempts or report.parks):
             return []
         self._poison.report_confirmed(self.reporting)
         self._replays.begun.difference_update(report.replayed)
         for attempt in report.attempts:
             self._announcement_confirmed(attempt)
-        refused = [self._parked(park, park.position in unparked, requested_us) for park in report.parks]
+        refused = [self._parked(park, park.position in answer.unparked, requested_us) for park in report.parks]
         self._replays.requested = set(replays) - self._replays.begun
         return [held for held in refused if held is not None]
 

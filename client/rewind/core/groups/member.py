@@ -23,17 +23,17 @@ from rewind.core.base.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.groups import requests
-from rewind.core.groups.claim import ClaimState, ClaimTerms, Granted, HeldEvent, PartitionClaim
+from rewind.core.groups.claim import ClaimState, ClaimTerms, HeldEvent, PartitionClaim
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.report import NEVER_US
-from rewind.core.groups.requests import MemberSpec, SettleResult
+from rewind.core.groups.requests import MemberSpec
 from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap
 from rewind.core.reading.rereader import CopyLease, Missing, Rereader
 from rewind.core.subscriptions import Subscriptions
 from rewind.errors import EventsDeleted, RewindError
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 from rewind_cluster.protocol.client_messages import Code
-from rewind_cluster.protocol.group_messages import GROUP_HEARTBEAT_US, Backlog
+from rewind_cluster.protocol.group_messages import GROUP_HEARTBEAT_US, Backlog, ClaimIs, SettledIs
 from rewind_cluster.protocol.ranges import AllIs
 
 REVOKE_TIMEOUT_US = 5_000_000  # the application gets this long to settle its events of a revoked partition
@@ -212,7 +212,7 @@ class LocalMember:
             self.deliveries.changed()
         elif request.error is None and not self.leaving:
             self._warn_of_other_filter(request.result.unlike, request.sent_us)
-            assigned = request.result.partitions & self._spec.starts.keys()
+            assigned = frozenset(request.result.partitions) & self._spec.starts.keys()
             for partition in self._assigned - assigned:
                 self._failure_log.forget(partition)
             self._assigned = assigned
@@ -250,7 +250,7 @@ class LocalMember:
         if partition in self._assigned:
             self._failure_log.record_failure("claiming", partition, str(request.error), requested_us)
 
-    def _granted(self, partition: int, granted: Granted, requested_us: int) -> None:
+    def _granted(self, partition: int, granted: ClaimIs, requested_us: int) -> None:
         self._log(
             logging.INFO, "%s: has partition %d from position %d on", self._description, partition, granted.checkpoint
         )
@@ -262,7 +262,7 @@ class LocalMember:
             terms = replace(terms, window_bytes=OPEN_BYTES_MAX // len(spec.starts), retries_go_alone=True)
         # It has no filter, because a replayed event may have been parked by a member with another.
         rereader = Rereader(spec.origin, Filter(), skip_expired=spec.skip_expired)
-        claim = PartitionClaim(partition, granted, terms, self._on_consumed, rereader)
+        claim = PartitionClaim(granted, terms, self._on_consumed, rereader)
         claim.align_reports(self._subscriptions.leader_clock_offset_us(partition))
         self.deliveries.claims[partition] = claim
         if spec.broker is not None:
@@ -364,9 +364,9 @@ class LocalMember:
         else:
             self._failed("settling", claim.partition, request)
 
-    def _confirmed(self, claim: PartitionClaim, settled: SettleResult, requested_us: int) -> None:
+    def _confirmed(self, claim: PartitionClaim, settled: SettledIs, requested_us: int) -> None:
         is_awaited = claim.awaits_confirmation(self.deliveries.clock())
-        for refused in claim.report_confirmed(settled.unparked, settled.replays, settled.level, requested_us):
+        for refused in claim.report_confirmed(settled, requested_us):
             self._log(
                 logging.WARNING,
                 "%s: no room to park position %d of partition %d, so its stream waits; replay or discard some",

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
-from rewind.core.base.request_types import ContextRange, ReadConsistency, StreamChunk, read_range
+from rewind.core.base.request_types import FRESH, ContextRange, ReadConsistency, StreamChunk, read_range
 from rewind.core.base.requests import Request, RequestTarget
 from rewind.core.base.rows import Filter
 from rewind.core.feed import Batch, StartPosition
-from rewind.core.groups.claim import Granted, PartitionClaim
+from rewind.core.groups.claim import PartitionClaim
 from rewind.core.groups.report import ACK_INTERVAL_US, Report, encodable
 from rewind.core.groups.window import BacklogGap
 from rewind.core.reading.reads import StreamRead
@@ -99,25 +99,8 @@ class PendingMember:
         return replace(self.spec, starts=self.start_position.positions())
 
 
-@dataclass(frozen=True, slots=True)
-class Assignment:
-    """The coordinator's assignment. `unlike` describes another member with a different filter, or is ""."""
-
-    partitions: frozenset[int]
-    unlike: str
-
-
-@dataclass(frozen=True, slots=True)
-class SettleResult:
-    """The answer to a report. `unparked`: positions that there was no room to park; `replays`: requested replays."""
-
-    unparked: list[int]
-    replays: list[int]
-    level: int
-
-
 def heartbeat(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
-    """Return a heartbeat request. Its result is an `Assignment`. `holds`: the partitions held or being claimed."""
+    """Return a heartbeat request. Its result is an `AssignmentIs`. `holds`: the partitions held or being claimed."""
     # The coordinator compares the members' filters. One with very many types is left out, because it would not fit into
     # the request.
     is_short = sum(map(len, spec.event_filter.types or ())) <= WANTED_BYTES_MAX
@@ -136,15 +119,16 @@ def heartbeat(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Reque
             wanted=spec.wire_filter if is_short else None,
         )
 
-    def accept(message: AssignmentIs, _: Frames) -> Assignment:
-        return Assignment(frozenset(check_ascending(message.partitions)), message.unlike)
+    def accept(message: AssignmentIs, _: Frames) -> AssignmentIs:
+        check_ascending(message.partitions)
+        return message
 
     text = f"attending group {spec.group!r}"
     return _to_leader(text, HEARTBEAT_TIMEOUT_US, make, AssignmentIs, accept, spec.coordinator)
 
 
 def claim(spec: MemberSpec, partition: int) -> Request:
-    """Return a request to claim a partition. Its result is a `Granted`."""
+    """Return a request to claim a partition. Its result is a `ClaimIs`."""
 
     def make(number: int, deadline_us: int) -> ClaimGroup:
         return ClaimGroup(
@@ -159,25 +143,18 @@ def claim(spec: MemberSpec, partition: int) -> Request:
             level=feature_levels.PROGRAM,
         )
 
-    def accept(message: ClaimIs, _: Frames) -> Granted:
+    def accept(message: ClaimIs, _: Frames) -> ClaimIs:
         _check_partition(message.partition, partition)
-        return Granted(
-            epoch=message.epoch,
-            checkpoint=message.checkpoint,
-            settled=check_ranges(message.settled),
-            attempts=[(each.position, each.attempts) for each in message.attempts],
-            replays=check_ascending(message.replays),
-            level=message.level,
-            delays=message.delays or [],
-            backlogs=message.backlogs or [],
-        )
+        check_ranges(message.settled)
+        check_ascending(message.replays)
+        return message
 
     text = f"claiming partition {partition} for group {spec.group!r}"
     return _to_leader(text, CLAIM_TIMEOUT_US, make, ClaimIs, accept, partition)
 
 
 def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *, release: bool) -> Request:
-    """Return a request that sends a report. Its result is a `SettleResult`."""
+    """Return a request that sends a report. Its result is a `SettledIs`."""
     partition = partition_claim.partition
 
     def make(number: int, deadline_us: int) -> SettleGroup:
@@ -197,9 +174,11 @@ def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *,
             report.may_wait and not release,
         )
 
-    def accept(message: SettledIs, _: Frames) -> SettleResult:
+    def accept(message: SettledIs, _: Frames) -> SettledIs:
         _check_partition(message.partition, partition)
-        return SettleResult(check_ascending(message.unparked), check_ascending(message.replays), message.level)
+        check_ascending(message.unparked)
+        check_ascending(message.replays)
+        return message
 
     text = f"settling partition {partition} of group {spec.group!r}"
     return _to_leader(text, SETTLE_TIMEOUT_US, make, SettledIs, accept, partition)
@@ -237,9 +216,8 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
 def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: int) -> Request:
     """Return a request for the first events of a backlog. Its result is a non-empty list, or a `BacklogGap`."""
     count = min(BACKLOG_CHUNK_EVENTS, backlog.last_version - backlog.version + 1)
-    newest = ReadConsistency(fresh=True, at_least=0)
     read = StreamRead(
-        origin, partition, backlog.stream, newest, timeout_us, after=backlog.version - 1, limit=count, reverse=False
+        origin, partition, backlog.stream, FRESH, timeout_us, after=backlog.version - 1, limit=count, reverse=False
     )
     request = read.next_request()
     assert request is not None

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from rewind.core.base.expiry import check_overtaken
-from rewind.core.base.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.base.request_types import FRESH, ContextRange, ReadConsistency, read_range
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import EventList, Filter
 from rewind.core.order.cuts import CutRequest, CutResult
@@ -129,7 +129,7 @@ class OrderedRead:
         if self._partitions:
             return number, self._chunk_request(number)
         if self._seek is not None and number != CONTROL:
-            return number, self._seek(self._origin, number, ReadConsistency(fresh=True, at_least=0), self._timeout_us)
+            return number, self._seek(self._origin, number, FRESH, self._timeout_us)
         return number, self._cut_request()
 
     def _cut_request(self) -> Request:

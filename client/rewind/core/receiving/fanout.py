@@ -26,6 +26,7 @@ from typing import Protocol
 
 from rewind.core.base.expiry import check_overtaken, stream_forgotten
 from rewind.core.base.request_types import (
+    FRESH,
     ContextRange,
     ReadConsistency,
     StreamChunk,
@@ -478,9 +479,7 @@ class SharedFeed:
         """Request the newest position once for all new subscribers. Those added meanwhile need a later request."""
         subscribers_waiting, self._awaiting_head = self._awaiting_head, []
         self._is_requesting_head = True
-        request = get_position(
-            self.source.origin, self.source.partition, ReadConsistency(fresh=True, at_least=0), READ_TIMEOUT_US
-        )
+        request = get_position(self.source.origin, self.source.partition, FRESH, READ_TIMEOUT_US)
         request.on_done = partial(self._head_answered, subscribers_waiting)
         self._fanout.submit(request, now_us)
 

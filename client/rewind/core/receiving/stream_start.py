@@ -7,7 +7,7 @@ program may save that before any event has come. So the version's position is lo
 import logging
 from collections.abc import Sequence
 
-from rewind.core.base.request_types import ReadConsistency, StreamChunk, get_version, read_chunk
+from rewind.core.base.request_types import FRESH, StreamChunk, get_version, read_chunk
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter
 from rewind.core.feed import StartPosition, StreamStart, SubscriptionState
@@ -18,7 +18,6 @@ from rewind_cluster.protocol.client_messages import VersionIs
 from rewind_cluster.wire import Frame
 
 LOOKUP_TIMEOUT_US = 3_000_000  # This outlasts an election. A longer outage must not keep a program from subscribing.
-FRESH = ReadConsistency(fresh=True, at_least=0)
 
 logger = logging.getLogger("rewind.client")
 

@@ -1,4 +1,4 @@
-"""The layout: imports follow the layers and form no cycle."""
+"""The layout: imports follow the layers and form no cycle, and long calls name their arguments."""
 
 import ast
 from collections.abc import Iterator
@@ -91,6 +91,44 @@ INNER_LAYERS = {
 SHARED = "rewind_cluster"  # the only package that the others may import
 BELOW_RAFT = {"rewind_cluster.clock", "rewind_cluster.entry", "rewind_cluster.errors", "rewind_cluster.wire"}
 
+POSITIONAL_MAX = 6
+# These functions may pass more arguments by position, because names cost time. They run for each append, command or
+# page of a replay, whose speed is measured.
+HOT_FUNCTIONS = {
+    "rewind.aio.store": "read",
+    "rewind.app.commands": "execute_query",
+    "rewind.app.commands.model": "read_back",
+    "rewind.blocking.store": "read",
+    "rewind.calls.calls": "append",
+    "rewind.core.appends.append": "_run _run_of_parts",
+    "rewind.core.appends.writer": "batches",
+    "rewind.core.base.request_types": "get_version read_chunk read_range",
+    "rewind.core.base.rows": "_decode_chunk",
+    "rewind.gateway.event_json": "event_json",
+    "rewind_cluster.batches": "split _unpack_run",
+    "rewind_cluster.entry": "build build_entry decode",
+    "rewind_cluster.raft.raft": "propose take",
+    "rewind_cluster.raft.steady": "propose_steady",
+    "rewind_node.core.handlers.subscriptions": "next_header",
+    "rewind_node.partition.appends.appender": "_write",
+    "rewind_node.partition.appends.version_conflicts": "of",
+    "rewind_node.partition.applied.sessions": "appended_outcome",
+    "rewind_node.partition.read_replies": "_serve_all _serve_stream",
+    "rewind_node.partition.reads.range_reader": "read",
+    "rewind_node.partition.reads.selection": "whole _partial_row",
+    "rewind_node.partition.reads.stream_reader": "_read_rows",
+}
+# These are not hot, and have yet to name their arguments. Add none.
+NOT_YET_NAMED = {
+    "rewind.core.reading.seek": "seek_time",
+    "rewind_node.core.node": "__init__",
+    "rewind_node.partition.deletion.entry_compaction": "pack_stretches",
+    "rewind_node.partition.reads.hiding": "hide_in_run _thin_out",
+    "rewind_node.storage.base.layout": "unpack_session_run unpack_state",
+}
+# These take `*args`, which have no names.
+VARIADIC = {"_all", "Group", "HEADER.pack", "logger.warning", "partial", "self._log", "self.rewind", "STATE.pack"}
+
 
 def modules() -> dict[str, Path]:
     """Return all source files by their modules' names."""
@@ -102,9 +140,9 @@ def modules() -> dict[str, Path]:
     return found
 
 
-def imports(name: str, path: Path, known: dict[str, Path]) -> Iterator[str]:
+def imports(name: str, tree: ast.Module, known: dict[str, ast.Module]) -> Iterator[str]:
     """Yield the modules that one imports anywhere, for type checkers only as well."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (each.name for each in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -115,10 +153,14 @@ def imports(name: str, path: Path, known: dict[str, Path]) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def graph() -> dict[str, set[str]]:
+def trees() -> dict[str, ast.Module]:
+    return {name: ast.parse(path.read_text()) for name, path in modules().items()}
+
+
+@pytest.fixture(scope="module")
+def graph(trees) -> dict[str, set[str]]:
     """Return what each module imports of the three packages."""
-    known = modules()
-    return {name: set(imports(name, path, known)) & known.keys() - {name} for name, path in known.items()}
+    return {name: set(imports(name, tree, trees)) & trees.keys() - {name} for name, tree in trees.items()}
 
 
 def reached(graph: dict[str, set[str]], start: str) -> set[str]:
@@ -199,3 +241,21 @@ def test_the_core_of_a_node_imports_no_sockets(graph):
     used = {name for name in reached(graph, "rewind_node.core.node") if name.startswith("rewind_node.network.")}
 
     assert used == {f"rewind_node.network.{name}" for name in ("clients", "frames", "peers")}
+
+
+def long_calls(node: ast.AST, function: str = "") -> Iterator[str]:
+    """Yield the name of the outermost function around each call with too many positional arguments."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        function = function or node.name
+    elif isinstance(node, ast.Call) and len(node.args) > POSITIONAL_MAX and ast.unparse(node.func) not in VARIADIC:
+        yield function
+    for child in ast.iter_child_nodes(node):
+        yield from long_calls(child, function)
+
+
+def test_only_hot_functions_pass_seven_or_more_arguments_by_position(trees):
+    listed = [*HOT_FUNCTIONS.items(), *NOT_YET_NAMED.items()]
+
+    found = {(module, name) for module, tree in trees.items() for name in long_calls(tree)}
+
+    assert found == {(module, name) for module, names in listed for name in names.split()}

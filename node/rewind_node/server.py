@@ -92,7 +92,7 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
             self_check.run()
             _publish(http_process, node, directory, with_status=with_status)
 
-        run(node, transport, directory, descriptors, stopping, lookups, refresh_and_publish)
+        run(node, transport, directory, descriptors, stopping=stopping, lookups=lookups, publish=refresh_and_publish)
         log.info("stopped")
     except BootstrapRevoked as revoked:
         log.warning("discarding this node's empty cluster in order to join another", reason=str(revoked))

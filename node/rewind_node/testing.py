@@ -121,7 +121,7 @@ class MemoryCluster:
                 ready = transport.poll(min(POLL_US, node.deadline_us - monotonic_us()))
                 with self._turn_lock:
                     node.set_congested(transport.flush_send_queues(node.client_protocol.disconnected))
-                    turn(node, transport, ready, node.state.store, monotonic_us(), wall_us(), monotonic_us)
+                    turn(node, transport, ready, monotonic_us(), wall_us(), monotonic_us)
         finally:
             transport.close()
 
@@ -158,7 +158,7 @@ def _bootstrap(transport: Transport, partitions: int) -> Node:
     )
     node.accept_bootstrap_record(BootstrapRecord(uuid4().hex, partitions, 1, (me,)).pack())
     for ago_us in range(BOOTSTRAP_US, 0, -MAINTENANCE_INTERVAL_US):
-        turn(node, transport, set(), store, now_us - ago_us, time_us - ago_us, monotonic_us)
+        turn(node, transport, set(), now_us - ago_us, time_us - ago_us, monotonic_us)
     return node
 
 

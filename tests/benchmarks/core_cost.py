@@ -87,7 +87,7 @@ class Host:
         """Run a turn if the real loop would wake up."""
         node = self.node
         if node.deadline_us <= now_us or self.answers or self.from_peers or self.from_client:
-            turn(node, self, set(), node.state.store, now_us, WALL_US + now_us, now_us.__int__)
+            turn(node, self, set(), now_us, WALL_US + now_us, now_us.__int__)
 
     def receive_links(self, _ready: object, on_up: Callable[..., None], _down: object, on_message: Any) -> None:
         """Connect new links, and deliver the answers of peers."""

@@ -142,8 +142,16 @@ class LoadPlan:
             streams, first = self.streams, number * self.streams // self.clients
         else:
             tag, streams, first = f"{tag}-{number}", len(range(number, self.streams, self.clients)), 0
-        size = self.event_bytes, self.events_per_append
-        return EventSpec(tag, *size, self.expected, streams, first, self.hot_stream, self.hot_percent)
+        return EventSpec(
+            tag,
+            event_bytes=self.event_bytes,
+            events_per_append=self.events_per_append,
+            expected=self.expected,
+            streams=streams,
+            first_stream=first,
+            hot_stream=self.hot_stream,
+            hot_percent=self.hot_percent,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -90,7 +90,8 @@ def opened(target: Target, runs: Runs, say: Say) -> Iterator[Bench]:
             store.create_context(client.context)
         store.open_context()
         status = store.status()
-        yield Bench(target, store, local_nodes(status), len(status["nodes"]), runs, say, Timeline(say))
+        nodes, size = local_nodes(status), len(status["nodes"])
+        yield Bench(target, store, nodes, cluster_size=size, runs=runs, say=say, timeline=Timeline(say))
 
 
 def append(bench: Bench, plan: LoadPlan) -> None:

@@ -70,7 +70,9 @@ def list_parked(
     return Request(
         f"listing the parked events of group {group!r} (partition {partition})",
         timeout_us,
-        lambda number, deadline_us: ListParked(number, partition, origin.context, group, after, count_max, deadline_us),
+        lambda number, deadline_us: ListParked(
+            number, partition, origin.context, group, after=after, count_max=count_max, deadline_us=deadline_us
+        ),
         ParkedAre,
         lambda message, _: message,
         target=RequestTarget.LEADER,
@@ -106,7 +108,9 @@ def replay_parked(
 
     def make(number: int, deadline_us: int) -> ReplayParked:
         wanted = None if positions is None else list(positions)
-        return ReplayParked(number, partition, origin.context, group, wanted, discard, deadline_us)
+        return ReplayParked(
+            number, partition, origin.context, group, positions=wanted, discard=discard, deadline_us=deadline_us
+        )
 
     what = "discarding" if discard else "replaying"
     text = f"{what} parked events of group {group!r} (partition {partition})"

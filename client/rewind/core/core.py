@@ -83,14 +83,28 @@ class Core:
         self._dirty = True  # something other than plain sends and answers has happened since the last `take`
         self._work = Work()
         self._connections = Connections(
-            seeds, program, client_id, self.routing, self.clock, random, self._requeue_lost, cluster_id, self.keychain
+            seeds,
+            program=program,
+            client_id=client_id,
+            routing=self.routing,
+            clock=self.clock,
+            random=random,
+            requeue_lost=self._requeue_lost,
+            cluster_id=cluster_id,
+            keychain=self.keychain,
         )
         self._requests = RequestQueue(self._connections, self.routing, random, self._request_done)
         self._cuts = Cuts(self._connections, self.routing, self.clock, random, self.request, self._request_done)
         self.subscriptions = Subscriptions(self._connections, self.routing, random, self.request, self._cuts)
         self.groups = Groups(self.subscriptions, random, self.request)
         self._writers = Writers(
-            self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
+            self._connections,
+            self.routing,
+            self.clock,
+            random,
+            submit=self.request,
+            learn_leader=self._learn_leader,
+            want_map=self._want_map,
         )
         self._multi_step = MultiStepAppends(self.append, self.request, self.routing, random)
         self._in_flight = 0  # calls that were submitted, and that `take` has not returned as completed

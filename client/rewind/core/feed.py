@@ -249,14 +249,14 @@ class PartitionFeed:
         self._is_first_range, self._keeps_head = self._is_first_range or not self._keeps_head, False
         event_filter = self.subscription.event_filter
         subscribe = Subscribe(
-            self.number,
-            self.partition,
-            self.subscription.origin.context,
-            self.through,
-            event_filter.wire_types(),
-            event_filter.prefix,
-            self._window,
-            event_filter.query,
+            subscription=self.number,
+            partition=self.partition,
+            context=self.subscription.origin.context,
+            after=self.through,
+            types=event_filter.wire_types(),
+            prefix=event_filter.prefix,
+            window_bytes=self._window,
+            query=event_filter.query,
         )
         connection.send(now_us, CLIENT_CODEC.encode(subscribe))
 

@@ -103,7 +103,7 @@ def _parse_line(text: bytes) -> Line | dict[str, int]:
     elif isinstance(metadata, PackedMetadata):  # An export by 0.3.0 leaves the tags in `metadata_base64`.
         stored_tags, packed = split_tags(metadata)
         tags, metadata = json_tags(stored_tags), None if packed is None else PackedMetadata(packed)
-    return Line(stream, kind, data, metadata, tags, event_id, fields["version"] if is_printed else None)
+    return Line(stream, kind, data, metadata, tags=tags, id=event_id, version=fields["version"] if is_printed else None)
 
 
 def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:

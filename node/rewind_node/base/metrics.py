@@ -256,11 +256,11 @@ class Activity:
     def _sample(self, now_us: int) -> _Sample:
         metrics, commits = self._metrics, self._metrics.commit_seconds
         return _Sample(
-            now_us,
-            list(commits.counts),
-            commits.sum,
-            dict(metrics.refusals),
-            self.cpu_s,
-            metrics.disk_wait_s,
-            dict(metrics.partition_events),
+            at_us=now_us,
+            commit_counts=list(commits.counts),
+            commit_s=commits.sum,
+            refusals=dict(metrics.refusals),
+            cpu_s=self.cpu_s,
+            disk_wait_s=metrics.disk_wait_s,
+            partition_events=dict(metrics.partition_events),
         )

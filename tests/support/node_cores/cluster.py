@@ -141,7 +141,7 @@ class Host:
             node.begin_turn(now_us, now_us + self.wall_ahead_us)
             return
         self.cluster.stirred = True
-        turn(node, Wires(self), set(), node.state.store, now_us, now_us + self.wall_ahead_us, lambda: now_us)
+        turn(node, Wires(self), set(), now_us, now_us + self.wall_ahead_us, lambda: now_us)
 
 
 class Wires:

@@ -344,9 +344,7 @@ class Host(Machine):
                 self._space_us = now_us + SPACE_INTERVAL_US
             if transport.congestion.until_us:
                 node.set_congested(transport.congestion.routes())
-            turn(
-                node, transport, NOTHING_READY, node.state.store, now_us, self.clock.wall_us(begun_us), self._measure_us
-            )
+            turn(node, transport, NOTHING_READY, now_us, self.clock.wall_us(begun_us), self._measure_us)
             over = self._stopping.is_over(node, now_us)
             if over:
                 node.finish()

@@ -56,7 +56,17 @@ class Projection(InThread, Generic[T, E]):
     ) -> None:
         selection = _selection(codec, prefix, ordered, skip_unknown)
         super().__init__(
-            ProjectionWorker(Blocking(store), name, codec, begin, apply, batch, selection, skip_expired, after_commit)
+            ProjectionWorker(
+                Blocking(store),
+                name,
+                codec,
+                begin,
+                apply,
+                batch=batch,
+                selection=selection,
+                skip_expired=skip_expired,
+                after_commit=after_commit,
+            )
         )
 
     def catch_up(self) -> None:
@@ -109,7 +119,17 @@ class AsyncProjection(InTask, Generic[T, E]):
     ) -> None:
         selection = _selection(codec, prefix, ordered, skip_unknown)
         super().__init__(
-            ProjectionWorker(Asyncio(store), name, codec, begin, apply, batch, selection, skip_expired, after_commit)
+            ProjectionWorker(
+                Asyncio(store),
+                name,
+                codec,
+                begin,
+                apply,
+                batch=batch,
+                selection=selection,
+                skip_expired=skip_expired,
+                after_commit=after_commit,
+            )
         )
 
     async def catch_up(self) -> None:

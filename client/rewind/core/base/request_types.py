@@ -328,15 +328,15 @@ def list_streams(
 
     def make(number: int, deadline_us: int) -> ListStreams:
         return ListStreams(
-            number,
-            partition,
-            origin.context,
-            prefix,
-            after,
-            count_max,
-            consistency.confirmed,
-            consistency.at_least,
-            deadline_us,
+            request=number,
+            partition=partition,
+            context=origin.context,
+            prefix=prefix,
+            after=after,
+            count_max=count_max,
+            fresh=consistency.confirmed,
+            at_least=consistency.at_least,
+            deadline_us=deadline_us,
         )
 
     return Request(

@@ -33,7 +33,7 @@ from rewind.core.feed import Batch
 from rewind.core.groups.failures import Blame
 from rewind.core.groups.incoming import IncomingRanges
 from rewind.core.groups.intervals import Intervals
-from rewind.core.groups.poison import ISOLATION_US, PoisonGuard
+from rewind.core.groups.poison import ISOLATION_US, SERIAL_NOT_BEGUN, SERIAL_OVER, PoisonGuard
 from rewind.core.groups.report import ACK_INTERVAL_US, NEVER_US, Report, Reporting, encodable
 from rewind.core.groups.rereading import Rereading
 from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap, EventState, OpenEvent, Window, content_bytes
@@ -334,7 +334,7 @@ class PartitionClaim:
     def _deliver(self, held: HeldEvent, now_us: int) -> HeldEvent:
         held.state = EventState.DELIVERED
         self._delivered_count += 1
-        if self._poison.serial_until_us == NEVER_US:
+        if self._poison.serial_until_us == SERIAL_NOT_BEGUN:
             self._poison.serial_until_us = now_us + ISOLATION_US
         return held
 
@@ -659,7 +659,7 @@ class PartitionClaim:
         """Whether `due_us` may be before `scheduled_us`. It is a quick no while events are simply acknowledged."""
         if self._wants_reads or self._delayed or self.state is not ClaimState.DELIVERING:
             return True
-        if self._poison.serial_until_us or self._poison.isolated:
+        if self._poison.serial_until_us != SERIAL_OVER or self._poison.isolated:
             return True
         reporting, scheduled_us = self.reporting, self.scheduled_us
         return self.full.review_us < scheduled_us or (reporting.due_us < scheduled_us and reporting.in_flight is None)

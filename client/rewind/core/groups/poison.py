@@ -19,6 +19,7 @@ from rewind.core.groups.window import E, EventState, OpenEvent
 # A suspect is isolated, and a claim with suspects delivers serially, for this long. That covers some hundred events,
 # more than an owner settles between two reports.
 ISOLATION_US = 1_000_000
+SERIAL_NOT_BEGUN, SERIAL_OVER = NEVER_US, 0  # `serial_until_us` before and after the period of serial delivery
 
 
 class PoisonGuard(Generic[E]):
@@ -26,7 +27,7 @@ class PoisonGuard(Generic[E]):
 
     def __init__(self, *, has_suspects: bool) -> None:
         # Until this time only one event is delivered at once. With suspects, the period starts at the first delivery.
-        self.serial_until_us = NEVER_US if has_suspects else 0
+        self.serial_until_us = SERIAL_NOT_BEGUN if has_suspects else SERIAL_OVER
         self.announcing = 0  # events whose redelivery is being announced to the cluster
         self.unconfirmed: set[int] = set()  # outcomes that the cluster must confirm before the next delivery
         self.suspects: deque[E] = deque()  # suspects that wait to be isolated
@@ -67,7 +68,7 @@ class PoisonGuard(Generic[E]):
     def tick(self, now_us: int) -> None:
         """End serial delivery and the isolation, if their time is up."""
         if now_us >= self.serial_until_us:
-            self.serial_until_us = 0
+            self.serial_until_us = SERIAL_OVER
         if now_us >= self._isolated_until_us:
             self.isolated, self._isolated_until_us = None, NEVER_US
 

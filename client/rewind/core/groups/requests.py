@@ -159,19 +159,19 @@ def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *,
 
     def make(number: int, deadline_us: int) -> SettleGroup:
         return SettleGroup(
-            number,
-            partition,
-            spec.origin.context,
-            spec.group,
-            partition_claim.epoch,
-            report.settled,
-            report.attempts,
-            report.parks,
-            report.replayed,
-            release,
-            deadline_us,
-            report.waits,
-            report.may_wait and not release,
+            request=number,
+            partition=partition,
+            context=spec.origin.context,
+            group=spec.group,
+            epoch=partition_claim.epoch,
+            settled=report.settled,
+            attempts=report.attempts,
+            parks=report.parks,
+            replayed=report.replayed,
+            release=release,
+            deadline_us=deadline_us,
+            waits=report.waits,
+            may_wait=report.may_wait and not release,
         )
 
     def accept(message: SettledIs, _: Frames) -> SettledIs:

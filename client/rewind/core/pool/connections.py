@@ -77,8 +77,8 @@ class Connections:
         self._changed = False
         self._node_by_seed: dict[str, str] = {}  # the ID of the node that each seed last led to
         self._has_lingering = False  # a seed that is no longer needed stays connected until its write is answered
-        # Since when calls have waited with no node reachable: 0 if none waits, and None once that was logged.
-        self._unreachable_since_us: int | None = 0
+        self._unreachable_since_us = 0  # since when calls have waited with no node reachable; 0 if none waits
+        self._has_warned_unreachable = False
         self.traffic: Callable[[str], Traffic | None] | None = None  # returns an address's TCP statistics
         self.dial_wanted()
 
@@ -174,15 +174,15 @@ class Connections:
     def warn_if_unreachable(self, now_us: int, *, is_waited_for: bool) -> None:
         """Log once, and early, why no node is reachable: a waiting call reports that only at its deadline."""
         if not is_waited_for or any(each.phase is not Phase.DOWN and not each.is_starting for each in self):
-            self._unreachable_since_us = 0
+            self._unreachable_since_us, self._has_warned_unreachable = 0, False
         elif self._unreachable_since_us == 0:
             self._unreachable_since_us = now_us
         elif (
-            self._unreachable_since_us is not None
+            not self._has_warned_unreachable
             and now_us - self._unreachable_since_us >= UNREACHABLE_WARNING_US
             and all(each.connect_error or each.is_starting for each in self)
         ):
-            self._unreachable_since_us = None
+            self._has_warned_unreachable = True
             logger.warning(
                 "no node is %s, still trying: %s", "ready" if self.starting else "reached", self.describe_states()
             )

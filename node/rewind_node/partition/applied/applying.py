@@ -285,7 +285,15 @@ class EventIndex:
         elif record.kind == RecordKind.REFUSAL:
             refusal = unpack_refusal(record.payload)
             answer = Mismatch.of(refusal).answer(logged=True)
-            refused = SessionRun(refusal.session, refusal.sequence, 1, entry.index, record.offset, refusal.low, answer)
+            refused = SessionRun(
+                refusal.session,
+                refusal.sequence,
+                count=1,
+                index=entry.index,
+                offset=record.offset,
+                low=refusal.low,
+                answer=answer,
+            )
             applied.settled.append(self.sessions.settle(refused))
         elif record.kind == RecordKind.GROUP:
             applied.groups.append(

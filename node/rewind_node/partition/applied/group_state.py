@@ -386,18 +386,18 @@ class GroupState:
             checkpoint, owner, epoch, max_attempts, settled, failed, parked, *waits = msgpack.unpackb(packed)
             retry_delays, backlogs, sequence, blocked_below = waits[:4] or ([], [], 0, 0)
             return cls(
-                checkpoint,
-                owner,
-                epoch,
-                max_attempts,
-                [(first, last) for first, last in settled],
-                {position: Failures(*failures) for position, *failures in failed},
-                {position: Parked(*row) for position, *row in parked},
-                {position: RetryDelay(*row) for position, *row in retry_delays},
-                [Backlog(*row) for row in backlogs],
-                sequence,
-                blocked_below,
-                any(waits[4:5]),
+                checkpoint=checkpoint,
+                owner=owner,
+                epoch=epoch,
+                max_attempts=max_attempts,
+                settled=[(first, last) for first, last in settled],
+                failed={position: Failures(*failures) for position, *failures in failed},
+                parked={position: Parked(*row) for position, *row in parked},
+                retry_delays={position: RetryDelay(*row) for position, *row in retry_delays},
+                backlogs=[Backlog(*row) for row in backlogs],
+                sequence=sequence,
+                blocked_below=blocked_below,
+                needs_pruning=any(waits[4:5]),
             )
         except Exception as error:  # the checksum was right, so this is a bug or a later version's format
             raise DamagedError(f"a group's state cannot be read: {error}") from error

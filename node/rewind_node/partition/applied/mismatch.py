@@ -43,7 +43,9 @@ class Mismatch(NamedTuple):
     def refusal(self, session: int, sequence: int, low: int) -> Refusal:
         """Return the record that refuses every attempt of an append. It leaves out `duplicate_id`."""
         of_mark, is_deleted = self.code is Code.STALE_MARK, self.code is Code.EVENTS_DELETED
-        return Refusal(session, sequence, low, self.name, self.expected, self.actual, of_mark, is_deleted)
+        return Refusal(
+            session, sequence, low, self.name, self.expected, self.actual, of_mark=of_mark, is_deleted=is_deleted
+        )
 
     def answer(self, *, logged: bool) -> list[Any]:
         """Return the outcome of the append. `logged`: the refusal is in the log, so it holds for every retry."""

@@ -212,7 +212,9 @@ def appended_outcome(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
 def marks_outcome(marking: Marking, entry: Entry, offset: int) -> SessionRun:
     """Return the outcome of an append that only sets marks, which looks like that of an append without events."""
     answer = [_OK, [], 0, entry.timestamp, None, [0]]
-    return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
+    return SessionRun(
+        marking.session, marking.sequence, count=1, index=entry.index, offset=offset, low=marking.low, answer=answer
+    )
 
 
 def answer_of(run: SessionRun, first: int, last: int) -> Answer:

@@ -284,7 +284,7 @@ def _pack_parts(run: RecordBatch, parts: Sequence[int], events: Events, offset: 
     """Return the record of some parts of a run, which have these events and follow `offset` others."""
     streams, versions = [run.streams[part] for part in parts], [run.first_versions[part] for part in parts]
     counts = None if run.counts is None else [run.counts[part] for part in parts]
-    return pack_run(RecordBatch(NO_SESSION, 0, 0, offset, streams, versions, counts, None), pack_events(events))
+    return pack_run(RecordBatch.rewritten(offset, streams, versions, counts), pack_events(events))
 
 
 def _event_positions(entry: Entry) -> set[int]:

@@ -325,14 +325,7 @@ class Calls:
                 text = "{} needs the leaders of all partitions; leave it or consistency={} out".format
                 raise advised(InvalidArgument(""), Advice(text(what, '"any"'), http=text(what.lower(), "any")))
             return self._ordered_read(
-                after,
-                limit,
-                event_filter,
-                reverse,
-                at_least=at_least,
-                timeout=timeout,
-                until=until,
-                skip_expired=skip_expired,
+                after, limit, event_filter, reverse, at_least, timeout, until=until, skip_expired=skip_expired
             )
         seek = self._seek(after)
         positions = self._positions(None if seek else after)

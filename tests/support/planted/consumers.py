@@ -174,8 +174,8 @@ PLANTS = (
             Change(
                 StartPosition.requests,
                 """
-                - consistency = ReadConsistency(fresh=True, at_least=0)
-                + consistency = ReadConsistency(fresh=False, at_least=0)
+                - (partition, make_request(self._origin, partition, FRESH, self.timeout_us))
+                + (partition, make_request(self._origin, partition, type(FRESH)(False, 0), self.timeout_us))
                 """,
             ),
         ),

@@ -11,6 +11,7 @@ import glob
 import os
 import shutil
 import sqlite3
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, time
@@ -30,7 +31,6 @@ from rewind.cli.sql.database import Database, warn_of_null_values
 from rewind.errors import ContextNotFound, EventsDeleted, InvalidArgument, RewindError, StaleCheckpoint
 from rewind.events import TOMBSTONE_TYPES, Event
 from rewind_cluster.deletion.requests import Tombstone
-from rewind_cluster.util.files import sync_directory
 
 CHECKPOINT_KEY = "rewind.checkpoint"
 TEMPORARY, LOCK = "_tmp", "_lock"  # Spark and Trino ignore names that begin with an underscore.
@@ -187,7 +187,7 @@ class _Copy:
         self._apply_deletions(iter(tombstones.fetchone, None), self._older)
         path = self._directory / f"day={day}" / f"{first.timestamp:020}.parquet"
         path.parent.mkdir(exist_ok=True)
-        sync_directory(self._directory)
+        _sync_directory(self._directory)
         _commit(new, path)
         self.added.append(path)
         self.days.append(events)
@@ -277,4 +277,13 @@ def _patterns(paths: Iterable[Path]) -> list[str]:
 
 def _commit(written: Path, path: Path) -> None:
     written.replace(path)
-    sync_directory(path.parent)
+    _sync_directory(path.parent)
+
+
+def _sync_directory(directory: Path) -> None:
+    if sys.platform != "win32":  # Windows cannot open a directory.
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

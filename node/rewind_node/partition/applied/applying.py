@@ -286,13 +286,7 @@ class EventIndex:
             refusal = unpack_refusal(record.payload)
             answer = Mismatch.of(refusal).answer(logged=True)
             refused = SessionRun(
-                refusal.session,
-                refusal.sequence,
-                count=1,
-                index=entry.index,
-                offset=record.offset,
-                low=refusal.low,
-                answer=answer,
+                refusal.session, refusal.sequence, 1, entry.index, record.offset, low=refusal.low, answer=answer
             )
             applied.settled.append(self.sessions.settle(refused))
         elif record.kind == RecordKind.GROUP:

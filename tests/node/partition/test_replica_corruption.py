@@ -124,7 +124,7 @@ def test_a_vote_corrupted_during_a_repair_is_kept_as_it_was_read(cluster, monkey
     victim.start()
     treated = cluster.until(lambda: victim.state.repairs.get(0))
 
-    cluster.until(lambda: treated._verified)
+    cluster.until(lambda: treated.phase is RepairPhase.DROPPING_INDEXES)
     flip(victim, "raft", (0).to_bytes(2))
     cluster.until(lambda: victim.state.control is not None)
 

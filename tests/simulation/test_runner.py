@@ -125,6 +125,7 @@ def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
 
 
 def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_shrinks(monkeypatch):
+    monkeypatch.setattr("state_checks.ENABLED", False)  # They would end the run before anything is lost.
     monkeypatch.setattr(voter_set, "agreed_index", max)
     monkeypatch.setattr(SteadyRaft, "take_steady", lambda *_: None)  # It counts copies only when a follower answers.
     plan = two_leaders_plan()

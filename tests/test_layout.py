@@ -114,6 +114,7 @@ HOT_FUNCTIONS = {
     "rewind_node.partition.appends.version_conflicts": "of",
     "rewind_node.partition.applied.sessions": "appended_outcome",
     "rewind_node.partition.read_replies": "_serve_all _serve_stream",
+    "rewind_node.partition.reads.chunks": "packed_chunk",
     "rewind_node.partition.reads.range_reader": "read",
     "rewind_node.partition.reads.selection": "whole _partial_row",
     "rewind_node.partition.reads.stream_reader": "_read_rows",

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from histories.uncompacted import RecordingStore
+from state_checks import check_all
 
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord
@@ -343,9 +344,7 @@ class Host(Machine):
                 self._space_us = now_us + SPACE_INTERVAL_US
             if transport.congestion.until_us:
                 node.set_congested(transport.congestion.routes())
-            turn(
-                node, transport, NOTHING_READY, node.state.store, now_us, self.clock.wall_us(begun_us), self._measure_us
-            )
+            turn(node, transport, NOTHING_READY, now_us, self.clock.wall_us(begun_us), self._measure_us)
             over = self._stopping.is_over(node, now_us)
             if over:
                 node.finish()
@@ -363,6 +362,7 @@ class Host(Machine):
             self._crash_within(self._crash_step, begun_us)
         transport.dial(node.state.peers.dialled)
         self._plan_next(node)
+        check_all([replica.raft for replica in node.state.replicas.values()])
         for listener in world.turn_listeners:
             listener(self)
 

@@ -72,6 +72,9 @@ class ReadConsistency(Struct, frozen=True):
         return ReadConsistency(self.fresh, max(self.at_least, position), begun=True)
 
 
+FRESH = ReadConsistency(fresh=True, at_least=0)
+
+
 class StreamChunk(Struct, frozen=True):
     """One page of a stream: the events of whole appends, the context's newest position, and whether more follow.
 
@@ -325,15 +328,15 @@ def list_streams(
 
     def make(number: int, deadline_us: int) -> ListStreams:
         return ListStreams(
-            number,
-            partition,
-            origin.context,
-            prefix,
-            after,
-            count_max,
-            consistency.confirmed,
-            consistency.at_least,
-            deadline_us,
+            request=number,
+            partition=partition,
+            context=origin.context,
+            prefix=prefix,
+            after=after,
+            count_max=count_max,
+            fresh=consistency.confirmed,
+            at_least=consistency.at_least,
+            deadline_us=deadline_us,
         )
 
     return Request(

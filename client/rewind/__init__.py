@@ -46,7 +46,7 @@ from rewind.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
-from rewind.events import ALL, ANY, NO_STREAM, AppendResult, Context, Event, NewEvent
+from rewind.events import ALL, ANY, NO_STREAM, AppendResult, Context, ErasedFields, Event, NewEvent
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind.queries import Condition, Match
 from rewind.tokens import has_reached
@@ -76,6 +76,7 @@ __all__ = [
     "Deletions",
     "Delivery",
     "DuplicateEventId",
+    "ErasedFields",
     "Event",
     "EventReader",
     "EventsDeleted",

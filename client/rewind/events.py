@@ -35,7 +35,7 @@ class All(Enum):
 
 
 ALL: Final = All.ALL
-"""`versions` of `erase` for every event that the stream has so far."""
+"""`versions` of `erase` and `erase_fields` for every event that the stream has so far."""
 
 TOMBSTONE_TYPES: Final = frozenset(tombstone.value for tombstone in Tombstone)
 TIMERS_TYPE: Final = "$timers"  # the type of the events in which `rewind.app` stores timers
@@ -185,6 +185,25 @@ class AppendResult(NamedTuple):
             f"AppendResult(version={self.version}, position={self.position}, partition={self.partition}, "
             f"time={self.time.isoformat()!r}, token={self.token!r})"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class ErasedFields:
+    """The result of erasing fields in one stream. `matched` has, for each field, the number of events that had it.
+
+    `tombstone` is None if nothing was written, because the stream does not exist or the call was a dry run.
+
+    >>> store.erase_fields("no-such-stream", rewind.ALL, ["name"])
+    ErasedFields(matched={'name': 0}, tombstone=None)
+    """
+
+    matched: dict[str, int]
+    tombstone: AppendResult | None
+
+    @property
+    def token(self) -> str | None:
+        """The tombstone's token, for `at_least` and `wait_for`."""
+        return self.tombstone.token if self.tombstone else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,4 +11,5 @@ MARKS = 4  # Adds tracking marks, context deletion, and finding positions by tim
 V0_3 = 5  # Adds everything that version 0.3.0 adds to the log and to the protocols.
 V0_4 = 6  # Adds tags, queries and append conditions.
 V0_5 = 7  # Adds `InlineRaftBatch`, with which followers take the steady state too.
-PROGRAM = V0_5  # The highest level that this program supports.
+V0_7 = 8  # Adds the erasure of single fields.
+PROGRAM = V0_7  # The highest level that this program supports.

@@ -189,7 +189,7 @@ MUTATIONS = {
         Change(
             Compaction._without_deleted_events,
             """
-            - return remove_events(entry, self._deletions[entry.context], self.horizon)
+            - return remove_events(entry, self._deletions[entry.context], self.horizon, self._reductions)
             + return entry
             """,
         ),

@@ -22,6 +22,7 @@ from rewind.aio.subscription import AsyncSubscription
 from rewind.arguments import Consistency, check_context, check_stream, check_timeout, check_tracing
 from rewind.calls.calls import After, Calls, EventsArgument, PartArgument
 from rewind.calls.deleting import StreamDeletion, delete_request, erase_request, truncate_request
+from rewind.calls.erasing_fields import FieldErasure
 from rewind.calls.group_admin import Chosen, GroupAdmin
 from rewind.calls.steps import run_steps_async
 from rewind.core.appends.append import Append
@@ -36,7 +37,7 @@ from rewind.engine.loop import LoopEngine
 from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, now_us
 from rewind.errors import RewindError
-from rewind.events import ANY, All, AppendResult, Context
+from rewind.events import ANY, All, AppendResult, Context, ErasedFields
 from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.queries import Condition, Query
 from rewind.tracing import Tracing
@@ -347,6 +348,28 @@ class AsyncStore:
         self._engine.check_open()
         deletion = StreamDeletion(self._calls, stream, erase_request(versions), expected, force=True, timeout=timeout)
         return await run_steps_async(deletion.steps(), self._engine)
+
+    async def erase_fields(
+        self,
+        stream: str,
+        versions: Iterable[int] | All,
+        fields: Iterable[str],
+        expected: int = ANY,
+        *,
+        timeout: float | None = None,
+    ) -> ErasedFields:
+        """Erase some fields of events permanently, keep the rest, and append the tombstone `$erased`.
+
+        Arguments, result and errors are those of `Store.erase_fields`.
+
+        >>> placed = await store.append("order-70", NewEvent("Placed", b'{"name":"Ada","cents":990}'))
+        >>> result = await store.erase_fields("order-70", [1], ["name", "phone"])
+        >>> result.matched, [event.data async for event in store.read("order-70", limit=1)]
+        ({'name': 1, 'phone': 0}, [b'{"cents":990}'])
+        """
+        self._engine.check_open()
+        erasure = FieldErasure(self._calls, stream, versions, fields, expected, timeout)
+        return await run_steps_async(erasure.erase(), self._engine)
 
     async def set_retention(
         self,

@@ -22,6 +22,7 @@ from rewind.blocking.readers import ContextReader, EventReader, NameReader
 from rewind.blocking.subscription import Subscription
 from rewind.calls.calls import After, Calls, EventsArgument, PartArgument
 from rewind.calls.deleting import StreamDeletion, delete_request, erase_request, truncate_request
+from rewind.calls.erasing_fields import FieldErasure
 from rewind.calls.group_admin import Chosen, GroupAdmin
 from rewind.calls.old_tokens import OldTokens, find_start
 from rewind.calls.steps import run_steps
@@ -34,7 +35,7 @@ from rewind.engine.deduplication import this_caller
 from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, Engine, now_us
 from rewind.errors import RewindError
-from rewind.events import ANY, All, AppendResult, Context
+from rewind.events import ANY, All, AppendResult, Context, ErasedFields
 from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.queries import Condition, Query
 from rewind.tracing import Tracing
@@ -332,6 +333,31 @@ class Store:
         self._engine.check_open()
         deletion = StreamDeletion(self._calls, stream, erase_request(versions), expected, force=True, timeout=timeout)
         return run_steps(deletion.steps(), self._engine)
+
+    def erase_fields(
+        self,
+        stream: str,
+        versions: Iterable[int] | All,
+        fields: Iterable[str],
+        expected: int = ANY,
+        *,
+        timeout: float | None = None,
+    ) -> ErasedFields:
+        """Erase some fields of events permanently, keep the rest, and append the tombstone `$erased`.
+
+        `fields`: up to 64 paths into the JSON data, such as `address.street`, or `$metadata.PATH`, `$tags.LABEL` and
+        `$id`. It first reads the events, within `timeout`. Check the result's `matched`: a misspelt field has 0.
+
+        Raises `InvalidArgument` if an event's data must be searched and is no JSON object. The rest is as in `erase`.
+
+        >>> placed = store.append("order-70", NewEvent("Placed", b'{"name":"Ada","cents":990}'))
+        >>> result = store.erase_fields("order-70", [1], ["name", "phone"])
+        >>> result.matched, [event.data for event in store.read("order-70", limit=1)]
+        ({'name': 1, 'phone': 0}, [b'{"cents":990}'])
+        """
+        self._engine.check_open()
+        erasure = FieldErasure(self._calls, stream, versions, fields, expected, timeout)
+        return run_steps(erasure.erase(), self._engine)
 
     def set_retention(
         self,

@@ -43,7 +43,7 @@ Ranges = list[tuple[int, int]]  # Each range is a first and a last position.
 
 POLL_US = 50_000  # Group members usually report their acknowledgements less often, so polling faster would gain little.
 SEARCH_BYTES_MAX = 64 * 1024  # A search for unsettled events needs only their positions, so it reads little at once.
-_FRESH = ReadConsistency(fresh=True, at_least=0)
+FRESH = ReadConsistency(fresh=True, at_least=0)
 
 _check_request = arguments.with_client_errors(DeletionRequest.check)
 
@@ -137,7 +137,7 @@ class StreamDeletion:
             try:
                 chunk: StreamChunk = yield self._read_last_event(now_us() + POLL_US if behind else 0)
                 earlier, self._seen = self._seen, chunk
-                is_forgotten = earlier is not None and _was_forgotten(earlier, chunk)
+                is_forgotten = earlier is not None and was_forgotten(earlier, chunk)
                 version = NO_STREAM if is_forgotten else chunk.version
                 if self._expected > version:
                     raise WrongExpectedVersion(self._stream, self._expected, version)
@@ -170,7 +170,7 @@ class StreamDeletion:
             self._origin,
             self._partition,
             self._stream,
-            _FRESH,
+            FRESH,
             self._left_us,
             after=self._last_version,
             count_max=1,
@@ -208,7 +208,7 @@ class StreamDeletion:
         for low, high in ranges:
             while (after := max(after, low - 1)) < min(high, last.position):
                 found: ContextRange = yield read_range(
-                    self._origin, self._partition, _FRESH, self._left_us, Filter(None, self._stream),
+                    self._origin, self._partition, FRESH, self._left_us, Filter(None, self._stream),
                     after=after, count_max=high - after, bytes_max=SEARCH_BYTES_MAX, reverse=False,
                 )  # fmt: skip
                 if any(map(is_unsettled, found.rows.events())):
@@ -225,7 +225,7 @@ class StreamDeletion:
         return append
 
 
-def _was_forgotten(earlier: StreamChunk, later: StreamChunk) -> bool:
+def was_forgotten(earlier: StreamChunk, later: StreamChunk) -> bool:
     """Return whether two reads prove that a stream has begun again: a version that was gone is there again."""
     expired = [event.version for event in earlier.events if event.position <= later.expired]
     return later.version < earlier.version or later.first_version <= max([earlier.first_version - 1, *expired])

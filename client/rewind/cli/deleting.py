@@ -1,4 +1,4 @@
-"""`rewind delete`, `truncate`, `erase` and `context retention`: the commands that delete events."""
+"""`rewind delete`, `truncate`, `erase`, `erase-fields` and `context retention`: the commands that delete events."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -70,14 +70,60 @@ def erase(options: Options, stream: str, versions: tuple[int, ...], is_all: bool
 
     The events keep their versions, types and times.
     """
-    if is_all == bool(versions):
-        raise click.UsageError("name the versions to erase, or give --all")
-    chosen = sorted(set(versions))
-    what = "all events" if is_all else f"version{'s' * (len(chosen) > 1)} {', '.join(map(str, chosen))}"
+    chosen, what = _chosen(versions, is_all)
     if not yes:
         confirm("erasing events", f"Erase {what} of the stream {stream!r}?")
     result = _delete(options, stream, lambda store: store.erase(stream, ALL if is_all else chosen, expected))
     _print_result(options, result, f"has {what} erased", operation="erase", stream=stream, versions=chosen or "all")
+
+
+@click.command("erase-fields", short_help="Erase some fields of events of STREAM permanently.")
+@click.argument("stream")
+@click.argument("versions", nargs=-1, type=click.IntRange(min=1), metavar="[VERSION]...")
+@click.option("--all", "is_all", is_flag=True, help="Erase them in every event that the stream has so far.")
+@click.option("--field", "fields", multiple=True, required=True, metavar="PATH", help="A field. May be repeated.")
+@_expected_option
+@_yes_option
+@pass_options
+def erase_fields(
+    options: Options,
+    stream: str,
+    versions: tuple[int, ...],
+    is_all: bool,
+    fields: tuple[str, ...],
+    expected: int,
+    yes: bool,
+) -> None:
+    """Erase some fields of events of STREAM permanently, and keep the rest.
+
+    A field is a path into the JSON data, such as address.street, or '$metadata.PATH', '$tags.LABEL' or '$id'.
+    """
+    chosen, what = _chosen(versions, is_all)
+    if not yes:
+        confirm("erasing fields", f"Erase {', '.join(fields)} in {what} of the stream {stream!r}?")
+    matched: dict[str, int] = {}
+
+    def call(store: Store) -> AppendResult | None:
+        erased = store.erase_fields(stream, chosen or ALL, fields, expected)
+        matched.update(erased.matched)
+        return erased.tombstone
+
+    result = _delete(options, stream, call)
+    counts = ", ".join(f"{field} in {count:,} event{'s' * (count != 1)}" for field, count in matched.items())
+    request = {"operation": "erase_fields", "stream": stream, "versions": chosen or "all", "matched": matched}
+    _print_result(options, result, f"has lost {counts}", **request)
+    if result and (missing := [field for field, count in matched.items() if not count]):
+        click.echo(
+            f"rewind: no event had {', '.join(missing)}: check the spelling, unless that was erased before", err=True
+        )
+
+
+def _chosen(versions: tuple[int, ...], is_all: bool) -> tuple[list[int], str]:
+    """Return the versions to erase, none for all, and their description."""
+    if is_all == bool(versions):
+        raise click.UsageError("name the versions to erase, or give --all")
+    chosen = sorted(set(versions))
+    return chosen, "all events" if is_all else f"version{'s' * (len(chosen) > 1)} {', '.join(map(str, chosen))}"
 
 
 def _delete(options: Options, stream: str, call: Callable[[Store], AppendResult | None]) -> AppendResult | None:

@@ -166,6 +166,12 @@ class EraseBody(WriteBody, kw_only=True):
     versions: list[int] | Literal["all"]
 
 
+class EraseFieldsBody(EraseBody, kw_only=True):
+    """The erasure of some fields of events."""
+
+    fields: list[str]
+
+
 def condition_of(body: AppendBody | AppendManyBody) -> Condition | None:
     """Return the condition of an append, if it has one."""
     return parse_condition(_value("condition", body.condition))

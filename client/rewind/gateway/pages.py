@@ -30,7 +30,7 @@ Fingerprint = tuple[str, int, bytes, int]  # It has an event's stream, version, 
 
 
 def _fingerprint(event: Event) -> Fingerprint:
-    return event.stream, event.version, event.packed_id, len(event.data)
+    return event.stream, event.version, event.packed_id, len(event.data) + len(event.packed_metadata or b"")
 
 
 class Page:

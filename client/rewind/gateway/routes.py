@@ -17,6 +17,7 @@ from rewind.gateway.bodies import (
     AppendManyBody,
     DeleteBody,
     EraseBody,
+    EraseFieldsBody,
     TruncateBody,
     condition_of,
     parse_body,
@@ -57,6 +58,7 @@ def json_routes(limits: Limits, timeout_s: float) -> dict[str, Route]:
         "/v1/delete-stream": Route("POST", _delete_stream),
         "/v1/truncate-stream": Route("POST", _truncate_stream),
         "/v1/erase": Route("POST", _erase),
+        "/v1/erase-fields": Route("POST", _erase_fields),
     }
 
 
@@ -88,6 +90,13 @@ async def _erase(store: AsyncStore, _: Query, body: bytearray) -> bytes:
     given = parse_body(body, EraseBody)
     versions = given.versions if isinstance(given.versions, list) else ALL
     return encode(result_fields(await store.erase(given.stream, versions, given.expected_version)))
+
+
+async def _erase_fields(store: AsyncStore, _: Query, body: bytearray) -> bytes:
+    given = parse_body(body, EraseFieldsBody)
+    versions = given.versions if isinstance(given.versions, list) else ALL
+    result = await store.erase_fields(given.stream, versions, given.fields, given.expected_version)
+    return encode({**result_fields(result.tombstone), "matched": result.matched})
 
 
 async def _version(store: AsyncStore, query: Query, _: bytearray) -> bytes:

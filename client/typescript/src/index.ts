@@ -22,6 +22,7 @@ export type {
   AppendResult,
   DeleteOptions,
   DeleteResult,
+  ErasedFields,
   Expected,
   WriteOptions,
 } from "./writing.js";

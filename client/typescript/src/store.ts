@@ -15,6 +15,7 @@ import {
   type DeleteOptions,
   type DeleteResult,
   deletionCall,
+  type ErasedFields,
   type WriteOptions,
 } from "./writing.js";
 
@@ -149,6 +150,16 @@ export class Store<E extends AnyEvent = AnyEvent> {
   /** Erases the data, metadata, tags and IDs of events, and appends a tombstone. Their types and versions stay. */
   async erase(stream: string, versions: readonly number[] | "all", options: WriteOptions): Promise<DeleteResult> {
     return this.#gateways.call(deletionCall("erase", { stream, versions }, options));
+  }
+
+  /** Erases only some fields of events, such as `address.street` or `$metadata.ip`, and appends a tombstone. */
+  async eraseFields(
+    stream: string,
+    versions: readonly number[] | "all",
+    fields: readonly string[],
+    options: WriteOptions,
+  ): Promise<ErasedFields> {
+    return this.#gateways.call(deletionCall("erase-fields", { stream, versions, fields }, options));
   }
 
   #delete(path: string, target: object, options: DeleteOptions): Promise<DeleteResult> {

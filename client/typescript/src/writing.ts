@@ -47,6 +47,9 @@ export interface AppendResult {
 /** Where the tombstone is stored, or version 0 if the stream does not exist. */
 export type DeleteResult = AppendResult | { version: 0 };
 
+/** `matched` has, for each field, the number of events that had it: 0 if it is misspelt, or was erased before. */
+export type ErasedFields = DeleteResult & { matched: Record<string, number> };
+
 export function appendCall(stream: string, events: readonly NewEvent[], options: AppendOptions): Call {
   const { expected, timeout, signal, ...fields } = options ?? {};
   const append = { stream, events, expected };

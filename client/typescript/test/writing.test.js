@@ -128,6 +128,20 @@ test("deletions append their tombstones", async () => {
   await assert.rejects(all(store.read(stream)), { name: "EventsDeleted", first_version: 6 });
 });
 
+test("erasing fields keeps the rest, and no mistake erases the whole event", async () => {
+  const stream = unique();
+  await store.append(stream, [{ type: "Placed", data: { name: "Ada", cents: 990 } }], { expected: 0 });
+
+  for (const fields of [undefined, null, [], "name"]) {
+    await rejects(store.eraseFields(stream, "all", fields, { expected: 1 }), InvalidArgument, /fields/);
+  }
+  await rejects(store.erase(stream, "all", { expected: 1, fields: ["name"] }), InvalidArgument, /fields/);
+  const erased = await store.eraseFields(stream, "all", ["name", "phone"], { expected: 1 });
+
+  assert.deepEqual([erased.version, erased.matched], [2, { name: 1, phone: 0 }]);
+  assert.deepEqual((await all(store.read(stream)))[0].data, { cents: 990 });
+});
+
 const tagged = (to, stream, tag, query) =>
   to.append(stream, [event(1, { tags: [tag] })], { expected: "any", condition: { query, prefix: stream } });
 const part = (stream, expected) => ({ stream, events: [event()], expected });

@@ -3,12 +3,16 @@
 Readers stop seeing the events as soon as such a record is applied. Compaction removes them from the log later.
 """
 
+from bisect import bisect_right
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
+from rewind_cluster.deletion.fields import check_fields
+from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
 from rewind_cluster.names import CONTEXT_NUMBER_MAX, check_stream_name
-from rewind_cluster.records import VERSION_MAX, RecordKind, pack_record
+from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, pack_record
 from rewind_cluster.wire import check_ranges, convert_payload
 
 VersionRanges = Sequence[tuple[int, int]]  # Each range is (first, last). They ascend and do not overlap.
@@ -21,6 +25,9 @@ class Deletion(NamedTuple):
     `first_version` are deleted (1 deletes none), and those in `erased` lose their content. `is_whole` means that the
     stream itself is deleted, so that listings omit it while the tombstone is its last event.
 
+    With `fields`, the events in `erased` lose only those. `first_version` is then 0, which programs before 0.7.0 refuse
+    to read. They would otherwise erase the whole events.
+
     A deletion acts only on entries up to its own, because a stream whose events have all expired reuses its versions.
     """
 
@@ -29,6 +36,7 @@ class Deletion(NamedTuple):
     first_version: int
     erased: VersionRanges = ()
     is_whole: bool = False
+    fields: tuple[str, ...] = ()
 
 
 class LowWatermark(NamedTuple):
@@ -47,7 +55,7 @@ class LowWatermark(NamedTuple):
 
 def pack_deletion(deletion: Deletion) -> bytes:
     """Return the bytes of a deletion's record."""
-    return pack_record(RecordKind.DELETION, deletion)
+    return pack_record(RecordKind.DELETION, deletion if deletion.fields else deletion[:-1])
 
 
 def unpack_deletion(payload: Sequence[Any]) -> Deletion:
@@ -55,13 +63,34 @@ def unpack_deletion(payload: Sequence[Any]) -> Deletion:
     if type(payload) is Deletion:  # A leader applies its own records without decoding them.
         return payload
     try:
-        deletion = convert_payload(payload, Deletion)
+        deletion = convert_payload(payload, Deletion, optional=1)
         check_stream_name(deletion.stream)
         check_ranges(deletion.erased, deletion.version - 1)
-        check_ranges([(deletion.first_version, deletion.version)], VERSION_MAX)
+        check_ranges([(1 if deletion.fields else deletion.first_version, deletion.version)], VERSION_MAX)
+        if deletion.fields:
+            check_fields(deletion.fields)
     except (ProtocolError, InvalidArgumentError) as error:
         raise DamagedError(f"a deletion record cannot be read: {error}") from error
+    if deletion.fields and (deletion.first_version or deletion.is_whole):
+        raise DamagedError("a deletion record cannot be read: it names fields, and deletes events too")
     return deletion._replace(erased=tuple(deletion.erased))
+
+
+def erases_fields(entry: Entry) -> bool:
+    """Return whether an entry has a deletion with fields. That follows its tombstone, whose type is never erased."""
+    if not entry.event_count or b"$erased" not in entry.data:
+        return False
+    try:
+        records = (record for record in iterate_body(entry.body) if record.kind == RecordKind.DELETION)
+        return any(unpack_deletion(record.payload).fields for record in records)
+    except DamagedError:  # Applying the entry reports that.
+        return False
+
+
+def has_version(ranges: VersionRanges, version: int) -> bool:
+    """Return whether a version is in one of the ranges."""
+    number = bisect_right(ranges, version, key=itemgetter(0))
+    return number > 0 and version <= ranges[number - 1][1]
 
 
 def pack_watermark(watermark: LowWatermark) -> bytes:

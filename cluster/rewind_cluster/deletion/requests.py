@@ -9,7 +9,9 @@ from itertools import groupby, pairwise
 
 import msgspec
 
+from rewind_cluster import feature_levels
 from rewind_cluster.columns import Column
+from rewind_cluster.deletion.fields import check_fields
 from rewind_cluster.deletion.records import Deletion, VersionRanges
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import shown
@@ -34,6 +36,9 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
     - `may_be_retry`: if the same deletion follows the expected version, its result is the answer.
     - `expired`: the request is refused if the context's low watermark has passed this position. The stream may then
       have begun again, so that its versions name other events than those which the client has seen.
+
+    With `fields`, only those are erased: in `versions`, or else in all events `before` a version. Nodes before 0.7.0
+    refuse that, because they expect a tombstone that names no fields.
     """
 
     tombstone: Tombstone
@@ -41,11 +46,21 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
     versions: Column[int] | None = None
     may_be_retry: bool = False
     expired: int | None = None
+    fields: Column[str] | None = None
+
+    @property
+    def level(self) -> int:
+        """The feature level that it needs."""
+        return feature_levels.V0_3 if self.fields is None else feature_levels.V0_7
 
     def check(self) -> None:
         """Raise `InvalidArgumentError` if the request is invalid. It is not compared with the stream's version."""
         if not 1 <= self.before <= VERSION_MAX:
             raise InvalidArgumentError(f"before {shown(self.before)} is not a version: give 1 or more")
+        if self.fields is not None:
+            check_fields(self.fields)
+            if self.tombstone is not Tombstone.ERASED or (self.versions is None) == (self.before == 1):
+                raise InvalidArgumentError("fields need an erasure, of either some versions or all before one")
         if self.versions is None:
             return
         if not 1 <= len(self.versions) <= ERASED_VERSIONS_MAX:
@@ -58,6 +73,9 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
         """The data of its tombstone, in JSON."""
         if self.tombstone is Tombstone.TRUNCATED:
             return msgspec.json.encode({"before": self.before})
+        if self.fields:
+            covered = {"versions": self.versions} if self.versions else {"versions": "all", "before": self.before}
+            return msgspec.json.encode({**covered, "fields": self.fields})
         if self.tombstone is Tombstone.ERASED:
             return msgspec.json.encode({"versions": self.versions or "all"})
         return b"{}"
@@ -73,6 +91,9 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
             return Deletion(stream, version, version, is_whole=True)
         if self.tombstone is Tombstone.TRUNCATED:
             return Deletion(stream, version, self.before)
+        if self.fields:
+            ranges = ((1, self.before - 1),) if self.versions is None else _ranges(self.versions)
+            return Deletion(stream, version, 0, ranges, fields=tuple(self.fields))
         return Deletion(stream, version, 1, ((1, version - 1),) if self.versions is None else _ranges(self.versions))
 
 

@@ -90,7 +90,7 @@ cdef class RangeBuilder:
     """A `RangeRead` in C variables. `load` and `save` copy the progress from and to its `Range`."""
 
     cdef EntryCursor entry
-    cdef object found, types, deletion_table, erased_id, erased_metadata
+    cdef object found, types, deletion_table, erased_id, erased_metadata, compacted
     cdef bytes prefix
     cdef bytearray row_head
     cdef bint reverse, skips_missing
@@ -119,6 +119,7 @@ cdef class RangeBuilder:
         self.count_max, self.bytes_max, self.cost_max = limits.count_max, limits.bytes_max, limits.cost_max
         self.first_bytes_max, self.skips_missing = limits.first_bytes_max, limits.skips_missing
         self.deletion_table, self.deletions = read.index.deletions, {}
+        self.compacted = read.index.streams.segments.compacted
         self.last_deletion, filters = self.deletion_table.last_index_and_filters(read.context)
         self.filters = [FilterWords(each.words) for each in filters]
         self.row_head = bytearray(20)  # It holds an array's header, two numbers and a nil.
@@ -275,6 +276,7 @@ cdef class RangeBuilder:
             parts.advance()
             deletions = self.deletions_of_part()
             if deletions is not None:
+                expect(deletions.fields_index <= self.compacted)  # The reference removes erased fields.
                 first_version = deletions.first_version
                 deleted += min(parts.count, max(first_version, parts.version) - parts.version)
                 for ahead in range(parts.count if deletions.erased else 0):

@@ -24,9 +24,16 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
-from rewind_node.storage.base.layout import INDEX_TABLES, LEVEL_5_RECORDS, TAGGED_ENTRIES, partition_range
+from rewind_node.storage.base.layout import (
+    ERASED_FIELDS,
+    INDEX_TABLES,
+    LEVEL_5_RECORDS,
+    TAGGED_ENTRIES,
+    partition_range,
+)
 from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.base.tables import are_cached
 from rewind_node.storage.log.store import ReplicaState, Store
@@ -278,6 +285,8 @@ class Repair:
             entries = [entries[0].trimmed(entries[0].first_index, self._check.digest), *entries[1:]]
         if any(entry.has_tags for entry in entries):
             self._store.raise_format(TAGGED_ENTRIES)
+        if any(map(erases_fields, entries)):
+            self._store.raise_format(ERASED_FIELDS)
         if horizon := max(entry.horizon for entry in entries):
             self._store.raise_format(LEVEL_5_RECORDS)
             self._raise_horizon(horizon)

@@ -16,6 +16,7 @@ from typing import ParamSpec
 
 import msgspec
 
+from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
@@ -25,7 +26,7 @@ from rewind_cluster.raft.options import FOREVER_US, RaftOptions
 from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.steady import SteadyRaft
 from rewind_node.network.clients import Client
-from rewind_node.storage.base.layout import LEVEL_5_RECORDS, TAGGED_ENTRIES
+from rewind_node.storage.base.layout import ERASED_FIELDS, LEVEL_5_RECORDS, TAGGED_ENTRIES
 from rewind_node.storage.log.store import ReplicaState, Store
 
 # A follower without readers applies entries in batches of this many, because with cold caches one entry costs as much
@@ -392,7 +393,7 @@ class Replica(ABC):
     def _put_log(self) -> None:
         try:
             # Raising the format commits the store, so it precedes the writes.
-            if self.store.format < TAGGED_ENTRIES:
+            if self.store.format < ERASED_FIELDS:
                 self._raise_format([entry for output in self.awaiting_sync for entry in output.entries])
             for output in self.awaiting_sync:
                 if output.truncate_from is not None:
@@ -407,7 +408,7 @@ class Replica(ABC):
     def put_entries(self, entries: list[Entry]) -> bool:
         """Write a steady replica's new entries to the store; quarantine it and return False if it is corrupt."""
         try:
-            if self.store.format < TAGGED_ENTRIES:
+            if self.store.format < ERASED_FIELDS:
                 self._raise_format(entries)
             self.logged_bytes += self.store.append_entries(self.partition, entries)
         except DamagedError as error:
@@ -416,11 +417,13 @@ class Replica(ABC):
         return True
 
     def _raise_format(self, entries: list[Entry]) -> None:
-        """Raise the data format for compacted or tagged entries, even if this node's map lacks their feature level."""
+        """Raise the data format to what the entries need, even if this node's map lacks their feature level."""
         if self.raft.log.horizon:
             self.store.raise_format(LEVEL_5_RECORDS)
         if any(entry.has_tags for entry in entries):
             self.store.raise_format(TAGGED_ENTRIES)
+        if any(map(erases_fields, entries)):
+            self.store.raise_format(ERASED_FIELDS)
 
     def persisted(self) -> list[Envelope]:
         """Return the messages that can be sent now that the store has committed."""

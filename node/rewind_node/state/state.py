@@ -188,8 +188,10 @@ class State:
 
 def is_level_due(state: State) -> bool:
     """Return whether the controller has announced an increase of a feature level at which clients are refused."""
-    if state.map is None or state.map.level >= feature_levels.V0_4:
+    if state.map is None or state.map.level >= feature_levels.V0_7:
         return False
+    if state.map.level >= feature_levels.V0_4 and state.map.possible_level() < feature_levels.V0_7:
+        return False  # Level 7 adds nothing for clients, and older nodes would not confirm the announcement.
     if state.control is not None and state.control.leading:
         return state.level_is_due
     report = state.peers.reports.get(state.leaders.of(CONTROL)[1])

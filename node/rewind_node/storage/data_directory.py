@@ -26,7 +26,7 @@ import structlog
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.base.errors import RESTORE, DataDirectoryInUseError, StorageFailedError, UnknownFormatError
-from rewind_node.storage.base.layout import FORMAT_KEY, LEVEL_7_REACHED, NODE, WHOLE_ENTRIES, format_row, unseal
+from rewind_node.storage.base.layout import ERASED_FIELDS, FORMAT_KEY, NODE, WHOLE_ENTRIES, format_row, unseal
 from rewind_node.storage.base.tables import Tables, TablesReader
 from rewind_node.storage.engine.defrag import delete_drafts
 from rewind_node.storage.engine.journal import JOURNAL_FILE, sync_directory
@@ -34,7 +34,7 @@ from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LmdbReader
 from rewind_node.storage.log.store import Store
 
-FORMAT_VERSION = LEVEL_7_REACHED  # The newest format that this program reads.
+FORMAT_VERSION = ERASED_FIELDS  # The newest format that this program reads.
 DIRECTORY_MODE = 0o700  # Only the owner may read events.
 SHARD = "shard-0"
 DRAFT = "shard-0.new"

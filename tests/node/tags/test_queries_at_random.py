@@ -115,7 +115,7 @@ class Partition:
     def compact(self):
         self.checkpoint()
         horizon, expired = self.index.applied + 1, self.index.deletions.watermark(1).index
-        entries = [remove_events(each, self.deletions, horizon) for each in self.log]
+        entries = [remove_events(each, self.deletions, horizon, {}) for each in self.log]
         self.log = merge_gaps(entries, [each.is_gap or each.index <= expired for each in entries], horizon)
         self.store.drop_rows_from(1, 1)
         self.store.append_entries(1, self.log)

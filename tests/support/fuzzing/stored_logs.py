@@ -8,7 +8,7 @@ from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import RUN, RecordBatch, iterate_body, pack_run, pack_session, unpack_run
 from rewind_cluster.tags import join_tags
 from rewind_node.partition.applied.applying import EventIndex
-from rewind_node.partition.deletion.entry_compaction import merge_gaps, remove_events
+from rewind_node.partition.deletion.entry_compaction import merge_gaps, reduce_events, remove_events
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import PositionRow, Store
@@ -47,7 +47,7 @@ class StoredLog:
         self.originals += [self._index_new_entry(number) for number in range(length // 2, length + 1)]
         deletions = self._delete(length)
         entries = [
-            remove_events(each, deletions, length + 1)
+            remove_events(each, deletions, length + 1, {key: own for key, own, _ in reduce_events(each, deletions)})
             if each.context == 1 and self.chance.random() < compacted
             else each
             for each in self.originals
@@ -64,9 +64,11 @@ class StoredLog:
 
     def _delete(self, index: int) -> dict[str, list[tuple[int, Deletion]]]:
         truncated, erased = (self.index.head(1, stream) for stream in STREAMS[-2:])
+        reduced = self.index.head(1, "bé")
         deletions = [
             Deletion("a-truncated", truncated, 1 + truncated * 2 // 3, (), False),
             Deletion("b-erased", erased, 1, ((1, 1 + erased // 2),), False),
+            Deletion("bé", reduced, 0, ((1, 1 + reduced // 2),), False, ("$id", "$metadata.k", "name")),
         ]
         for deletion in deletions:
             self.index.deletions.apply(1, index, deletion, lambda version: version)

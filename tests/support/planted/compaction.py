@@ -57,8 +57,8 @@ IN_MODEL = (
     _plant(
         "deletion acts on another context",
         Compaction._without_deleted_events,
-        "return remove_events(entry, self._deletions[entry.context], self.horizon)",
-        "return remove_events(entry, next(iter(self._deletions.values())), self.horizon)",
+        "return remove_events(entry, self._deletions[entry.context], self.horizon, self._reductions)",
+        "return remove_events(entry, next(iter(self._deletions.values())), self.horizon, self._reductions)",
     ),
     _plant(
         "first part of the snapshot compacted",

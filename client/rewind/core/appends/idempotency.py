@@ -30,6 +30,7 @@ from rewind.errors import (
 )
 from rewind.events import ANY, AppendResult, Event
 from rewind_cluster.columns import ID_BYTES
+from rewind_cluster.deletion.erasure import ERASED_ID
 from rewind_cluster.repetitions import fingerprint
 
 CACHE_BYTES_MAX = 16 * 1024 * 1024  # the IDs of a million events, all streams together
@@ -128,10 +129,10 @@ class IdempotentAppend:
         return False
 
     def _check_not_erased(self) -> AppendSteps[None]:
-        """Raise `EventsDeleted` if the event after `expected` is erased, because it may have been this append's."""
+        """Raise `EventsDeleted` if the ID after `expected` is erased, because it may have been this append's."""
         read = self._read(limit=1, after=self._expected)
         while (request := read.next_request()) is not None:
-            if any(event.erased for event in read.accept((yield request))):
+            if any(event.packed_id == ERASED_ID for event in read.accept((yield request))):
                 raise retry_unverifiable(self._stream, self._expected, self._first_version)
 
     def _first_result(self) -> AppendSteps[AppendResult]:

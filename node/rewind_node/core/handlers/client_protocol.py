@@ -23,7 +23,7 @@ from rewind_cluster.batches import FRAMES_PER_RUN, AppendRun, unpack_runs
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change
 from rewind_cluster.errors import ClusterError, ProtocolError, TooLargeError
-from rewind_cluster.feature_levels import V0_4
+from rewind_cluster.feature_levels import V0_7
 from rewind_cluster.names import (
     CLIENT_ID_MAX,
     CLUSTER_ID_SHOWN_MAX,
@@ -556,7 +556,7 @@ class ClientProtocol:
             self._refuse_batch(client, batch, runs, Code.NOT_READY, state.conflict)
         elif self._is_expired(batch.deadline_us):
             self._refuse_batch(client, batch, runs, Code.DEADLINE_PAST, "it arrived after its deadline")
-        elif state.map and state.map.level < V0_4 and replica.leading and any(map(partial(awaits_level, state), runs)):
+        elif state.map and state.map.level < V0_7 and replica.leading and any(map(partial(awaits_level, state), runs)):
             self._refuse_batch(client, batch, runs, *LAGGING)
         else:
             state.wake(replica)

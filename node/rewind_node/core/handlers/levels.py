@@ -24,8 +24,9 @@ def awaits_level(state: State, run: AppendRun) -> bool:
     Otherwise the run's validation refuses it for good.
     """
     if run.condition or PACKED_TAGS_KEY in run.events:
-        return _may_lag(state)
-    level = feature_levels.V0_3 if run.deletion else feature_levels.MARKS if run.marks else 0
+        level = feature_levels.V0_4
+    else:
+        level = run.deletion.level if run.deletion else feature_levels.MARKS if run.marks else 0
     return state.cluster_map.level < level and _may_lag(state)
 
 

@@ -99,7 +99,7 @@ class AppendValidator:
             raise TooLargeError(f"an append with {count} tags is over the limit of {APPEND_TAGS_MAX}")
 
     def _validate_deletion(self, context: ContextInfo, single: AppendRun, request: DeletionRequest) -> ValidatedRun:
-        self._require_level("deletion needs", feature_levels.V0_3)
+        self._require_level("erasing fields needs" if request.fields else "deletion needs", request.level)
         request.check()
         validated = self.validate(context, single)
         tombstone = unpack_columns(single.events, 1)

@@ -19,6 +19,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import NamedTuple, TypeVar
 
+from rewind_cluster.deletion.fields import Content
 from rewind_cluster.deletion.records import Deletion, LowWatermark, unpack_deletion
 from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.errors import DamagedError
@@ -27,8 +28,10 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import unpack_part
 from rewind_node.partition.deletion.entry_compaction import (
     CompactionError,
+    Reduced,
     check_compacted,
     merge_gaps,
+    reduce_events,
     remove_events,
     watermarks_of,
 )
@@ -38,6 +41,7 @@ from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
 SLICE_BYTES = 256 * 1024  # A slice costs about this much. It takes a few milliseconds, and is one commit.
 ENTRY_COST_BYTES = 2048  # Handling an entry or an index row of any size takes as long as copying this many bytes.
+READ_COST_PER_BYTE = 8  # A slice's byte takes as long as this many of those in which reads count their costs.
 ROWS_AT_ONCE = 128  # Index rows are read in batches, because no iterator may outlive a write.
 DELETIONS_MAX = 16_384  # This many are collected before they are carried out: a few MB.
 TARGETS_MAX = 65_536  # The indexes of this many entries are collected, so that most entries are rewritten only once.
@@ -89,6 +93,8 @@ class Compaction:
         self._watermarks: dict[int, LowWatermark] = {}  # These and `_deletions` are collected but not yet carried out.
         self._deletions: defaultdict[int, dict[str, list[tuple[int, Deletion]]]] = defaultdict(dict)
         self._deletion_count = 0
+        self._reductions: dict[tuple[int, str, int], Reduced] = {}  # of the entries that are being rewritten
+        self._contexts_with_fields: set[int] = set()
         self._steps = self._walk(compacted)
 
     def work(self) -> bool:
@@ -132,7 +138,9 @@ class Compaction:
             if record.kind == RecordKind.DELETION:
                 deletion = unpack_deletion(record.payload)
                 self._deletions[entry.context].setdefault(deletion.stream, []).append((entry.index, deletion))
-                self._deletion_count += 1 + len(deletion.erased)
+                self._deletion_count += 1 + len(deletion.erased) + len(deletion.fields)
+                if deletion.fields:
+                    self._contexts_with_fields.add(entry.context)
 
     def _carry_out(self) -> CompactionSteps:
         for watermark in self._watermarks.values():
@@ -147,6 +155,7 @@ class Compaction:
             yield from self._rewrite_all(targets)
         self._watermarks.clear()
         self._deletions.clear()
+        self._contexts_with_fields.clear()
         self._deletion_count = 0
 
     # Finding the entries that a deletion or a watermark concerns.
@@ -244,7 +253,13 @@ class Compaction:
 
     def _rewrite(self, entries: list[Entry]) -> CompactionSteps:
         """Compact consecutive entries, and merge them with the gaps around them."""
+        for entry in entries:
+            if entry.event_count and entry.context in self._contexts_with_fields:
+                for key, reduced, cost in reduce_events(entry, self._deletions[entry.context]):
+                    self._reductions[key] = reduced
+                    yield cost // READ_COST_PER_BYTE
         before, after, emptied = yield from self._when_cached(self._plan, entries)
+        self._reductions.clear()
         # An entry that needed no change is still the same object. Only the stretch with changes is written.
         unchanged = set(map(id, before))
         if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
@@ -277,7 +292,7 @@ class Compaction:
     def _without_deleted_events(self, entry: Entry) -> Entry:
         if not entry.event_count or entry.context not in self._deletions or self._is_expired(entry):
             return entry
-        return remove_events(entry, self._deletions[entry.context], self.horizon)
+        return remove_events(entry, self._deletions[entry.context], self.horizon, self._reductions)
 
     def _merge_positions(self, entry: Entry) -> None:
         """Merge the row of an entry that has become a gap with adjacent rows that lead to gaps too.
@@ -369,6 +384,14 @@ class Compaction:
         """Return whether the applied state erases an event of an entry."""
         deletions = self._index.deletions.of(entry.context, stream)
         return deletions is not None and entry.index <= deletions.index and deletions.is_erased(version)
+
+    def without_fields(self, entry: Entry, stream: str, version: int) -> Content | None:
+        """Return an event's reduced content, if the applied state erases all the fields that it has lost."""
+        reduced = self._reductions.get((entry.index, stream, version))
+        deletions = self._index.deletions.of(entry.context, stream)
+        if reduced is None or deletions is None or entry.index > deletions.index:
+            return None
+        return reduced.content if reduced.fields.issubset(deletions.fields_of(version)) else None
 
 
 def _stretches(indexes: Sequence[int]) -> list[tuple[int, int]]:

@@ -14,7 +14,15 @@ from typing import NamedTuple, Protocol
 
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA, erase
-from rewind_cluster.deletion.records import Deletion, LowWatermark, pack_watermark, unpack_deletion, unpack_watermark
+from rewind_cluster.deletion.fields import Content, with_contents, without_fields
+from rewind_cluster.deletion.records import (
+    Deletion,
+    LowWatermark,
+    has_version,
+    pack_watermark,
+    unpack_deletion,
+    unpack_watermark,
+)
 from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.records import NO_SESSION, RUN, RecordBatch, RecordKind, iterate_body, pack_run, unpack_run
 
@@ -22,6 +30,16 @@ GAP_WATERMARKS_MAX = 16_384  # A gap keeps one watermark per context. This many 
 
 # The deletions of one context by stream, each with the index of its entry.
 Deletions = Mapping[str, Sequence[tuple[int, Deletion]]]
+
+
+class Reduced(NamedTuple):
+    """The content of an event without some erased fields."""
+
+    fields: set[str]
+    content: Content
+
+
+Reductions = Mapping[tuple[int, str, int], Reduced]  # by the entry's index, the stream and the version
 
 
 class CompactionError(Exception):
@@ -37,8 +55,25 @@ class AppliedDeletions(Protocol):
     def is_erased(self, entry: Entry, stream: str, version: int) -> bool:
         """Return whether readers get an event without its content."""
 
+    def without_fields(self, entry: Entry, stream: str, version: int) -> Content | None:
+        """Return what `reduce_events` has left of an event, if readers get none of the fields that it has removed."""
 
-def remove_events(entry: Entry, deletions: Deletions, horizon: int) -> Entry:
+
+def reduce_events(entry: Entry, deletions: Deletions) -> Iterator[tuple[tuple[int, str, int], Reduced, int]]:
+    """Yield the items of an entry's `Reductions` with their costs. Parsing is slow, so the caller may pause."""
+    for record in iterate_body(entry.body):
+        if record.kind != RUN or deletions.keys().isdisjoint((run := unpack_run(record.payload)).streams):
+            continue
+        events = unpack_events(record.events)
+        for offset, (stream, version) in enumerate(_stream_versions(run)):
+            later = (each for index, each in deletions.get(stream, ()) if entry.index <= index and each.fields)
+            if fields := {field for each in later if has_version(each.erased, version) for field in each.fields}:
+                content = Content.of(events, offset)
+                left = without_fields(events.types[offset], content, fields).content
+                yield (entry.index, stream, version), Reduced(fields, left), content.cost
+
+
+def remove_events(entry: Entry, deletions: Deletions, horizon: int, reductions: Reductions) -> Entry:
     """Return an entry without its deleted events and with its erased ones erased: itself, a partial entry or a gap."""
     records = list(iterate_body(entry.body))
     runs = {record.offset: unpack_run(record.payload) for record in records if record.kind == RUN}
@@ -53,7 +88,9 @@ def remove_events(entry: Entry, deletions: Deletions, horizon: int) -> Entry:
             run, events = runs[record.offset], unpack_events(record.events)
             names = _stream_versions(run)
             offsets = [offset for offset, name in enumerate(names) if not _deletes(deletions, entry, *name)]
-            erased = erase(events, [offset for offset in offsets if _erases(deletions, entry, *names[offset])])
+            found = ((offset, reductions.get((entry.index, *names[offset]))) for offset in offsets)
+            reduced = with_contents(events, {offset: each.content for offset, each in found if each})
+            erased = erase(reduced, [offset for offset in offsets if _erases(deletions, entry, *names[offset])])
             # An earlier pass may have erased the same events, so the columns are compared to see whether anything
             # changed.
             is_changed |= (
@@ -85,8 +122,8 @@ def _deletes(deletions: Deletions, entry: Entry, stream: str, version: int) -> b
 
 
 def _erases(deletions: Deletions, entry: Entry, stream: str, version: int) -> bool:
-    ranges = (pair for index, each in deletions.get(stream, ()) if entry.index <= index for pair in each.erased)
-    return any(first <= version <= last for first, last in ranges)
+    later = (each for index, each in deletions.get(stream, ()) if entry.index <= index and not each.fields)
+    return any(has_version(each.erased, version) for each in later)
 
 
 def pack_stretches(
@@ -174,6 +211,8 @@ def check_compacted(original: Entry, compacted: Entry, applied: AppliedDeletions
     for position, event in _events_by_position(original).items():
         left = kept.pop(position, None)
         if left == event or applied.is_deleted(original, event.stream, event.version):
+            continue
+        if left and left[:3] == event[:3] and left[3:] == applied.without_fields(original, event.stream, event.version):
             continue
         erased = event._replace(id=ERASED_ID, data=b"", metadata=ERASED_METADATA)
         if left != erased or not applied.is_erased(original, event.stream, event.version):

@@ -8,19 +8,18 @@ Watermarks are kept in memory. There may be millions of deleted streams, so thei
 Bloom filters in memory rule out most other streams.
 """
 
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
-from operator import itemgetter
 from typing import TypeVar
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
-from rewind_cluster.deletion.records import Deletion, LowWatermark, VersionRanges
+from rewind_cluster.deletion.fields import ID_FIELD
+from rewind_cluster.deletion.records import Deletion, LowWatermark, VersionRanges, has_version
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import check_adjacent_rows, scan_verified
@@ -45,6 +44,8 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
     `expired_version` is the last version that had expired before a deletion could remove it, or 0. It is None if
     version 0.3.0 has stored the row. A replica that was fed a compacted log may have a higher one than the others,
     because it cannot tell why the events are missing.
+
+    `fields` has the ranges of versions for each field that was erased alone, most recently in entry `fields_index`.
     """
 
     index: int = 0
@@ -52,19 +53,33 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
     deleted_version: int = 0
     erased: tuple[tuple[int, int], ...] = ()
     expired_version: int | None = None
+    fields: dict[str, tuple[tuple[int, int], ...]] = {}
+    fields_index: int = 0
 
     def is_erased(self, version: int) -> bool:
         """Return whether the event of a version is erased."""
-        number = bisect_right(self.erased, version, key=itemgetter(0))
-        return number > 0 and version <= self.erased[number - 1][1]
+        return has_version(self.erased, version)
+
+    def fields_of(self, version: int) -> list[str]:
+        """Return the erased fields of the event of a version."""
+        return [field for field, ranges in self.fields.items() if has_version(ranges, version)]
+
+    def lacks_id(self, version: int) -> bool:
+        """Return whether the ID of a version's event is erased."""
+        return self.is_erased(version) or has_version(self.fields.get(ID_FIELD, ()), version)
 
     def hides(self, version: int) -> bool:
-        """Return whether the content of a version's event is gone, because it is deleted or erased."""
-        return version < self.first_version or self.is_erased(version)
+        """Return whether any content of a version's event is gone, because it is deleted or erased."""
+        return version < self.first_version or self.is_erased(version) or bool(self.fields_of(version))
 
     def includes(self, deletion: Deletion) -> bool:
-        """Return whether all events that a deletion names are deleted or erased already."""
+        """Return whether all that a deletion names is deleted or erased already."""
         repeated = self.after(deletion, self.index)
+        if deletion.fields:
+            return all(
+                self._left(repeated.fields.get(field, ())) == self._left(self.fields.get(field, ()))
+                for field in deletion.fields
+            )
         return (repeated.first_version, self._left(repeated.erased)) == (self.first_version, self._left(self.erased))
 
     def _left(self, ranges: VersionRanges) -> VersionRanges:
@@ -73,16 +88,25 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
     def after(self, deletion: Deletion, index: int) -> "StreamDeletions":
         """Return the effect after one more deletion, which is in entry `index`."""
         first_version = max(self.first_version, deletion.first_version)
-        erased: list[tuple[int, int]] = []
-        for first, last in sorted((*self.erased, *deletion.erased)):
-            if erased and first <= erased[-1][1] + 1:
-                erased[-1] = erased[-1][0], max(last, erased[-1][1])
-            elif last >= first_version:
-                erased.append((first, last))
+        added = {field: (*self.fields.get(field, ()), *deletion.erased) for field in deletion.fields}
+        fields = {field: left for field, own in (self.fields | added).items() if (left := _merged(own, first_version))}
+        row = replace(self, index=index, first_version=first_version, fields=fields)
+        if deletion.fields:
+            return replace(row, fields_index=index)
+        erased = _merged((*self.erased, *deletion.erased), first_version)
         deleted_version = deletion.version if deletion.is_whole else self.deleted_version
-        return replace(
-            self, index=index, first_version=first_version, deleted_version=deleted_version, erased=tuple(erased)
-        )
+        return replace(row, deleted_version=deleted_version, erased=erased)
+
+
+def _merged(ranges: Iterable[tuple[int, int]], first_version: int) -> tuple[tuple[int, int], ...]:
+    """Return the union of ranges, without those that end before a version."""
+    merged: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = merged[-1][0], max(last, merged[-1][1])
+        elif last >= first_version:
+            merged.append((first, last))
+    return tuple(merged)
 
 
 class _StreamSet:

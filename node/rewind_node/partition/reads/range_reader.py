@@ -34,6 +34,7 @@ from rewind_cluster.names import MESSAGE_BYTES_MAX, STREAM_BYTES_MAX
 from rewind_cluster.queries import Query
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
 from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.reads.erased_fields import Runs, UnreducedRun, mark_unreduced, readable_runs
 from rewind_node.partition.reads.hiding import hide_in_run
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
 from rewind_node.storage.base.errors import NotCachedError
@@ -66,9 +67,6 @@ class Limits:
     first_bytes_max: int = MESSAGE_BYTES_MAX
     skips_missing: bool = True
     may_be_short: bool = False
-
-
-Runs = list[LoggedRun | RemovedRun]
 
 
 @dataclass(slots=True)
@@ -181,7 +179,7 @@ class RangeReader:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._recent: OrderedDict[tuple[int, int, int], tuple[int, Runs]] = OrderedDict()
+        self._recent: OrderedDict[tuple[int, ...], tuple[int, Runs]] = OrderedDict()
         self._recent_bytes = 0
 
     def read(
@@ -288,6 +286,7 @@ class RangeReader:
         if not index.deletions.watermark(context).position < position <= index.position(context):
             return False
         runs, _ = self._visible_runs(index, context, _row_of(index, context, position))
+        runs = [each.logged if isinstance(each, UnreducedRun) else each for each in runs]
         return any(isinstance(each, LoggedRun) and each.events_within(position, position) for each in runs)
 
     def position_at(self, index: EventIndex, context: int, timestamp: int) -> int:
@@ -324,13 +323,15 @@ class RangeReader:
         return low
 
     def _visible_runs(self, index: EventIndex, context: int, row: PositionRow) -> tuple[Runs, int]:
-        runs, cost = self._runs(index.partition, context, row)
+        runs, cost = self._runs(index.partition, context, row, index.streams.segments.compacted)
         if index.deletions.may_affect(context, row.index):
             return _hide(index, context, runs, cost)
         return runs, cost
 
-    def _runs(self, partition: int, context: int, row: PositionRow) -> tuple[Runs, int]:
-        key = (partition, row.index, row.first_position)  # Compaction merges rows, and keeps the last one's index.
+    def _runs(self, partition: int, context: int, row: PositionRow, compacted: int) -> tuple[Runs, int]:
+        # Compaction merges rows, and keeps the last one's index. Reads no longer remove the fields that it has removed,
+        # so no copy from before it may be used.
+        key = (partition, row.index, row.first_position, compacted)
         cached = self._recent.get(key)
         if cached is not None:
             self._recent.move_to_end(key)
@@ -342,7 +343,7 @@ class RangeReader:
             self._add_to_cache(key, len(data) + RUN_OVERHEAD_BYTES * len(runs), runs)
         return runs, ENTRY_COST_BYTES + len(data)
 
-    def _add_to_cache(self, key: tuple[int, int, int], size: int, runs: Runs) -> None:
+    def _add_to_cache(self, key: tuple[int, ...], size: int, runs: Runs) -> None:
         self._recent[key] = (size, runs)
         self._recent_bytes += size
         while self._recent_bytes > RECENT_BYTES_MAX:
@@ -393,12 +394,13 @@ def _hide(index: EventIndex, context: int, runs: Runs, cost: int) -> tuple[Runs,
     visible: Runs = []
     for each in runs:
         visible += hide_in_run(each, deletions) if isinstance(each, LoggedRun) else [each]
+    visible = mark_unreduced(visible, deletions, index.streams.segments.compacted)
     return visible, cost + sum(len(each.events) for each in logged_runs)
 
 
 def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits, *, reverse: bool) -> bool:
     """Add the matching events of an entry's runs; return False if the range must end within the entry."""
-    for logged in reversed(runs) if reverse else runs:
+    for logged in readable_runs(runs, found.through, found.charge, reverse=reverse):
         # Skip the runs that lie wholly before the start of the range, in the direction of reading.
         if logged.position > found.through if reverse else logged.last_position <= found.through:
             continue

@@ -34,6 +34,7 @@ from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprin
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
+from rewind_node.partition.reads.erased_fields import compared_by_id, remove_in_parts
 from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
@@ -284,6 +285,9 @@ class StreamReader:
             raise _hole(stream, start)
         if deletions is not None:
             appends = [hide_in_part(part, deletions) for part in appends]
+            if deletions.fields_index > self._index.streams.segments.compacted:
+                appends, is_cut, cost = remove_in_parts(appends, deletions, start, reverse=reverse)
+                remaining, opened_bytes = remaining + is_cut, opened_bytes + cost
         if uses_cache and appends and not remaining:
             cache.put(key, cached + appends, head)
         truncated = 1 if deletions is None else deletions.first_version
@@ -413,10 +417,12 @@ class StreamReader:
             skipped = version + 1 - append.first_version
             count = min(row.last_version, last_version) - version
             # Only the events before the first erased one can be compared.
-            erased = (offset for offset in range(count) if deletions and deletions.is_erased(version + 1 + offset))
+            erased = (offset for offset in range(count) if deletions and deletions.lacks_id(version + 1 + offset))
             comparable = next(erased, count)
             stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + comparable), named_tags)
             start = (version - expected) * FINGERPRINT_BYTES
+            if deletions and deletions.fields:
+                stored = compared_by_id(stored, wanted[start:], deletions, version + 1)
             if not _are_same(stored, wanted[start : start + len(stored)], stream, version + 1):
                 return None
             if comparable < count:

@@ -64,6 +64,7 @@ ENTRIES_IN_PIECES = 4
 LEVEL_5_RECORDS = 5  # The same layout, but with records that 0.2.0 would stop at or apply differently.
 TAGGED_ENTRIES = 6  # Entries may have tags, which 0.3.0 would apply without indexing them.
 LEVEL_7_REACHED = 7  # The same contents, but 0.4.0 would stop at the record of that level, and keep an outdated map.
+ERASED_FIELDS = 8  # Deletions may name fields, which 0.6.0 would serve, or take for corruption.
 
 STATES_MAX = 1 << 16  # The most rows that table `raft` can have, because its keys are 16-bit numbers.
 

@@ -19,13 +19,14 @@ from itertools import chain
 from msgspec.structs import replace
 
 from rewind_cluster.backups.layout import LogEnd
+from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL
 from rewind_cluster.records import count_events
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
-from rewind_node.storage.base.layout import TAGGED_ENTRIES
+from rewind_node.storage.base.layout import ERASED_FIELDS, TAGGED_ENTRIES
 from rewind_node.storage.log.prepared import Restore, read_prepared
 from rewind_node.storage.log.store import ReplicaState, Store
 from rewind_node.tools.restore.splitting import Splitter, is_unfinished_snapshot
@@ -100,6 +101,9 @@ class RestoredLogs:
         if self._store.format < TAGGED_ENTRIES and any(entry.has_tags for entry in entries):
             self._commit()  # Raising the format commits too, but without the progress.
             self._store.raise_format(TAGGED_ENTRIES)
+        if self._store.format < ERASED_FIELDS and any(map(erases_fields, entries)):
+            self._commit()
+            self._store.raise_format(ERASED_FIELDS)
         # The children nearly always lack the same entries, which are then split only once.
         splits: dict[int, dict[int, list[Entry]]] = {}
         for child in children(partition, self._split):

@@ -110,7 +110,8 @@ def _described(deletion: UndoneDeletion) -> str:
     if not deletion.stream:
         return f"delete context {deletion.context}"
     versions = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in deletion.versions)
-    return f"{deletion.kind} stream {deletion.stream!r} of context {deletion.context}, versions {versions}"
+    action = f"erase only the fields {', '.join(deletion.fields)} in" if deletion.fields else deletion.kind
+    return f"{action} stream {deletion.stream!r} of context {deletion.context}, versions {versions}"
 
 
 def _as_json(restored: Restored, seconds: float, expiring: Sequence[str]) -> str:

@@ -41,6 +41,7 @@ class UndoneDeletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """A deletion after the restored time. Its `kind` is `delete_context`, `delete`, `truncate` or `erase`.
 
     `versions` has the first and the last version of each range of events that it removed or erased.
+    The kind `erase_fields` has erased only `fields`.
     """
 
     time: str
@@ -48,6 +49,7 @@ class UndoneDeletion(msgspec.Struct, frozen=True, omit_defaults=True):
     context: str
     stream: str = ""
     versions: tuple[tuple[int, int], ...] = ()
+    fields: tuple[str, ...] = ()
 
 
 class Progress(msgspec.Struct, array_like=True):

@@ -54,9 +54,12 @@ class UndoneChanges:
             self._stream_deletions += 1
             if len(self._of_streams) < DELETIONS_LISTED_MAX:
                 kind = "erase" if deletion.erased else "delete" if deletion.is_whole else "truncate"
+                kind = "erase_fields" if deletion.fields else kind
                 versions = tuple(deletion.erased) or ((1, deletion.first_version - 1),)
                 context = self._names.get(entry.context, str(entry.context))
-                self._of_streams.append(UndoneDeletion(_time_of(entry), kind, context, deletion.stream, versions))
+                self._of_streams.append(
+                    UndoneDeletion(_time_of(entry), kind, context, deletion.stream, versions, deletion.fields)
+                )
 
     def add_later(self, entry: Entry) -> None:
         """Compare with an entry after the time of the restore."""

@@ -29,7 +29,8 @@ def book(tx: Connection, value: Booking | Erased | Tombstone, event: rewind.Even
     name = event.stream.removeprefix(PREFIX)
     if isinstance(value, Booking):
         tx.execute(ADD, (name, change(value)))
-    elif value.type in ("$erased", "$deleted"):  # The account is to be forgotten, and its row is a copy.
+    elif isinstance(value, Tombstone) and value.type != "$truncated" and not value.fields:
+        # The account is to be forgotten, and its row is a copy. If only some fields were erased, the amounts stay.
         tx.execute("DELETE FROM accounts WHERE name = ?", (name,))
 
 

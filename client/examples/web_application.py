@@ -71,7 +71,7 @@ def keep_orders(model: dict[str, Order], value: OrderEvent | Tombstone, event: r
     """Keep all orders in memory. `projection.py` keeps a read model in a database."""
     if not isinstance(value, Tombstone):
         model[event.stream] = evolve(model.get(event.stream, Order()), value)
-    elif value.type != "$truncated":  # The order is to be forgotten, and the read model is a copy.
+    elif value.type != "$truncated" and not value.fields:  # The whole order is to be forgotten, and this is a copy.
         model.pop(event.stream, None)
 
 

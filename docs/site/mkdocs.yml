@@ -65,6 +65,7 @@ nav:
       - develop/tags.md
       - develop/idempotency.md
       - develop/deletion.md
+      - develop/forgetting.md
       - develop/long-streams.md
       - develop/sql.md
       - develop/testing.md

@@ -54,12 +54,25 @@ def test_the_projection_drops_the_rows_of_forgotten_accounts(store, tmp_path, mo
             return sorted(name for (name,) in tx.execute("SELECT name FROM accounts"))
 
     for name in "abc":
-        store.append(f"account-{name}", NewEvent("Opened", b'{"cents":1}'))
+        store.append(f"account-{name}", NewEvent("Opened", b'{"cents":1,"holder":"Ada"}'))
     assert names_in("old") == ["a", "b", "c"]
     store.erase("account-a", rewind.ALL)
     store.delete_stream("account-b")
+    store.erase_fields("account-c", rewind.ALL, ["holder"])
 
     assert names_in("old") == names_in("rebuilt") == ["c"]
+
+
+@pytest.mark.slow
+def test_the_web_application_keeps_an_order_that_has_lost_only_fields(store):
+    web, model = example("web_application"), {}
+    store.append("order-1", NewEvent("PaymentReceived", b'{"cents":990,"payer":"Ada"}'))
+    store.erase_fields("order-1", [1], ["payer"])
+
+    for event in store.read("order-1"):
+        web.keep_orders(model, web.CODEC.decode(event), event)
+
+    assert model["order-1"].paid_cents == 990
 
 
 def test_no_example_parses_a_forgotten_customer(store, tmp_path):

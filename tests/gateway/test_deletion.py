@@ -40,6 +40,19 @@ def test_an_erased_event_is_marked(caller):
     assert (one, erased()) == ([False, True], [True, True])
 
 
+def test_fields_have_a_route_of_their_own_so_no_mistake_erases_a_whole_event(caller):
+    caller.append("s", new() | {"data": {"name": "Ada", "cents": 990}})
+    body = ANY | {"versions": "all"}
+
+    refused = [caller.post("/v1/erase-fields", body | each) for each in ({}, {"fields": None}, {"fields": []})]
+    refused.append(caller.post("/v1/erase", body | {"fields": ["name"]}))
+    erased = caller.post("/v1/erase-fields", body | {"fields": ["name", "phone"]}).json
+
+    assert {each.problem for each in refused} == {(400, "InvalidArgument")}
+    assert (erased["version"], erased["matched"]) == (2, {"name": 1, "phone": 0})
+    assert caller.get("/v1/read", stream="s").json["events"][0]["data"] == {"cents": 990}
+
+
 def test_a_deletion_needs_a_version_that_fits_and_ignores_a_missing_stream(caller):
     missing = caller.post("/v1/delete-stream", ANY)
     caller.append("s")

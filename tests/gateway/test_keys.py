@@ -59,6 +59,14 @@ CALLS = {  # Each is the same call over HTTP, where it returns the status, and i
         lambda to: to.post("/v1/truncate-stream", {"stream": "none", "any_version": True, "before": 1}).status,
         lambda store: store.truncate_stream("none", 1),
     ),
+    "erase fields": (
+        lambda to: (
+            to.post(
+                "/v1/erase-fields", {"stream": "s", "any_version": True, "versions": "all", "fields": ["$tags.a"]}
+            ).status
+        ),
+        lambda store: store.erase_fields("s", rewind.ALL, ["$tags.a"]),
+    ),
     "erase": (
         lambda to: to.post("/v1/erase", {"stream": "none", "any_version": True, "versions": "all"}).status,
         lambda store: store.erase("none", rewind.ALL),

@@ -6,8 +6,9 @@ from functools import cache
 from typing import Any
 
 import pytest
-from histories.gone_before import NOT_GONE, find_remains
-from histories.uncompacted import DELETED_DATA_KEPT, LoggedEvent, UncompactedLogs
+from histories.gone_before import NOT_GONE, Reduced, find_remains
+from histories.uncompacted import DELETED_DATA_KEPT, LIVE_DATA_LOST, LoggedEvent, UncompactedLogs
+from planted import erased_fields
 from planted.gone import PLANTS
 from planted.plant import Change, Plant, planted
 from simulator import findings
@@ -80,7 +81,14 @@ def test_the_seeds_are_clean_and_exercise_deletions() -> None:
         counts.update(outcome.counts["cluster"])
 
         assert not outcome.findings, f"see its report with: python tests/support/simulate.py --seed {seed}"
-    wanted = ("events removed", "events erased", "compactions", "replicas moved or recreated", "recovery points")
+    wanted = (
+        "events removed",
+        "events erased",
+        "events reduced",
+        "compactions",
+        "replicas moved or recreated",
+        "recovery points",
+    )
     assert [name for name in wanted if not counts[name]] == []
 
 
@@ -280,6 +288,45 @@ def test_a_planted_bug_of_resuming_or_repeating_is_found(name: str) -> None:
         outcome = run(resuming_plan())
 
     assert kind in {finding.kind for finding in outcome.findings}
+
+
+def fields_plan() -> Plan:
+    """Return a plan in which fields of one stream are erased twice, and read before and after the compactions."""
+    erase = remove(0, "cart-1", "$erased")[2]
+    read = {"stream": "cart-1", "fresh": True, "node": None}
+    scheduled = [
+        write(1.0, "cart-1", "cart-2"),
+        (1.2, "remove", erase | {"fields": ["lines.note", "$metadata.user"]}),
+        (1.3, "remove", erase | {"fields": ["name", "$id"], "back": None}),
+        *((at_s, "query", read | {"what": what}) for at_s in (1.35, 2.5) for what in ("range", "stream")),
+    ]
+    operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
+    return Plan(8, made_plan().shape, (), tuple(operations))
+
+
+def test_the_plan_with_erased_fields_is_clean() -> None:
+    outcome = run(fields_plan())
+
+    assert not outcome.findings
+    assert outcome.counts["cluster"]["searches for deleted data"]
+
+
+@pytest.mark.parametrize(
+    ("plant", "kind"),
+    list(zip(erased_fields.PLANTS, (LIVE_DATA_LOST, DELETED_DATA_KEPT, findings.WRONG_ANSWER), strict=True)),
+    ids=[each.name for each in erased_fields.PLANTS],
+)
+def test_a_planted_bug_of_erased_fields_is_found(plant: Plant, kind: str) -> None:
+    with planted(plant):
+        assert kind in {finding.kind for finding in run(fields_plan()).findings}
+
+
+def test_the_search_for_deleted_bytes_finds_an_erased_field_and_accepts_the_rest() -> None:
+    event = LoggedEvent("cart-1", 1, 1, "Added", b"i" * 16, b'{"name":"0123456789ab","note":"ba9876543210"}', None)
+    reduced = Reduced(event, event.without(["name"]))
+
+    assert find_remains(b'..."0123456789ab"...', [reduced], UncompactedLogs())
+    assert not find_remains(event.id + reduced.left.data, [reduced], UncompactedLogs())
 
 
 def large_plan() -> Plan:

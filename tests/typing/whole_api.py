@@ -207,6 +207,7 @@ def administering_groups(store: Store) -> None:
 def deleting(store: Store) -> None:
     assert_type(store.delete_stream("cart-7", expected=3, force=True, timeout=1), AppendResult | None)
     assert_type(store.truncate_stream("account-7", before=101), AppendResult | None)
+    assert_type(store.erase_fields("person-7", [1], ["name"]).matched, dict[str, int])
     assert_type(store.erase("person-7", versions=[1, 3], expected=ANY), AppendResult | None)
     assert_type([event.is_tombstone for event in store.read("person-7", reverse=True, before=9)], list[bool])
     assert_type([event.erased for event in store.read("person-7", after=None)], list[bool])
@@ -320,6 +321,7 @@ async def administering_groups_async(store: AsyncStore) -> None:
 async def deleting_async(store: AsyncStore) -> None:
     assert_type(await store.delete_stream("cart-7", force=True), AppendResult | None)
     assert_type(await store.truncate_stream("account-7", before=101), AppendResult | None)
+    assert_type(await store.erase_fields("person-7", rewind.ALL, ["name"]), rewind.ErasedFields)
     assert_type(await store.erase("person-7", rewind.ALL), AppendResult | None)
     assert_type(await store.deletions(), rewind.Deletions)
     assert_type(await store.set_retention("clicks", max_events=1000), Context)

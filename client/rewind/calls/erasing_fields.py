@@ -33,7 +33,8 @@ class FieldErasure(StreamDeletion):
     ) -> None:
         if not isinstance(fields, Iterable) or isinstance(fields, str | bytes):
             raise InvalidArgument(f'fields {shown(fields)} is not a list like ["name", "address.street"]')
-        arguments.with_client_errors(check_fields)(given := arguments.bounded("fields", fields))
+        given = [str.__str__(each) if isinstance(each, str) else each for each in arguments.bounded("fields", fields)]
+        arguments.with_client_errors(check_fields)(given)
         super().__init__(calls, stream, erase_request(versions), expected, force=False, timeout=timeout)
         self._matched = dict.fromkeys(given, 0)
         self._request = replace(self._request, fields=sorted(self._matched))

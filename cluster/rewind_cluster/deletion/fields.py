@@ -60,13 +60,13 @@ def check_fields(fields: Collection[object]) -> None:
         if type(field) is not str or not _is_field(field):
             raise InvalidArgumentError(
                 f"{shown(field)} is not a field: give a path like address.street, $metadata.ip, $tags.email or $id, "
-                f"of at most {PATH_LENGTH_MAX} characters"
+                f"of at most {PATH_LENGTH_MAX} characters and without wildcards"
             )
 
 
 def _is_field(text: str) -> bool:
     is_plain = not CONTROL_CHARACTER.search(text) and text.encode(errors="replace").decode() == text
-    return is_plain and len(text) <= PATH_LENGTH_MAX and all(text.split(".")) and text not in _RESERVED
+    return is_plain and len(text) <= PATH_LENGTH_MAX and {"", "*"}.isdisjoint(text.split(".")) and text not in _RESERVED
 
 
 def is_in_data(field: str) -> bool:

@@ -49,6 +49,17 @@ def test_erase_prints_its_tombstone_and_read_marks_the_erased_events(run):
     assert [line.get("is_tombstone") for line in lines(run("--json", "read", "person"))] == [None, None, None, True]
 
 
+def test_erase_fields_needs_a_field_and_names_those_that_no_event_had(run, store):
+    store.append("order", NewEvent("Placed", b'{"name":"Ada","cents":990}'))
+
+    assert run("erase-fields", "order", "--all", "--yes")[0] == 2
+    code, output, warning = run("erase-fields", "order", "1", "--field", "name", "--field", "nmae", "--yes")
+
+    assert (code, output) == (0, "order has lost name in 1 event, nmae in 0 events; its tombstone is version 2\n")
+    assert "no event had nmae" in warning
+    assert next(store.read("order")).data == b'{"cents":990}'
+
+
 def test_read_shows_what_a_truncation_has_left(run):
     assert run("truncate", "person", "--before", "3", "--expected", "3", "--yes")[:2] == (
         0,

@@ -102,9 +102,10 @@ REQUIRED = {
     "after": None,
     "before": 1,
     "versions": [1],
+    "fields": [Text("name")],
     "context": Text("default"),  # Retention must not apply to the subject's own context.
 }
-DELETING = {"delete_stream", "truncate_stream", "erase"}
+DELETING = {"delete_stream", "truncate_stream", "erase", "erase_fields"}
 CLOSING = {"close", "open_context"}
 Call = Callable[["Subject", Any], object]
 
@@ -156,7 +157,7 @@ def call_store(method: str, argument: str, subject: Subject, value: Any) -> obje
     valid = {name: REQUIRED[name] for name, each in parameters.items() if each.default is each.empty}
     if method in DELETING:
         # Other calls need the history of "s", and the subject's groups would make a deletion wait.
-        valid |= {"stream": Text("doomed")} | ({} if method == "erase" else {"force": True})
+        valid |= {"stream": Text("doomed")} | ({} if method.startswith("erase") else {"force": True})
         subject.call("append", "doomed", EVENT)
     if method == "delete_group":
         valid["name"] = Text("gone")

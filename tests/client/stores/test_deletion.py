@@ -1,4 +1,4 @@
-"""`delete_stream`, `truncate_stream` and `erase` in both stores, against the real node."""
+"""`delete_stream`, `truncate_stream`, `erase` and `erase_fields` in both stores, against the real node."""
 
 import itertools
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ from planted.plant import Change, Plant, planted
 
 import rewind
 from rewind import ALL, NO_STREAM, EventsDeleted, InvalidArgument, NewEvent, WrongExpectedVersion
+from rewind.calls import erasing_fields
 from rewind.calls.deleting import StreamDeletion
 from rewind.core.reading import reads
 from rewind_cluster import feature_levels
@@ -374,3 +375,70 @@ def test_an_older_client_never_gets_a_stream_without_its_beginning(
     ):
         with pytest.raises(InvalidArgument, match="upgrade this client"):
             call()
+
+
+def placed() -> NewEvent:
+    return NewEvent("Placed", b'{"name":"Ada","cents":990}', uuid4(), {"ip": "x", "shop": 1}, tags=["email:a", "c:7"])
+
+
+def test_erased_fields_are_gone_for_all_readers_and_the_rest_stays(shell: Any, store: rewind.Store) -> None:
+    store.append("s", [placed(), placed(), placed()])
+    before = list(store.read("s"))
+
+    result = shell.call("erase_fields", "s", [3, 1], ["name", "nmae", "$metadata.ip", "$tags.email"])
+    first, second, _, tombstone = events = list(store.read("s", at_least=result.token))
+
+    assert result.matched == {"name": 2, "nmae": 0, "$metadata.ip": 2, "$tags.email": 2}
+    assert (first.data, first.metadata, first.tags, first.id) == (b'{"cents":990}', {"shop": 1}, ("c:7",), before[0].id)
+    assert (second, list(store.read_all()), list(store.read_all(tags=["email:a"]))) == (before[1], events, [second])
+    assert tombstone.data == b'{"versions":[1,3],"fields":["$metadata.ip","$tags.email","name","nmae"]}'
+
+
+def test_all_versions_are_those_that_were_checked(store: rewind.Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    check = erasing_fields.try_removal
+    late = [NewEvent("Packed", b"\xffBob")]
+
+    def append_and_check(*arguments: Any) -> Any:
+        if late:
+            store.append("s", late.pop())
+        return check(*arguments)
+
+    monkeypatch.setattr(erasing_fields, "try_removal", append_and_check)
+    monkeypatch.setattr(erasing_fields, "CHUNK_EVENTS_MAX", 1)
+    for _ in range(3):
+        store.append("s", placed())
+    store.truncate_stream("s", 2)
+
+    assert store.erase_fields("s", ALL, ["name"]).matched == {"name": 2}
+    assert [event.data for event in store.read("s", after=4)] == [
+        b"\xffBob",
+        b'{"versions":"all","before":5,"fields":["name"]}',
+    ]
+
+
+def test_no_mistake_in_erasing_fields_writes_anything(store: rewind.Store) -> None:
+    store.append("s", [placed(), NewEvent("Measured", b'{"name":"Ada","kg":NaN}')])
+
+    for chosen, fields in (([1], []), ([1], None), ([1], "name"), ([1], ALL), ([], ["a"]), ([3], ["a"]), (ALL, ["a"])):
+        with pytest.raises(InvalidArgument) as raised:
+            store.erase_fields("s", chosen, fields)
+        assert "Ada" not in str(raised.value)
+    for expected in (NO_STREAM, 1, 3):
+        with pytest.raises(WrongExpectedVersion):
+            store.erase_fields("s", [1], ["name"], expected)
+
+    assert store.version("s") == 2
+
+
+def test_retries_after_erased_fields_get_the_first_result_while_the_id_stays(store: rewind.Store) -> None:
+    appended = store.append("s", event := placed(), NO_STREAM)
+    erased = store.erase_fields("s", ALL, ["name"], expected=1)
+
+    assert store.append("s", event, NO_STREAM) == appended
+    assert store.erase_fields("s", ALL, ["name"], expected=1).tombstone == erased.tombstone
+    with pytest.raises(WrongExpectedVersion):
+        store.erase_fields("s", ALL, ["cents"], expected=1)
+    store.erase_fields("s", [1], ["$id"])
+    for idempotent in (False, True):
+        with pytest.raises(EventsDeleted):
+            store.append("s", event, NO_STREAM, idempotent=idempotent)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_cluster.feature_levels import V0_5
+from rewind_cluster.feature_levels import PROGRAM
 from rewind_cluster.protocol.client_messages import Code, CreateContext
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US
 from rewind_node.partition.data_partition import CHECKPOINT_INTERVAL_US
@@ -11,7 +11,7 @@ from rewind_node.partition.data_partition import CHECKPOINT_INTERVAL_US
 def start(make_cluster, partitions=1):
     cluster = make_cluster(3, partitions=partitions).start()
     cluster.turns(1500)
-    assert {host.state.map.level for host in cluster.hosts} == {V0_5}
+    assert {host.state.map.level for host in cluster.hosts} == {PROGRAM}
     return cluster
 
 

@@ -6,7 +6,7 @@
 import os
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 from real_nodes.cluster import eventually
@@ -17,6 +17,7 @@ from rewind_cluster import feature_levels
 
 pytestmark = pytest.mark.processes
 
+PLACED = b'{"name":"Ada","cents":990}'
 NEW_NODE = """
 from rewind_node import cli
 from rewind_node.placement import controller
@@ -97,6 +98,25 @@ def check_seats(cluster):
             assert list(store.read_all(tags=event.tags)) == [event]
 
 
+def erase_name(cluster):
+    """Erase a field of a new event, in a context of its own. Return the data that is left, also after a refusal."""
+    with rewind.connect(cluster.servers, timeout=60) as admin:
+        store = admin.with_context(admin.create_context("people").name)
+        version = store.append("person", rewind.NewEvent("Placed", PLACED)).version
+        store.truncate_stream("person", version)  # The old version must read the deletions that the new one stores.
+        with suppress(rewind.InvalidArgument):
+            store.erase_fields("person", [version], ["name"])
+        return next(store.read("person", after=None)).data
+
+
+def check_refused(old, repository, directory):
+    """Check that the old version refuses a backup with erased fields, and what the new one restores from it."""
+    restore = ["restore", repository, "--data-dir"]
+    assert subprocess.run([*old, *restore, directory / "by old"], check=False).returncode == 6
+    subprocess.run([sys.executable, "-P", "-m", "rewind_node", *restore, directory / "by new"], check=True)
+    assert subprocess.run([*old, "dump", "--data-dir", directory / "by new"], check=False).returncode == 6
+
+
 def restored(cluster, repository):
     """Restore a repository into a new cluster of one node, and start it."""
     assert command("backup", "verify", repository).code == 0
@@ -112,6 +132,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     cluster = make_cluster(program=program).serve()
     old_level, (first, second, third) = cluster.status()["level"], cluster.nodes
     repository.mkdir()
+    (tmp_path / "by old client").mkdir()
 
     def old_command(*words):
         rewind_command = [old_python, "-P", "-c", "from rewind.cli import main; main()"]
@@ -123,6 +144,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
         cluster.start_node(node)
         cluster.wait_serving()
         writers.wait_for_more()
+        return erase_name(cluster)
 
     old_command("context", "create", "seats", "--ordered")
     old_command("settings", "hold-level", "yes")
@@ -130,16 +152,17 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
         writers.wait_for_more()
         before_backup = writers.acknowledged()
         old_command("backup", "run", repository)
-        restart(first, new)
+        assert erase_name(cluster) == restart(first, new) == PLACED
         third.process.kill()  # The new version must also replay the journal that a crash leaves.
         third.process.wait()
         for node, version in ((third, new), (second, new), (first, old), (first, new)):
-            restart(node, version)
+            assert restart(node, version) == PLACED
         assert cluster.status()["level"] == old_level
         old_command("settings", "hold-level", "no")
         eventually(lambda: cluster.status()["level"] == feature_levels.PROGRAM, "the level has risen")
         writers.wait_for_more()
-        restart(cluster.leader(1), new)
+        assert erase_name(cluster) == restart(cluster.leader(1), new) == b'{"cents":990}'
+        old_command("backup", "run", tmp_path / "by old client")
 
     assert stored(cluster) == stored(cluster, old_python) == sorted(writers.acknowledged())
     check_seats(cluster)
@@ -148,6 +171,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     check_seats(from_old_backup)
     assert command("--servers", cluster.servers, "--timeout", 60, "backup", "run", repository).code == 0
     assert stored(restored(make_cluster(nodes=1, name="from continued backup"), repository)) == stored(cluster)
+    check_refused(old, tmp_path / "by old client", tmp_path)
 
     first.stop()
     program[:] = old

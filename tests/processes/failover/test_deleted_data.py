@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+import duckdb
 import pytest
 from real_nodes.cluster import RealCluster, eventually
 from real_nodes.keyed_cluster import command
@@ -18,7 +19,9 @@ from rewind import NewEvent
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
+from rewind_node.storage.base.layout import ERASED_FIELDS
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.store import Store
 
 pytestmark = pytest.mark.processes
 
@@ -37,16 +40,16 @@ def run(cluster: RealCluster, *words: object):
     return command("--servers", cluster.servers, "--timeout", 60, *words)
 
 
-def files_with_word(cluster: RealCluster) -> list[Path]:
+def files_with_word(cluster: RealCluster, word: bytes = WORD) -> list[Path]:
     files = (file for node in cluster.nodes for file in node.directory.rglob("*") if file.is_file())
-    return [file for file in files if WORD in file.read_bytes()]
+    return [file for file in files if word in file.read_bytes()]
 
 
-def backup_has_word(repository: Path) -> bool:
+def backup_has_word(repository: Path, word: bytes = WORD) -> bool:
     opened = open_repository(str(repository))
     files = (BackupFile(opened, name, ()) for chain in chains_in(opened.list_files()) for name in chain.reachable)
     blocks = (entries for file in files for _, entries in file.read_blocks(file.table.blocks))
-    return any(WORD in entry.data for entries in blocks for entry in entries)
+    return any(word in entry.data for entries in blocks for entry in entries)
 
 
 def stages(store: rewind.Store) -> set[tuple[str, tuple[str, ...]]]:
@@ -134,6 +137,46 @@ def test_deleted_data_leaves_all_files_and_the_backup_although_nodes_are_killed(
     assert not backup_has_word(repository)
     chain = json.loads(run(cluster, "--json", "backup", "list", repository).out)
     assert chain["since"] <= json.loads(result.out)["gone_before"] <= chain["gone_before"]
+    cluster.stop()
+    assert_restorable(make_cluster(nodes=1, name="restored"), repository, expected)
+
+
+def test_erased_fields_leave_all_files_backups_and_copies_and_the_other_values_stay(cluster, make_cluster, tmp_path):
+    (repository := tmp_path / "backups").mkdir()
+    word, kept, copy = WORD.decode(), [b"Kept-Data", b"Kept-Item", b"Kept-Metadata", b"Kept-Tag"], tmp_path / "copy"
+    data = json.dumps({"name": word, "a": "Kept-Data", "lines": [{"note": word, "sku": "Kept-Item"}]}).encode()
+    event = NewEvent("Placed", data, metadata={"ip": word, "b": "Kept-Metadata"}, tags=[f"email:{word}", "Kept-Tag"])
+
+    def restore(name: str, *options: str) -> tuple[dict, int]:
+        program = [sys.executable, "-m", "rewind_node", "restore", repository, "--json", "--data-dir", tmp_path / name]
+        report = json.loads(subprocess.check_output([*program, *options]))
+        with closing(LmdbEngine.open(tmp_path / name / "shard-0")) as engine:
+            return report, Store(engine).format
+
+    with rewind.connect(cluster.url, timeout=60) as store:
+        store.append("order", event)
+        with store.group("mailer") as group:
+            next(group).park(f"cannot write to {word}")
+        assert (
+            run(cluster, "settings", "defrag-every", "1s").code == run(cluster, "export", "--parquet", copy).code == 0
+        )
+        earlier = json.loads(run(cluster, "--json", "backup", "run", repository).out)["until"]
+
+        store.erase_fields("order", [1], ["name", "lines.note", "$metadata.ip", "$tags.email"])
+        expected = contents(store)
+        assert run(cluster, "deletions", "--wait").code == run(cluster, "backup", "run", repository).code == 0
+    (undone,) = restore("earlier", "--until", earlier)[0]["undone_deletions"]
+    assert run(cluster, "backup", "run", repository, "--full", "--keep", "0s").code == 0
+    assert run(cluster, "export", "--parquet", copy).code == 0
+
+    with duckdb.connect() as database:
+        rows = database.execute("select t::text from read_parquet(?) t", [f"{copy}/*/*.parquet"]).fetchall()
+    for value in (WORD, *kept):
+        directories = {file.parent for file in files_with_word(cluster, value)}
+        found = len(directories), backup_has_word(repository, value), value.decode() in repr(rows)
+        assert found == ((3, True, True) if value in kept else (0, False, False))
+    assert (undone["kind"], len(undone["fields"])) == ("erase_fields", 4)
+    assert restore("whole")[1] == restore("split", "--split", "2")[1] == ERASED_FIELDS
     cluster.stop()
     assert_restorable(make_cluster(nodes=1, name="restored"), repository, expected)
 

@@ -4,9 +4,10 @@ It shares no logic with the node's indexes: it keeps every event in a list, and 
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, NamedTuple
 
+from histories.field_model import data_without
 from histories.logs import SIBLING
 from histories.uncompacted import LoggedEvent, events_of, records_of
 from rewind.events import Event
@@ -40,6 +41,7 @@ class View:
     deleted_streams: frozenset[int] = frozenset()  # the positions of the tombstones of whole streams
     # A leader also refuses appends between those of one entry. These are the streams and versions at such moments.
     within_entry: frozenset[tuple[str, int]] = frozenset()
+    without_id: frozenset[int] = frozenset()  # the positions at which the field `$id` is erased
 
     def stream(self, name: str) -> list[Visible]:
         """Return the events that are left of a stream."""
@@ -72,16 +74,19 @@ class View:
         return replace(view, within_entry=frozenset(versions))
 
     def _after_deletion(self, deletion: Deletion) -> "View":
-        events, deleted_streams = [], self.deleted_streams
+        events, deleted_streams, without_id = [], self.deleted_streams, self.without_id
         for event in self.events:
             if event.stream != deletion.stream:
                 events.append(event)
             elif event.version >= deletion.first_version:
                 is_erased = any(first <= event.version <= last for first, last in deletion.erased)
-                events.append(event._replace(data=b"") if is_erased else event)
+                left = data_without(event.data, deletion.fields) if is_erased and deletion.fields else b""
+                events.append(event._replace(data=left) if is_erased else event)
+                if is_erased and "$id" in deletion.fields:
+                    without_id |= {event.position}
                 if deletion.is_whole and event.version == deletion.version:
                     deleted_streams |= {event.position}
-        return View(tuple(events), self.expired, deleted_streams)
+        return View(tuple(events), self.expired, deleted_streams, without_id=without_id)
 
 
 def views_of(log: Iterable[Entry], context: int) -> list[View]:
@@ -96,7 +101,8 @@ def views_of(log: Iterable[Entry], context: int) -> list[View]:
 class Lifetime:
     """An event with the log indexes at which it was logged, and at which it was first removed, erased and expired.
 
-    `removed_by` is the position of the tombstone that has removed it.
+    `removed_by` is the position of the tombstone that has removed it. `fields` has the index at which each erased field
+    was first erased.
     """
 
     NEVER: ClassVar[int] = 1 << 62
@@ -108,10 +114,24 @@ class Lifetime:
     removed_by: int = 0
     erased: int = NEVER
     expired: int = NEVER
+    fields: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def reduced(self) -> int:
+        """The index at which fields of it were first erased."""
+        return min(self.fields.values(), default=self.NEVER)
+
+    def forms(self, floor: int, ceiling: int) -> list[LoggedEvent]:
+        """Return the forms that the event has had between two log indexes."""
+        return [self.at(index) for index in (floor, self.erased, *self.fields.values()) if floor <= index <= ceiling]
 
     def at(self, index: int) -> LoggedEvent:
         """Return the event after the erasures up to a log index."""
-        return self.event.erased if self.erased <= index else self.event
+        return (
+            self.event.erased
+            if self.erased <= index
+            else self.event.without([name for name, at in self.fields.items() if at <= index])
+        )
 
     def is_missing(self, index: int, *, or_expired: bool) -> bool:
         """Return whether the event was removed, or perhaps has expired, by a log index."""
@@ -139,7 +159,8 @@ def lifetimes_of(log: Iterable[Entry], context: int) -> dict[int, Lifetime]:
                 if version < deletion.first_version and not each.removed_by:
                     each.removed, each.removed_by = entry.index, own[deletion.version].position
                 if any(first <= version <= last for first, last in deletion.erased):
-                    each.erased = min(each.erased, entry.index)
+                    each.fields = dict.fromkeys(deletion.fields, entry.index) | each.fields
+                    each.erased = each.erased if deletion.fields else min(each.erased, entry.index)
         for watermark in (unpack_watermark(record.payload) for record in records_of(entry, RecordKind.WATERMARK)):
             while watermark.context == context and kept and kept[0].position <= watermark.position:
                 kept.pop(0).expired = entry.index

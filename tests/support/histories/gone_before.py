@@ -1,8 +1,9 @@
 """The invariant of `gone_before`: no disk has the ID, data, metadata or tags of an event that was deleted before it."""
 
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from histories.tag_model import tags_of
 from histories.uncompacted import LoggedEvent, UncompactedLogs, deleted_by, events_of
@@ -18,6 +19,13 @@ if TYPE_CHECKING:
 
 NOT_GONE = "deleted data after gone_before"
 UNIQUE_BYTES = 8  # Shorter values may occur anywhere by chance.
+
+
+class Reduced(NamedTuple):
+    """An event of which only some fields are erased, and what is left of it."""
+
+    event: LoggedEvent
+    left: LoggedEvent
 
 
 class GoneChecker:
@@ -67,7 +75,7 @@ def _held_bytes(host: "Host") -> bytes:
     return host.engine.all_bytes() + b"".join(stream.rows for stream in cached)
 
 
-def gone_events(history: Sequence[Entry], deleted_at: Mapping[int, int], before: int) -> list[LoggedEvent]:
+def gone_events(history: Sequence[Entry], deleted_at: Mapping[int, int], before: int) -> list[LoggedEvent | Reduced]:
     """Return the events of an uncompacted log that were deleted before a timestamp, or at any time if that is 0.
 
     `deleted_at` has the timestamps at which contexts were deleted.
@@ -75,29 +83,40 @@ def gone_events(history: Sequence[Entry], deleted_at: Mapping[int, int], before:
     deleted = deleted_by([entry for entry in history if not before or entry.timestamp < before])
     contexts = {context for context, at in deleted_at.items() if not before or at < before}
     gone, live = [], set()
+    reduced: list[Reduced] = []
+    copies = Counter(event.id for entry in history for event in events_of(entry).values())
     for entry in history:
         for key, event in events_of(entry).items():
             if key in deleted.removed or key in deleted.erased or entry.context in contexts:
                 gone.append(event)
             else:
                 live.add(event.id)
-    return [event for event in gone if event.id not in live]  # A retry after the retention may write an event again.
+                if key in deleted.fields and copies[event.id] == 1:
+                    reduced.append(Reduced(event, event.without(deleted.fields[key])))
+    # A retry after the retention may write an event again.
+    return [event for event in gone if event.id not in live] + reduced
 
 
-def find_remains(content: bytes, events: Sequence[LoggedEvent], logs: UncompactedLogs) -> str:
+def find_remains(content: bytes, events: Sequence[LoggedEvent | Reduced], logs: UncompactedLogs) -> str:
     """Describe a part of these events that occurs in `content` and in no other event, or return ""."""
-    ids = {event.id for event in events}
-    for event in events:
-        quote = "data", f"{event.data.hex()} is bad".encode()  # Members of groups give this reason when they park it.
-        tags = [("tag", tag.encode()) for tag in tags_of(event.metadata)]
-        for name, value in (("ID", event.id), ("data", event.data), ("metadata", event.metadata), quote, *tags):
+    pairs = [each if isinstance(each, Reduced) else Reduced(each, each.erased) for each in events]
+    lefts = {event.id: left for event, left in pairs}
+    for event, left in pairs:
+        kept = _parts(left)
+        for name, value in (part for part in _parts(event) if part not in kept):
             # A tombstone's data holds no secret, and is the same in many.
             if len(value or b"") < UNIQUE_BYTES or (event.type.startswith("$") and name == "data"):
                 continue
             if value in content and not any(
                 value in other.data or value in (other.metadata or b"")
-                for other in logs.events()
-                if other.id not in ids
+                for other in (lefts.get(each.id, each) for each in logs.events())
             ):
                 return f"the {name} of version {event.version} of stream {event.stream!r}"
     return ""
+
+
+def _parts(event: LoggedEvent) -> list[tuple[str, bytes | None]]:
+    quote = "data", f"{event.data.hex()} is bad".encode()  # Members of groups give this reason when they park it.
+    tags = [("tag", tag.encode()) for tag in tags_of(event.metadata)]
+    values = [("data", value) for value in re.findall(rb'"[0-9a-f]{12}"', event.data)]
+    return [("ID", event.id), ("data", event.data), ("metadata", event.metadata), quote, *tags, *values]

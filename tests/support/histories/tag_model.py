@@ -3,11 +3,12 @@
 import re
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgpack
 
-from histories.uncompacted import LoggedEvent
+if TYPE_CHECKING:
+    from histories.uncompacted import LoggedEvent
 
 _TAGGED = re.compile(rb"\xde..\xd9\x05\$tags", re.DOTALL)
 
@@ -24,7 +25,7 @@ class ModelQuery(NamedTuple):
     matches: Sequence[Sequence[Sequence[str]]]
     prefix: str = ""
 
-    def selects(self, event: LoggedEvent) -> bool:
+    def selects(self, event: "LoggedEvent") -> bool:
         """Return whether an event matches."""
         own = tags_of(event.metadata)
         return event.stream.startswith(self.prefix) and any(

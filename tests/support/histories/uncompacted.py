@@ -6,12 +6,13 @@ may and what must be missing follows from that history alone, without the produc
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
+from histories.field_model import data_without, metadata_without
 from rewind_cluster.columns import ID_BYTES, unpack_events
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.deletion.records import unpack_deletion, unpack_watermark
@@ -51,13 +52,21 @@ class LoggedEvent(NamedTuple):
         """The event without its content."""
         return self._replace(id=ERASED_ID, data=b"", metadata=ERASED_METADATA)
 
+    def without(self, fields: Collection[str]) -> "LoggedEvent":
+        """Return the event without some fields."""
+        if not fields or self.type.startswith("$"):
+            return self
+        data, metadata = data_without(self.data, fields), metadata_without(self.metadata, fields)
+        return self._replace(id=ERASED_ID if "$id" in fields else self.id, data=data, metadata=metadata)
+
 
 @dataclass(slots=True)
 class Deleted:
-    """The events that a log has removed or erased up to some index."""
+    """The events that a log has removed or erased up to some index, and their erased fields."""
 
     removed: set[EventKey] = field(default_factory=set)
     erased: set[EventKey] = field(default_factory=set)
+    fields: dict[EventKey, set[str]] = field(default_factory=dict)
 
 
 class RecordingStore(Store):
@@ -153,6 +162,8 @@ class UncompactedLogs:
             for key, event in events_of(entry).items():
                 if key in deleted.removed or (key in deleted.erased and event != event.erased):
                     yield DELETED_DATA_KEPT, f"entry {entry.index} has {key}, deleted before {snapshot.index}"
+                elif event != event.without(deleted.fields.get(key, ())):
+                    yield DELETED_DATA_KEPT, f"entry {entry.index} has fields of {key}, erased before {snapshot.index}"
 
     def _check_compacted(self, entry: Entry) -> Iterator[Problem]:
         originals = self.originals(entry)
@@ -217,7 +228,10 @@ def deleted_by(history: Sequence[Entry]) -> Deleted:
                 if event.stream == deletion.stream and event.version < deletion.first_version:
                     deleted.removed.add(key)
                 if event.stream == deletion.stream and any(a <= event.version <= b for a, b in deletion.erased):
-                    deleted.erased.add(key)
+                    if deletion.fields:
+                        deleted.fields.setdefault(key, set()).update(deletion.fields)
+                    else:
+                        deleted.erased.add(key)
         for watermark in (unpack_watermark(record.payload) for record in records_of(entry, RecordKind.WATERMARK)):
             for key in [key for key in live[watermark.context] if indexes[key] <= watermark.index]:
                 deleted.removed.add(key)
@@ -232,6 +246,9 @@ def _lost(entry: Entry, originals: Sequence[Entry], deleted: Deleted) -> Iterato
     for key in events.keys() | kept.keys():
         event, left = events.get(key), kept.get(key)
         is_erased = event is not None and left == event.erased and key in deleted.erased | deleted.removed
+        is_erased = is_erased or (
+            None not in (event, left) and left != event and _is_reduced(event, left, key, deleted)
+        )
         if not (left == event or is_erased or (left is None and key in deleted.removed)):
             yield f"has {left} in place of {event}"
     tombstones = {(event.stream, event.version) for event in kept.values()}
@@ -243,6 +260,14 @@ def _lost(entry: Entry, originals: Sequence[Entry], deleted: Deleted) -> Iterato
     for context, index in _watermarks(originals).items():
         if kept_watermarks.get(context, -1) < index:
             yield f"lacks the watermark of context {context}"
+
+
+def _is_reduced(event: LoggedEvent, left: LoggedEvent, key: EventKey, deleted: Deleted) -> bool:
+    """Return whether `left` is exactly the event after some of its erasures of fields. A pass may be under way."""
+    # An expired event may also lose the fields of the one that has its version now, as it may be erased with it.
+    erasures = deleted.fields.values() if key in deleted.removed else [deleted.fields.get(key, ())]
+    lacking = {field for fields in erasures for field in fields if left.without([field]) == left}
+    return left == event.without(lacking)
 
 
 def _watermarks(entries: Sequence[Entry]) -> dict[int, int]:

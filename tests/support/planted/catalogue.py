@@ -7,6 +7,7 @@ from planted import (
     consumers,
     disasters,
     durability,
+    erased_fields,
     groups,
     health,
     identities,
@@ -37,5 +38,6 @@ MODULES = (
     ordering,
     disasters,
     tags,
+    erased_fields,
 )
 PLANTS: dict[str, Plant] = {plant.name: plant for module in MODULES for plant in module.PLANTS}

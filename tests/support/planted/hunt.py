@@ -16,6 +16,7 @@ from pathlib import Path
 
 from histories.violations import Kind
 from simulator.clients.group_operations import has_groups
+from simulator.deletions import plans as deletions
 from simulator.deletions.tags import plans as tags
 from simulator.disasters import plans as disasters
 from simulator.faults import elastic
@@ -104,6 +105,7 @@ def seeds_of(plant: Plant, lowest: int = 1) -> Iterator[int]:
     """Yield the campaign's seeds, from the first that a plant can show on, that are of its profiles and kind."""
     first = elastic.FIRST_SEED if plant.elastic else FIRST_SEED if plant.of_identity else 1
     first = disasters.FIRST_SEED if disasters.PROFILE in plant.profiles else first
+    first = deletions.FIRST_SEED if deletions.PROFILE in plant.profiles else first
     first = tags.FIRST_SEED if tags.PROFILE in plant.profiles else first
     seeds = (seed for seed in count(max(first, lowest)) if profile_of(seed).name in plant.profiles)
     return (seed for seed in seeds if has_groups(draw_plan(seed).operations)) if plant.in_groups else seeds

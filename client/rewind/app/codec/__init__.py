@@ -1,7 +1,7 @@
 """The codec: objects to events and back. Its errors never quote an event's data, because logs cannot be erased."""
 
 import re
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
@@ -12,6 +12,7 @@ import msgspec
 from rewind.app.codec.comparison import lost_field
 from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
 from rewind.app.codec.fields import field_names, union_members
+from rewind.app.codec.personal import Personal, PersonalFields, overlap
 from rewind.app.codec.serialization import serialize
 from rewind.app.codec.tagging import Tagger
 from rewind.arguments import check_flag, check_type
@@ -62,14 +63,22 @@ class Erased:
 
 @dataclass(frozen=True)
 class Tombstone:
-    """The record of a deletion. `type` is `$erased`, `$deleted` or `$truncated`."""
+    """The record of a deletion. `type` is `$erased`, `$deleted` or `$truncated`.
+
+    If it has `fields`, it has erased only those, and the events have kept the rest. They are named as in the JSON.
+    """
 
     type: str
     _versions: Container[int] = field(default=(), repr=False, compare=False)
+    fields: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    _may_change: Callable[[Collection[str], str], bool] = field(default=overlap, repr=False, compare=False)
 
-    def covers(self, version: int) -> bool:
-        """Return whether it has erased or deleted this version of its stream."""
-        return version in self._versions
+    def covers(self, version: int, field: str | None = None) -> bool:
+        """Return whether it has erased or deleted anything of this version of its stream, or of that event's `field`.
+
+        Name the field as its class does. Where a function in `old` may have read an erased field, all are covered.
+        """
+        return version in self._versions and (field is None or not self.fields or self._may_change(self.fields, field))
 
 
 class Codec(Generic[E]):
@@ -79,6 +88,8 @@ class Codec(Generic[E]):
     written: as a class, with a function of the parsed JSON, or not at all (None). `tags`: fields and their labels. Such
     a field gives its event the tag `label:value`, one for each item of a collection, and none for None.
     `omit_unset`: do not store those fields of a pydantic model that were never set, so that they are unset when read.
+    `personal`: for classes or stored names, the fields that `Commands.forget` erases, each with its owner: the field in
+    `tags` that names the person.
 
     Raises `InvalidArgument` for a class that cannot be stored, a name that is used twice, and an unknown field.
     """
@@ -98,6 +109,7 @@ class Codec(Generic[E]):
         old: Mapping[str, Callable[[Any], E] | type | None] | None = None,
         tags: Mapping[str, str] | None = None,
         omit_unset: bool = False,
+        personal: Personal | None = None,
     ) -> None:
         classes, names, old, tags = union_members(union), names or {}, old or {}, tags or {}
         self._fields = {cls: _field_names(cls) for cls in classes if cls not in (Erased, Tombstone)}
@@ -122,6 +134,9 @@ class Codec(Generic[E]):
             name: ClassDecoder(how) if isinstance(how, type) else FunctionDecoder(how)
             for name, how in self._readers.items()
         }
+        readers = {**old, **self._readers}
+        results = {name: self._results_of(how) if how and personal else [] for name, how in readers.items()}
+        self._personal = PersonalFields(personal or {}, readers, results, tags)
 
     def encode(self, value: E, *, id: UUID | None = None, metadata: Metadata = None) -> NewEvent:
         """Return the event for an object.
@@ -164,7 +179,7 @@ class Codec(Generic[E]):
             if name in self.skipped_types:
                 return None
             if event.is_tombstone:
-                return _tombstone(event)
+                return _tombstone(event, self._personal)
             reason = "is unknown: add its class to the codec, or list the type in `old`"
         elif not event.data and event.erased:
             classes = self._results_of(self._readers[name])
@@ -224,13 +239,15 @@ def _field_names(cls: object) -> list[str]:
     raise InvalidArgument(f"{cls!r} is no dataclass, msgspec struct or pydantic model: give a union of those, A | B")
 
 
-def _tombstone(event: Event) -> Tombstone:
+def _tombstone(event: Event, personal: PersonalFields) -> Tombstone:
     if event.type == "$truncated" and is_imported_tombstone(event):
         return Tombstone(event.type)  # The events that it deleted were not copied, and others have their versions.
     try:
         data = msgspec.json.decode(event.data)
-        if (versions := data.get("versions", "all")) != "all":
-            return Tombstone(event.type, frozenset(versions))
-        return Tombstone(event.type, range(1, data.get("before", event.version)))
+        versions = data.get("versions", "all")
+        covered = range(1, data.get("before", event.version)) if versions == "all" else frozenset(versions)
+        if fields := tuple(map(str, data.get("fields", ()))):
+            return Tombstone(event.type, covered, fields, personal.may_change)
+        return Tombstone(event.type, covered)
     except (msgspec.DecodeError, ValueError, TypeError, AttributeError):  # Anybody can append an event of this type.
         return Tombstone(event.type)

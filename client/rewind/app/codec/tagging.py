@@ -30,9 +30,14 @@ class Tagger:
         """Return the tags of an object with this stored name."""
         if not (labels := self._labels[name]):
             return ()
-        return tuple({tag: None for field, label in labels.items() for tag in self._tags(label, getattr(value, field))})
+        return tuple(
+            {tag: None for field, label in labels.items() for tag in self.tags_for(label, getattr(value, field))}
+        )
 
-    def _tags(self, label: str, value: object) -> list[str]:
+    def tags_for(self, label: str, value: object) -> list[str]:
+        """Return the tags for one field's value."""
+        if type(value) in (int, str):
+            return [f"{label}:{value}"]
         items = value if isinstance(value, list | tuple | set | frozenset) else [value]
         if not all(item is None or isinstance(item, str | int | UUID | Enum | date) for item in items):
             raise InvalidArgument(f"the field for the tag {label!r} must hold texts, integers, UUIDs, enums or dates")

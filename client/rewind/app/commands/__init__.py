@@ -11,11 +11,13 @@ from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Codec, Metadata
 from rewind.app.commands.command_ids import CommandId
 from rewind.app.commands.folding import Outcome
+from rewind.app.commands.forgetting import Forgetting
 from rewind.app.commands.model import Model
 from rewind.app.commands.query_commands import QueryCommand
 from rewind.app.commands.stream_commands import TIMEOUT_S, Decide, Executor, Expected, on_state
 from rewind.blocking.store import Store
 from rewind.errors import OutcomeUnknown
+from rewind.events import ErasedFields
 from rewind.queries import Query
 
 S = TypeVar("S")
@@ -126,6 +128,20 @@ class Commands(Generic[S, E]):
         command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
         return run_blocking(_with_advice(command.run(decide), id))
 
+    def forget(
+        self, *persons: str, prefix: str = "", skip: Iterable[str] = (), dry_run: bool = False
+    ) -> dict[str, ErasedFields]:
+        """Erase the `personal` fields of the persons with these tags permanently, and return each stream's result.
+
+        It reads the history once, in the streams that begin with `prefix`, except those in `skip`. The result has only
+        the streams that had such fields. `dry_run`: check and count, but write nothing.
+
+        Before it writes, it raises `InvalidArgument` if a field may belong to another person, and `UndecodableEvent` if
+        an event cannot be read, with or without its fields. It is not atomic: after any other error, repeat the call.
+        """
+        forgetting = Forgetting(self._executor.runtime, self._executor.model.codec, persons, prefix, skip)
+        return run_blocking(forgetting.run(dry_run=dry_run))
+
 
 class AsyncCommands(Generic[S, E]):
     """`Commands` for asyncio. `decide` and `evolve` stay plain functions."""
@@ -194,6 +210,13 @@ class AsyncCommands(Generic[S, E]):
         """See `Commands.execute_query`."""
         command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
         return await _with_advice(command.run(decide), id)
+
+    async def forget(
+        self, *persons: str, prefix: str = "", skip: Iterable[str] = (), dry_run: bool = False
+    ) -> dict[str, ErasedFields]:
+        """See `Commands.forget`."""
+        forgetting = Forgetting(self._executor.runtime, self._executor.model.codec, persons, prefix, skip)
+        return await forgetting.run(dry_run=dry_run)
 
 
 async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -> T:

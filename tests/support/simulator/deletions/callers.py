@@ -10,9 +10,11 @@ from typing import Any
 from unittest.mock import patch
 
 from histories.deletion_model import View, visible
+from msgspec.structs import replace
 
 from rewind.calls import deleting
 from rewind.calls.calls import Calls
+from rewind.calls.erasing_fields import FieldErasure
 from rewind.calls.group_admin import replay_parked
 from rewind.core.appends.append import Append
 from rewind.core.base import request_types
@@ -28,7 +30,7 @@ from rewind.errors import (
     RewindError,
     WrongExpectedVersion,
 )
-from rewind.events import ANY, Context
+from rewind.events import ALL, ANY, Context
 from rewind.queries import Match
 from rewind.tracing import Tracing
 from rewind_cluster.columns import ID_BYTES, Events
@@ -159,12 +161,17 @@ class Caller:
         """Append to some streams. Each event's data and metadata are unique, so that a search can find them."""
         for stream, number in operation.arguments["streams"].items():
             ids = [self._random.randbytes(ID_BYTES) for _ in range(number)]
-            datas = [self._random.randbytes(12) for _ in ids]
+            datas = [self._draw_data() for _ in ids]
             metadatas = [ENCODER.encode({"user": self._random.randbytes(6).hex()}) for _ in ids]
             events = Events(b"".join(ids), self._random.choices(TYPES, k=number), datas, metadatas)
             part = stream, self._expected(calls, stream, operation.arguments["expected"]), events
             append = Append((part,), 100 * number, calls.partition_of(stream), calls.origin, TIMEOUT_US)
             self.start(append, self._recorder(calls, append, part))
+
+    def _draw_data(self) -> bytes:
+        """Return JSON with the values that `plans.FIELDS` names. One more stays, because `{}` is a tombstone's data."""
+        digits = self._random.randbytes(12).hex().encode()
+        return b'{"name":"%b","n":1,"lines":[{"sku":1,"note":"%b"},{"note":0}]}' % (digits[:12], digits[12:])
 
     def remove(self, operation: Operation, calls: Calls) -> None:
         """Delete, truncate or erase, in the steps that a store takes."""
@@ -176,8 +183,13 @@ class Caller:
             Tombstone.TRUNCATED: DeletionRequest(tombstone, version),
             Tombstone.ERASED: DeletionRequest(tombstone, 1, None if back is None else [version]),
         }[tombstone]
+        if fields := arguments.get("fields"):
+            versions = None if back is None else list(range(version, max(0, version - 5), -2))[::-1]
+            request = DeletionRequest(tombstone, 1, versions, fields=sorted(fields))
         force = arguments["force"] or tombstone is Tombstone.ERASED
         expected = self._expected(calls, stream, arguments["expected"])
+        if fields and back is None:  # This is the request that the call will make, if it expects a version.
+            request = replace(request, before=expected + 1)
         delete = partial(self._delete, calls, stream, request, expected, force)
         delete()
         if expected > 0:
@@ -194,7 +206,11 @@ class Caller:
 
         simulated = patch.multiple(deleting, now_us=lambda: self.machine.monotonic_us, urandom=self._random.randbytes)
         with simulated:
-            steps = deleting.StreamDeletion(calls, stream, request, expected, force, DELETION_TIMEOUT_S).steps()
+            if request.fields:
+                versions = request.versions or ALL
+                steps = FieldErasure(calls, stream, versions, request.fields, expected, DELETION_TIMEOUT_S).erase()
+            else:
+                steps = deleting.StreamDeletion(calls, stream, request, expected, force, DELETION_TIMEOUT_S).steps()
 
         def step(record: Callable[[Call], None] | None, done: Call | None) -> None:
             if record is not None:
@@ -258,7 +274,8 @@ class Caller:
         elif isinstance(error, EventsDeleted):
 
             def is_missing(view: View) -> bool:
-                is_left = any(each.version == write.expected + 1 and each.data for each in view.stream(stream))
+                following = (each for each in view.stream(stream) if each.version == write.expected + 1)
+                is_left = any(each.data and each.position not in view.without_id for each in following)
                 return view.version(stream) > write.expected and not is_left
 
             observe(f"{write}: {error}", is_missing)

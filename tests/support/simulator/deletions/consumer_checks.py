@@ -2,7 +2,7 @@
 
 A *ceiling* is the partition's commit index when a consumer saw something. No later deletion can explain what it saw.
 
-* A consumer gets events as they were logged, or erased if an erasure was committed.
+* A consumer gets events as they were logged, or as a committed erasure of them or their fields has left them.
 * It gets no content that was erased, deleted or had expired by the *floor*: the commit index some seconds before.
 * A subscription gets each event once and in order, across its restarts. It misses one only if that was deleted, or if
   it has expired and the subscription got `EventsDeleted` or skips expired events. It gets that error only then.
@@ -126,9 +126,9 @@ def _check_event(name: str, event: Event, floor: int, ceiling: int, lifetimes: L
     got = event.stream, event.version, event.timestamp, event.type, event.packed_id, event.data, event.packed_metadata
     if lifetime is None or lifetime.logged > ceiling:
         yield Finding(WRONG_DELIVERY, f"{name} got {event}, which was not committed")
-    elif got != lifetime.event and not (got == lifetime.event.erased and lifetime.erased <= ceiling):
+    elif got not in lifetime.forms(0, ceiling):
         yield Finding(WRONG_DELIVERY, f"{name} got {event} in place of {lifetime}")
-    elif lifetime.is_missing(floor, or_expired=True) or (lifetime.erased <= floor and not event.erased):
+    elif lifetime.is_missing(floor, or_expired=True) or got not in lifetime.forms(floor, ceiling):
         yield Finding(OUTDATED_COPY, f"{name} got {event} long after index {floor}, although it is {lifetime}")
 
 
@@ -157,7 +157,7 @@ def check_subscription(history: SubscriptionHistory, lifetimes: Lifetimes, *, ha
         if step.event:
             yield from _check_event(name, step.event, step.floor, step.ceiling, lifetimes)
             if step.position in own and not history.wants(
-                own[step.position].at(step.ceiling if step.event.erased else 0)
+                own[step.position].event._replace(metadata=step.event.packed_metadata)
             ):
                 yield Finding(WRONG_DELIVERY, f"{name} got {step.event}, which its filter excludes")
     yield from _check_order(history)

@@ -11,7 +11,7 @@
 | `follow`, `scan`, `join` | see `simulator.deletions.consumers` |
 
 `expected` is `any`, `known` for the version that was seen last, or `none`. A `remove` that expects a version is made
-twice.
+twice. One with `fields` erases only those, in up to three versions or in all.
 """
 
 from collections.abc import Callable
@@ -36,6 +36,7 @@ PROFILE = "deletions"
 KINDS = ("write", "remove", "query", "retain", "drop", "follow", "scan", "join", "replay")
 STREAMS = ("cart-1", "cart-2", "cart-3", "cart-4", "cart-5")
 TYPES = ("Added", "Removed")
+FIELDS = ("name", "lines.note", "lines", "$metadata.user", "$tags.user", "$tags.t", "$id", "absent")
 FIRST_US = 600_000  # Most clusters have bootstrapped by then.
 DURATION_US = 4_000_000
 FAULT_US = 2_000_000
@@ -113,9 +114,27 @@ def draw_generations(
 def plan_of(seed: int, shape: Shape, faults: list[Fault], operations: list[Operation]) -> Plan:
     """Return a plan in the order of time, with the backups that a split needs."""
     operations += disasters.backups_before_split(shape, faults)
+    operations += _draw_erasures_of_fields(source(seed, "fields"), operations)
     faults.sort(key=lambda fault: fault.at_us)
     operations.sort(key=lambda operation: operation.at_us)
     return Plan(seed, shape, tuple(faults), tuple(operations))
+
+
+def _draw_erasures_of_fields(random: Random, operations: list[Operation]) -> list[Operation]:
+    """Return erasures of fields, each shortly before a deletion of any generation, in the stream of another one."""
+    removals = [each for each in operations if each.kind == "remove"]
+    chosen = random.sample(removals, len(removals) * random.choice((0, 1, 2)) // 2)
+    erasures = []
+    for number, each in enumerate(chosen, 1 + max(each.number for each in operations)):
+        arguments = random.choice(removals).arguments | {"tombstone": Tombstone.ERASED.value}
+        arguments |= {
+            "back": random.choice((None, None, -1, 0, 1)),
+            "fields": random.sample(FIELDS, random.randint(1, 3)),
+        }
+        erasures.append(
+            replace(each, number=number, at_us=each.at_us - random.choice((0, 50_000)), arguments=arguments)
+        )
+    return erasures
 
 
 def waits_until_gone(seed: int, shape: Shape) -> bool:

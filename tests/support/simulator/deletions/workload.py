@@ -185,7 +185,7 @@ class DeletionWorkload(Workload):
             yield from check_watermarks(log, context, inherited, policies, is_dropped=is_dropped)
             tally["answers compared with the model"] += len(histories[partition].observations)
         lifetimes = {partition: lifetimes_of(log, context) for partition, log in logs.items()}
-        for fate in ("removed", "erased", "expired"):
+        for fate in ("removed", "erased", "reduced", "expired"):
             indexes = (getattr(each, fate) for own in lifetimes.values() for each in own.values())
             tally[f"events {fate}"] += sum(index < Lifetime.NEVER for index in indexes)
         for history in self._subscriptions:

@@ -125,7 +125,7 @@ class TagCaller(Caller):
         query = arguments["query"] and ModelQuery(arguments["query"], arguments["prefix"])
         command = Command(operation.number, {}, query, after, inherited)
         for stream, kind, tags, metadata in arguments["events"]:
-            data, event_id = self._random.randbytes(12), UUID(bytes=self._random.randbytes(ID_BYTES))
+            data, event_id = self._draw_data(), UUID(bytes=self._random.randbytes(ID_BYTES))
             command.parts.setdefault(stream, []).append(NewEvent(kind, data, event_id, metadata, tags=tags))
         modes = zip(command.parts, cycle(arguments.get("expected", ["any"])))
         command.expected = {each: self._expected(calls, each, mode) for each, mode in modes}

@@ -119,7 +119,7 @@ def _is_committed(lifetimes: Lifetimes, position: int, index: int) -> bool:
 
 
 def _is_gone(lifetime: Lifetime, index: int) -> bool:
-    return min(lifetime.removed, lifetime.erased, lifetime.expired) <= index
+    return min(lifetime.removed, lifetime.erased, lifetime.reduced, lifetime.expired) <= index
 
 
 def check_range(answer: RangeAnswer, lifetimes: Lifetimes) -> Iterator[Finding]:

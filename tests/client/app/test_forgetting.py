@@ -1,0 +1,277 @@
+"""`Commands.forget`: whose fields it erases, what it refuses, and what projections learn."""
+
+import asyncio
+import re
+import runpy
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import pytest
+from pydantic import AliasChoices, BaseModel, Field
+
+import rewind
+from rewind import ErasedFields, InvalidArgument, NewEvent
+from rewind.app import AsyncCommands, Codec, Commands, UndecodableEvent
+from rewind.app.commands import forgetting
+
+
+@dataclass
+class Placed:
+    customer: int | list[int]
+    cents: int = 990
+    name: str | None = None
+
+
+@dataclass
+class Referred:
+    customer: int
+
+
+@dataclass
+class Shipped:
+    address: str = "(forgotten)"
+
+
+class Line(msgspec.Struct, rename="camel"):
+    sku: str
+    gift_text: str = ""
+
+
+class Wrapped(msgspec.Struct, rename="camel"):
+    customer: int
+    order_lines: list[Line] | None = None
+
+
+class Registered(BaseModel):
+    customer: int
+    email: str | None = Field(None, serialization_alias="eMail", validation_alias=AliasChoices("eMail", "mail"))
+
+
+@dataclass
+class Sent:
+    customer: int
+    recipient: int
+    name: str = ""
+    to: str = ""
+
+
+def from_ordered(data) -> Placed:
+    return Placed(data["id"], name=data.get("buyer"))
+
+
+PERSONAL = {
+    Placed: {"name": "customer"},
+    Shipped: {"address": "customer"},
+    Wrapped: {"order_lines.gift_text": "customer"},
+    Registered: {"email": "customer"},
+    Sent: {"name": "customer", "to": "recipient"},
+}
+TAGS = {"customer": "customer", "recipient": "customer", "email": "email"}
+
+
+def codec_with(personal=None, tags=TAGS, **options):
+    union = Placed | Referred | Shipped | Wrapped | Registered | Sent
+    return Codec(union, tags=tags, personal=PERSONAL | (personal or {}), **options)
+
+
+CODEC = codec_with()
+
+
+def commands(store, codec=CODEC, cls=Commands):
+    return cls(store, codec, tuple, lambda state, event: (*state, event))
+
+
+def write(store, stream, *values):
+    store.append(stream, [each if isinstance(each, NewEvent) else CODEC.encode(each) for each in values])
+
+
+def stored(store):
+    return repr(list(store.read_all(ordered=True)))
+
+
+def matched(results):
+    return {stream: result.matched for stream, result in results.items()}
+
+
+def test_persons_lose_their_fields_and_all_else_stays(store, monkeypatch):
+    monkeypatch.setattr(forgetting, "ERASED_VERSIONS_MAX", 1)
+    write(store, "a", Shipped("Elm"), Placed(7, name="Ada"), Shipped("Elm"))
+    write(store, "b", Placed(70, name="Bob"), Shipped("Oak"))
+    write(store, "c", Sent(70, 8, "Bob", "Cleo"))
+    orders, before = commands(store), stored(store)
+    orders.load("a")
+
+    planned = orders.forget("customer:7", "customer:8", dry_run=True)
+    assert stored(store) == before
+    results = orders.forget("customer:7", "customer:8")
+
+    assert planned == {"a": ErasedFields({"name": 1, "address": 2}, None), "c": ErasedFields({"to": 1}, None)}
+    assert (matched(results), results["a"].tombstone.version) == (matched(planned), store.version("a"))
+    assert orders.execute("a", lambda state: [state[0]]).state == (Shipped(), Placed(7), Shipped(), Shipped())
+    assert orders.load("b").state + orders.load("c").state == (
+        Placed(70, name="Bob"),
+        Shipped("Oak"),
+        Sent(70, 8, "Bob"),
+    )
+    assert orders.forget("customer:8") == {}
+
+
+def test_asyncio_forgets_only_within_its_context_and_prefix(store, url):
+    other = store.with_context("default")
+    for target, stream in ((store, "a"), (store, "b"), (other, "a")):
+        write(target, stream, Placed(7, name="Ada"))
+
+    async def forget():
+        async with await rewind.connect_async(url) as own:
+            return await commands(own, cls=AsyncCommands).forget("customer:7", prefix="a")
+
+    assert matched(asyncio.run(forget())) == {"a": {"name": 1}}
+    assert (stored(store).count("Ada"), stored(other).count("Ada")) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        (Placed(7), Referred(8), Shipped("Elm")),
+        (Placed(7), Shipped("Elm"), Referred(8)),
+        (Placed([7, 8], name="Elm"),),
+    ],
+)
+def test_an_ambiguous_owner_is_refused_before_any_write(store, events):
+    write(store, "a", Placed(7, name="Ada"))
+    write(store, "z", *events)
+    orders, before = commands(store), stored(store)
+
+    for person in ("customer:7", "customer:8"):
+        with pytest.raises(InvalidArgument, match=r"may belong to another person.*skip=\['z'\]"):
+            orders.forget(person)
+
+    assert stored(store) == before
+    assert list(orders.forget("customer:7", skip=["z"])) == ["a"]
+    assert list(orders.forget("customer:7", "customer:8")) == ["z"]
+    assert "Elm" not in stored(store)
+
+
+def test_an_erased_event_may_have_named_the_owner(store):
+    write(store, "a", Placed(7), Referred(8), Shipped("Elm"))
+    store.erase("a", [1])
+
+    with pytest.raises(InvalidArgument, match="another person"):
+        commands(store).forget("customer:8")
+
+
+def test_a_skipped_type_names_its_owner_in_its_json_or_its_tags(store):
+    write(store, "a", NewEvent("Gone", b'{"customer":7,"phone":"1"}'), Shipped("Elm"))
+    write(store, "b", NewEvent("Gone", b'{"id":7,"phone":"1"}', tags=["customer:7"]))
+    write(store, "c", Referred(7), NewEvent("Gone", b'{"customer":8,"phone":"2"}'))
+
+    results = commands(store, codec_with({"Gone": {"phone": "customer"}}, old={"Gone": None})).forget("customer:7")
+
+    assert matched(results) == {"a": {"phone": 1, "address": 1}, "b": {"phone": 1}}
+
+
+def test_aliases_are_erased_and_tombstones_answer_for_attribute_names(store):
+    write(store, "a", Wrapped(7, [Line("pen", "For Ada")]))
+    write(store, "b", Registered(customer=7, eMail="Ada@shop.example"))
+    write(store, "c", NewEvent("Registered", b'{"customer":7,"mail":"Ada@shop.example"}'))
+    names = ("customer", "email", "order_lines", "order_lines.gift_text", "order_lines.sku")
+
+    commands(store).forget("customer:7")
+    tombstones = [CODEC.decode(next(store.read(stream, after=1))) for stream in "abc"]
+
+    assert "Ada" not in stored(store)
+    covered = [[name for name in names if each.covers(1, name)] for each in tombstones]
+    assert covered == [["order_lines", "order_lines.gift_text"], ["email"], ["email"]]
+    assert (tombstones[0].fields, tombstones[0].covers(1), tombstones[0].covers(2)) == (
+        ("orderLines.giftText",),
+        True,
+        False,
+    )
+
+
+def test_a_field_that_a_function_has_read_covers_every_attribute(store):
+    codec = codec_with({"Ordered": {"buyer": "customer"}}, old={"Ordered": from_ordered})
+    write(store, "old", NewEvent("Ordered", b'{"id":7,"buyer":"Ada","net":1.00000000000000000001}'))
+    write(store, "new", Placed(7, name="Ada"))
+
+    commands(store, codec).forget("customer:7")
+    (left, old), (_, new) = store.read("old"), store.read("new")
+
+    assert left.data == b'{"id":7,"net":1.00000000000000000001}'
+    assert codec.decode(old).covers(1, "name")
+    assert Codec(Placed, old={"Ordered": from_ordered}).decode(old).covers(1, "name")
+    assert not codec.decode(new).covers(1, "cents")
+
+
+def test_an_id_stays_unless_it_is_named_so_a_repeated_command_stores_nothing(store):
+    def place():
+        return commands(store).execute("a", lambda _: [Placed(7, name="Ada")], id="1", metadata={"user": {"ip": "x"}})
+
+    place()
+    commands(store).forget("customer:7")
+    assert (place().version, "Ada" in stored(store)) == (1, False)
+
+    commands(store, codec_with({Placed: {"$id": "customer", "$metadata.user.ip": "customer"}})).forget("customer:7")
+    event = next(store.read("a"))
+    assert (event.id.int, event.metadata, event.erased) == (0, {"user": {}}, False)
+
+
+def test_copies_made_meanwhile_are_erased_and_only_new_data_makes_it_give_up(store, monkeypatch):
+    erase, copies, later = store.erase_fields, [Shipped("Elm")], Shipped()
+
+    def copy_and_erase(_, *arguments):
+        write(store, "a", copies.pop() if copies else later)
+        return erase(*arguments)
+
+    monkeypatch.setattr(rewind.Store, "erase_fields", copy_and_erase)
+    monkeypatch.setattr(forgetting, "ROUNDS_MAX", 3)
+    write(store, "a", Referred(7), Shipped("Elm"))
+
+    assert matched(commands(store).forget("customer:7")) == {"a": {"address": 2}}
+    later = Shipped("Oak")
+    with pytest.raises(rewind.Unavailable, match="keeps getting personal data"):
+        commands(store).forget("customer:7")
+
+
+def test_an_event_that_would_become_unreadable_is_refused_without_quoting_it(store):
+    write(store, "a", Placed(7, name="Ada"))
+    write(store, "b", Wrapped(7, [Line("Ada")]))
+    before = stored(store)
+
+    with pytest.raises(UndecodableEvent, match="give those fields a default") as raised:
+        commands(store, codec_with({Wrapped: {"order_lines.sku": "customer"}})).forget("customer:7")
+
+    assert ("Ada" in str(raised.value), stored(store)) == (False, before)
+
+
+def test_mistakes_are_refused(store):
+    mistakes = [
+        ("no field that Placed", lambda: codec_with({Placed: {"nmae": "customer"}})),
+        ("no field that Placed", lambda: codec_with({Placed: {"name.first": "customer"}})),
+        ("no field that Wrapped", lambda: codec_with({Wrapped: {"order_lines.gift": "customer"}})),
+        ("needs a default", lambda: codec_with({Sent: {"recipient": "customer"}})),
+        ("field in `tags`", lambda: codec_with({Placed: {"name": "cents"}})),
+        ("cannot be personal", lambda: codec_with({Placed: {"$tags.customer": "customer"}})),
+        ("its own label", lambda: codec_with(tags=TAGS | {"name": "name", "to": "name"})),
+        ("no stored name", lambda: codec_with({"Plcaed": {}})),
+        ("its owner", lambda: codec_with({Placed: ["name"]})),
+        ("may have other fields", lambda: codec_with(old={"Ordered": from_ordered})),
+        ("no personal fields", lambda: commands(store, Codec(Placed)).forget("customer:7")),
+        ("each person", lambda: commands(store).forget("7")),
+        ("each person", lambda: commands(store).forget(["customer:7"])),
+        ("must list streams", lambda: commands(store).forget("customer:7", skip="a")),
+    ]
+
+    for text, mistake in mistakes:
+        with pytest.raises(InvalidArgument, match=text):
+            mistake()
+
+
+def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs/develop/forgetting.md").read_text("utf-8")
+    monkeypatch.setenv("REWIND_SERVERS", url)
+    (tmp_path / "page.py").write_text("".join(re.findall(r"```python.*?\n(.*?)```", page, re.DOTALL)), "utf-8")
+
+    with runpy.run_path(str(tmp_path / "page.py"))["names"]() as names:
+        assert names == {"order-1": (1, None)}

@@ -120,7 +120,7 @@ cdef class RangeBuilder:
         self.first_bytes_max, self.skips_missing = limits.first_bytes_max, limits.skips_missing
         self.deletion_table, self.deletions = read.index.deletions, {}
         self.compacted = read.index.streams.segments.compacted
-        self.last_deletion, filters = self.deletion_table.last_index_and_filters(read.context)
+        self.last_deletion, filters = self.deletion_table.last_index_and_filters(read.context, self.compacted)
         self.filters = [FilterWords(each.words) for each in filters]
         self.row_head = bytearray(20)  # It holds an array's header, two numbers and a nil.
         self.rows, self.expired = self.found.rows, self.found.expired

@@ -159,10 +159,10 @@ MUTATIONS = {
         """,  # noqa: E501
     ),
     "a deletion spares the entries before it": Change(
-        DeletionTable.may_affect,
+        DeletionTable.last_to_hide,
         """
-        - return index <= self._last_indexes.get(context, 0)
-        + return index == self._last_indexes.get(context, 0) or index == self.watermark(context).index + 1
+        - return index if index > compacted else self._last_of_events.get(context, 0)
+        + return self.watermark(context).index + 1
         """,
     ),
     "watermarks are not checkpointed": Change(

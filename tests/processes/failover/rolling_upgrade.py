@@ -114,7 +114,7 @@ def check_refused(old, repository, directory):
     restore = ["restore", repository, "--data-dir"]
     assert subprocess.run([*old, *restore, directory / "by old"], check=False).returncode == 6
     subprocess.run([sys.executable, "-P", "-m", "rewind_node", *restore, directory / "by new"], check=True)
-    assert subprocess.run([*old, "dump", "--data-dir", directory / "by new"], check=False).returncode == 6
+    assert subprocess.run([*old, "dump", directory / "by new"], check=False).returncode == 6
 
 
 def restored(cluster, repository):

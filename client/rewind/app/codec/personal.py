@@ -28,7 +28,7 @@ class PersonalFields:
 
     def __init__(
         self,
-        personal: Personal,
+        personal: object,
         readers: Mapping[str, object],
         results: Mapping[str, list[type]],
         tags: Mapping[str, str],
@@ -66,7 +66,7 @@ class PersonalFields:
         declared, found = {**by_key, **by_attribute}, dict(by_key)
         for field, owner in declared.items():
             with_client_errors(check_fields)([field])
-            if not isinstance(owner, str) or owner not in self._tags:
+            if owner not in [*self._tags]:  # A wrong one may be unhashable.
                 raise InvalidArgument(f"the owner of {field!r} must be a field in `tags`, not {owner!r}")
             if cls and field in by_attribute:
                 found |= dict.fromkeys(_checked_paths(cls, field) if is_in_data(field) else [field], owner)

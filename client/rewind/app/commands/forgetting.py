@@ -22,6 +22,7 @@ from rewind_cluster.names import TYPES_MAX
 ROUNDS_MAX = 20  # Copies end after two or three rounds. New data may not end at all.
 UNKNOWN = ""  # stands for the tag of whomever an erased event has named
 _ABSENT = object()
+_PLAIN = (int, str)
 
 Plan = dict[tuple[str, ...], list[int]]  # the fields to erase in one stream, with the versions that have just those
 
@@ -30,7 +31,7 @@ class Forgetting:
     """One call of `forget`."""
 
     def __init__(
-        self, runtime: Runtime, codec: Codec[Any], persons: Collection[str], prefix: str, skip: Iterable[str]
+        self, runtime: Runtime, codec: Codec[Any], persons: Collection[Any], prefix: str, skip: object
     ) -> None:
         self._runtime = runtime
         self._codec = codec
@@ -69,8 +70,19 @@ class Forgetting:
     async def _find_streams(self) -> list[str]:
         """Read on through the events that may name a person. Stored tags would miss those that were imported."""
         naming, persons, skipped = self._personal.naming, self._persons, self._skipped
+        labels, decoders = self._personal.labels, self._codec._decoders  # noqa: SLF001
 
         def take(event: Event) -> None:
+            # Nearly all events name somebody else by a plain ID. This finds that out in half the time.
+            try:
+                value = decoders[event.type].decode(event.data)
+                for owner in naming[event.type]:
+                    if type(person := getattr(value, owner)) not in _PLAIN or f"{labels[owner]}:{person}" in persons:
+                        break
+                else:
+                    return
+            except Exception:  # noqa: BLE001, S110 - The general way reports it, without quoting the data.
+                pass
             if event.stream not in skipped and event.type in naming:
                 for tags in self._named_in(event).values():
                     if not persons.isdisjoint(tags):

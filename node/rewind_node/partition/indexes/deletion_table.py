@@ -60,6 +60,11 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
         """Return whether the event of a version is erased."""
         return has_version(self.erased, version)
 
+    @property
+    def takes_events(self) -> bool:
+        """Whether whole events are deleted or erased, and not only fields."""
+        return self.first_version > 1 or bool(self.erased)
+
     def fields_of(self, version: int) -> list[str]:
         """Return the erased fields of the event of a version."""
         return [field for field, ranges in self.fields.items() if has_version(ranges, version)]
@@ -141,6 +146,7 @@ class DeletionTable:
         self._partition = partition
         self._engine = store.engine
         self._last_indexes: dict[int, int] = {}  # the entry of each context's newest deletion
+        self._last_of_events: dict[int, int] = {}  # the same among the rows that take whole events
         self._streams = _StreamSet()
         self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
         self._frozen: dict[Key, StreamDeletions] = {}  # The checkpoint in progress writes these rows.
@@ -160,9 +166,9 @@ class DeletionTable:
         if len(key) == layout.CONTEXT_KEY.size:
             self.apply_watermark(_unpack(key, value, LowWatermark))
             return
-        index = _unpack(key, value, StreamDeletions).index
+        row = _unpack(key, value, StreamDeletions)
         _, context = layout.CONTEXT_KEY.unpack_from(key)
-        self._record(context, key[layout.CONTEXT_KEY.size :].decode(), index)
+        self._record(context, key[layout.CONTEXT_KEY.size :].decode(), row)
 
     # Lookups.
 
@@ -174,9 +180,14 @@ class DeletionTable:
         """Return whether deletions may hide events of entry `index`. Only those in it or in later entries can."""
         return index <= self._last_indexes.get(context, 0)
 
-    def last_index_and_filters(self, context: int) -> tuple[int, list[StreamFilter]]:
-        """Return the entry of a context's newest deletion, or 0, and filters that hold all streams with deletions."""
+    def last_to_hide(self, context: int, compacted: int) -> int:
+        """Return the last entry in which reads must hide anything, or 0. Fields that are `compacted` do not count."""
         index = self._last_indexes.get(context, 0)
+        return index if index > compacted else self._last_of_events.get(context, 0)
+
+    def last_index_and_filters(self, context: int, compacted: int) -> tuple[int, list[StreamFilter]]:
+        """Return `last_to_hide`, and filters that hold all streams with deletions."""
+        index = self.last_to_hide(context, compacted)
         return index, self._streams.filters if index else []
 
     def revision(self, context: int) -> int:
@@ -247,12 +258,14 @@ class DeletionTable:
         if (first := first_left(before.first_version)) > before.first_version:
             before = replace(before, expired_version=first - 1)
         self._fresh[context, deletion.stream] = before.after(deletion, index)
-        self._record(context, deletion.stream, index)
+        self._record(context, deletion.stream, self._fresh[context, deletion.stream])
         self.on_deletion(context, deletion.stream, self._fresh[context, deletion.stream])
 
-    def _record(self, context: int, stream: str, index: int) -> None:
+    def _record(self, context: int, stream: str, row: StreamDeletions) -> None:
         self.contexts.add(context)
-        self._last_indexes[context] = max(index, self._last_indexes.get(context, 0))
+        self._last_indexes[context] = max(row.index, self._last_indexes.get(context, 0))
+        if row.takes_events:
+            self._last_of_events[context] = max(row.index, self._last_of_events.get(context, 0))
         self._streams.add(stream)
 
     def apply_watermark(self, watermark: LowWatermark) -> None:

@@ -5,6 +5,7 @@ only those pieces that it sends.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import compress, count
 from typing import NamedTuple
 
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
@@ -104,9 +105,14 @@ def mark_unreduced(runs: Runs, deletions: Mapping[str, StreamDeletions], compact
     if not (pending := {stream: row for stream, row in deletions.items() if row.fields_index > compacted}):
         return runs
     return [
-        UnreducedRun(each, pending) if isinstance(each, LoggedRun) and pending.keys() & each.run.streams else each
+        UnreducedRun(each, pending) if isinstance(each, LoggedRun) and _may_have_fields(each.run, pending) else each
         for each in runs
     ]
+
+
+def _may_have_fields(run: RecordBatch, deletions: Mapping[str, StreamDeletions]) -> bool:
+    parts = compress(count(), map(deletions.__contains__, run.streams))
+    return any(run.counts or deletions[run.streams[part]].fields_of(run.first_versions[part]) for part in parts)
 
 
 def readable_runs(

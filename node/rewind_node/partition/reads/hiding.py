@@ -34,7 +34,7 @@ def hide_in_part(part: ChunkRow, deletions: StreamDeletions) -> ChunkRow:
 
 def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> Iterator[LoggedRun | RemovedRun]:
     """Yield what readers see of a run: its remaining events as shorter runs, and the deleted positions between them."""
-    if deletions.keys().isdisjoint(logged.run.streams):
+    if not any(deletions[stream].takes_events for stream in deletions.keys() & logged.run.streams):
         yield logged
         return
     streams, versions = streams_and_versions(logged.run)

@@ -268,7 +268,7 @@ class RangeReader:
         read.found.cost += ENTRY_COST_BYTES + len(data) // 8  # the cost of fetching it
         for row in rows:
             runs, cost = _unpack_one_run(data, row), RUN_OVERHEAD_BYTES + row.length
-            if index.deletions.may_affect(context, entry_index):
+            if entry_index <= index.deletions.last_to_hide(context, index.streams.segments.compacted):
                 runs, cost = _hide(index, context, runs, cost)
             read.skip_to(row.last_version if read.reverse else row.first_version - 1)
             if not read.add_runs(runs, cost):
@@ -323,8 +323,9 @@ class RangeReader:
         return low
 
     def _visible_runs(self, index: EventIndex, context: int, row: PositionRow) -> tuple[Runs, int]:
-        runs, cost = self._runs(index.partition, context, row, index.streams.segments.compacted)
-        if index.deletions.may_affect(context, row.index):
+        compacted = index.streams.segments.compacted
+        runs, cost = self._runs(index.partition, context, row, compacted)
+        if row.index <= index.deletions.last_to_hide(context, compacted):
             return _hide(index, context, runs, cost)
         return runs, cost
 

@@ -8,19 +8,18 @@ Watermarks are kept in memory. There may be millions of deleted streams, so thei
 Bloom filters in memory rule out most other streams.
 """
 
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
-from operator import itemgetter
 from typing import TypeVar
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
-from rewind_cluster.deletion.records import Deletion, LowWatermark, VersionRanges
+from rewind_cluster.deletion.fields import ID_FIELD
+from rewind_cluster.deletion.records import Deletion, LowWatermark, VersionRanges, has_version
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import check_adjacent_rows, scan_verified
@@ -45,6 +44,8 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
     `expired_version` is the last version that had expired before a deletion could remove it, or 0. It is None if
     version 0.3.0 has stored the row. A replica that was fed a compacted log may have a higher one than the others,
     because it cannot tell why the events are missing.
+
+    `fields` has the ranges of versions for each field that was erased alone, most recently in entry `fields_index`.
     """
 
     index: int = 0
@@ -52,19 +53,38 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
     deleted_version: int = 0
     erased: tuple[tuple[int, int], ...] = ()
     expired_version: int | None = None
+    fields: dict[str, tuple[tuple[int, int], ...]] = {}
+    fields_index: int = 0
 
     def is_erased(self, version: int) -> bool:
         """Return whether the event of a version is erased."""
-        number = bisect_right(self.erased, version, key=itemgetter(0))
-        return number > 0 and version <= self.erased[number - 1][1]
+        return has_version(self.erased, version)
+
+    @property
+    def takes_events(self) -> bool:
+        """Whether whole events are deleted or erased, and not only fields."""
+        return self.first_version > 1 or bool(self.erased)
+
+    def fields_of(self, version: int) -> list[str]:
+        """Return the erased fields of the event of a version."""
+        return [field for field, ranges in self.fields.items() if has_version(ranges, version)]
+
+    def lacks_id(self, version: int) -> bool:
+        """Return whether the ID of a version's event is erased."""
+        return self.is_erased(version) or has_version(self.fields.get(ID_FIELD, ()), version)
 
     def hides(self, version: int) -> bool:
-        """Return whether the content of a version's event is gone, because it is deleted or erased."""
-        return version < self.first_version or self.is_erased(version)
+        """Return whether any content of a version's event is gone, because it is deleted or erased."""
+        return version < self.first_version or self.is_erased(version) or bool(self.fields_of(version))
 
     def includes(self, deletion: Deletion) -> bool:
-        """Return whether all events that a deletion names are deleted or erased already."""
+        """Return whether all that a deletion names is deleted or erased already."""
         repeated = self.after(deletion, self.index)
+        if deletion.fields:
+            return all(
+                self._left(repeated.fields.get(field, ())) == self._left(self.fields.get(field, ()))
+                for field in deletion.fields
+            )
         return (repeated.first_version, self._left(repeated.erased)) == (self.first_version, self._left(self.erased))
 
     def _left(self, ranges: VersionRanges) -> VersionRanges:
@@ -73,16 +93,25 @@ class StreamDeletions(msgspec.Struct, frozen=True, array_like=True):
     def after(self, deletion: Deletion, index: int) -> "StreamDeletions":
         """Return the effect after one more deletion, which is in entry `index`."""
         first_version = max(self.first_version, deletion.first_version)
-        erased: list[tuple[int, int]] = []
-        for first, last in sorted((*self.erased, *deletion.erased)):
-            if erased and first <= erased[-1][1] + 1:
-                erased[-1] = erased[-1][0], max(last, erased[-1][1])
-            elif last >= first_version:
-                erased.append((first, last))
+        added = {field: (*self.fields.get(field, ()), *deletion.erased) for field in deletion.fields}
+        fields = {field: left for field, own in (self.fields | added).items() if (left := _merged(own, first_version))}
+        row = replace(self, index=index, first_version=first_version, fields=fields)
+        if deletion.fields:
+            return replace(row, fields_index=index)
+        erased = _merged((*self.erased, *deletion.erased), first_version)
         deleted_version = deletion.version if deletion.is_whole else self.deleted_version
-        return replace(
-            self, index=index, first_version=first_version, deleted_version=deleted_version, erased=tuple(erased)
-        )
+        return replace(row, deleted_version=deleted_version, erased=erased)
+
+
+def _merged(ranges: Iterable[tuple[int, int]], first_version: int) -> tuple[tuple[int, int], ...]:
+    """Return the union of ranges, without those that end before a version."""
+    merged: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = merged[-1][0], max(last, merged[-1][1])
+        elif last >= first_version:
+            merged.append((first, last))
+    return tuple(merged)
 
 
 class _StreamSet:
@@ -117,6 +146,7 @@ class DeletionTable:
         self._partition = partition
         self._engine = store.engine
         self._last_indexes: dict[int, int] = {}  # the entry of each context's newest deletion
+        self._last_of_events: dict[int, int] = {}  # the same among the rows that take whole events
         self._streams = _StreamSet()
         self._fresh: dict[Key, StreamDeletions] = {}  # These rows have changed since the last checkpoint began.
         self._frozen: dict[Key, StreamDeletions] = {}  # The checkpoint in progress writes these rows.
@@ -136,9 +166,9 @@ class DeletionTable:
         if len(key) == layout.CONTEXT_KEY.size:
             self.apply_watermark(_unpack(key, value, LowWatermark))
             return
-        index = _unpack(key, value, StreamDeletions).index
+        row = _unpack(key, value, StreamDeletions)
         _, context = layout.CONTEXT_KEY.unpack_from(key)
-        self._record(context, key[layout.CONTEXT_KEY.size :].decode(), index)
+        self._record(context, key[layout.CONTEXT_KEY.size :].decode(), row)
 
     # Lookups.
 
@@ -150,9 +180,14 @@ class DeletionTable:
         """Return whether deletions may hide events of entry `index`. Only those in it or in later entries can."""
         return index <= self._last_indexes.get(context, 0)
 
-    def last_index_and_filters(self, context: int) -> tuple[int, list[StreamFilter]]:
-        """Return the entry of a context's newest deletion, or 0, and filters that hold all streams with deletions."""
+    def last_to_hide(self, context: int, compacted: int) -> int:
+        """Return the last entry in which reads must hide anything, or 0. Fields that are `compacted` do not count."""
         index = self._last_indexes.get(context, 0)
+        return index if index > compacted else self._last_of_events.get(context, 0)
+
+    def last_index_and_filters(self, context: int, compacted: int) -> tuple[int, list[StreamFilter]]:
+        """Return `last_to_hide`, and filters that hold all streams with deletions."""
+        index = self.last_to_hide(context, compacted)
         return index, self._streams.filters if index else []
 
     def revision(self, context: int) -> int:
@@ -223,12 +258,14 @@ class DeletionTable:
         if (first := first_left(before.first_version)) > before.first_version:
             before = replace(before, expired_version=first - 1)
         self._fresh[context, deletion.stream] = before.after(deletion, index)
-        self._record(context, deletion.stream, index)
+        self._record(context, deletion.stream, self._fresh[context, deletion.stream])
         self.on_deletion(context, deletion.stream, self._fresh[context, deletion.stream])
 
-    def _record(self, context: int, stream: str, index: int) -> None:
+    def _record(self, context: int, stream: str, row: StreamDeletions) -> None:
         self.contexts.add(context)
-        self._last_indexes[context] = max(index, self._last_indexes.get(context, 0))
+        self._last_indexes[context] = max(row.index, self._last_indexes.get(context, 0))
+        if row.takes_events:
+            self._last_of_events[context] = max(row.index, self._last_of_events.get(context, 0))
         self._streams.add(stream)
 
     def apply_watermark(self, watermark: LowWatermark) -> None:

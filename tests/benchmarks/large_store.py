@@ -6,7 +6,7 @@ docs/performance/large-store.md has the method.
 
 import json
 import os
-import shutil
+import mmap
 import subprocess
 import time
 from collections import defaultdict
@@ -35,6 +35,7 @@ from rewind.bench.report import format_figure
 
 SUBJECTS: dict[str, type[Rewind | Postgresql]] = {"rewind": Rewind, "postgresql": Postgresql}
 IMAGE_SPARE_BYTES = 16 << 30  # for PostgreSQL's WAL and a node's disk reserve; unused space takes no room
+MAP_LOCKED = 0x2000  # Linux's flag, which the module lacks
 REPLAYED_SHARE = 8  # A replay reads an eighth of the store, which is more than fits into memory.
 
 
@@ -141,18 +142,24 @@ def _run(
 ) -> Figures:
     """Start a store, and run each load beside the other appends. Without a `limit` its files are cached first."""
     seconds, streams, _ = commands
-    with mounted(image, delay_ms / 1000) as disk:
+    with mounted(image, delay_ms / 1000) as disk, ExitStack() as stack:
         files = list(disk.glob(subject.data_files))
         found = {"disk space of a server: MB": sum(file.stat().st_size for file in files) / NODES / MEGABYTE}
         for file in () if limit else files:
-            with file.open("rb") as source, Path(os.devnull).open("wb") as nowhere:
-                shutil.copyfileobj(source, nowhere, MEGABYTE)
+            _lock_in_memory(file, stack)
         began_s = time.monotonic()
         with subject.running(disk, limit or nullcontext) as running:
             found["start: seconds"] = time.monotonic() - began_s
             found |= _measure(subject, running, "idle", seconds / 4)
             found |= _measure(subject, running, "commands", *commands)
             return found | _measure(subject, running, "replay", streams * HISTORY // (REPLAYED_SHARE if limit else 1))
+
+
+def _lock_in_memory(file: Path, stack: ExitStack) -> None:
+    """Cache a large file until the stack closes. Some virtual machines evict idle pages even if memory is free."""
+    if file.stat().st_size >= MEGABYTE:
+        with file.open("rb") as opened:
+            stack.enter_context(mmap.mmap(opened.fileno(), 0, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ))
 
 
 def _measure(subject: Rewind | Postgresql, running: Running, load: str, *arguments: object) -> Figures:

@@ -5,8 +5,8 @@ docs/performance/large-store.md has the method.
 """
 
 import json
-import os
 import mmap
+import os
 import subprocess
 import time
 from collections import defaultdict

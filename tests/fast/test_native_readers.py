@@ -21,7 +21,6 @@ from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.fast import PAIRS
 from rewind_cluster.protocol.client_messages import pack_chunk
-from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import MatchRow
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads import chunks, range_reader, stream_reader
@@ -99,13 +98,15 @@ def read_entry(log, original, selection, reverse):
     found, runs = range_reader.Range(after, after), RangeReader(log.store)._visible_runs
     read = RangeRead(found, log.store, log.index, original.context, selection, UNLIMITED, reverse, runs)
     range_reader.add_entries(read, [row])
-    return replace(found, cost=0, size=0, rows=list(map(msgpack.unpackb, found.rows)))
+    return replace(found, cost=0, rows=msgpack.unpackb(found.frame()))
 
 
 def decode_range(frame, found, selection, reverse):
     wanted = Filter(selection.types and tuple(selection.types), selection.prefix, selection.tag_query and QUERIES[0])
-    accepted = accept_rows(1, [frame], found.after, found.through, wanted, reverse=reverse, deleted=found.deleted)
-    return type(accepted), accepted.size, list(accepted.events())
+    accepted = accept_rows(
+        1, [frame], found.after, found.through, wanted, reverse=reverse, deleted=found.deleted, is_lazy=len(frame) % 2
+    )
+    return type(accepted), accepted.size, accepted.count, list(accepted.events())
 
 
 def decode_chunk(frame, reverse):
@@ -142,7 +143,7 @@ def test_ranges_and_their_events_are_the_same(agreed, seed):
         limits = Limits(choice([1, 7, 20, MUCH]), choice(sizes), MUCH, choice(sizes), log.chance.random() < 0.8)
         after = log.chance.randint(0, log.index.position(context))
         found = agreed(read_range, log, context, after, selection, limits, reverse)
-        *_, events = agreed(decode_range, pack_rows(found.rows), found, selection, reverse)
+        *_, events = agreed(decode_range, found.frame(), found, selection, reverse)
 
         assert len(events) == found.events
 
@@ -152,11 +153,11 @@ def test_ranges_and_their_events_are_the_same(agreed, seed):
 def test_a_read_from_any_position_advances_and_gives_what_the_uncompacted_log_does(reverse):
     plain, log = (StoredLog(2, 40, sizes=(5,), compacted=share) for share in (0, 1))
     whole = read_range(plain, 1, 0)
-    *_, expected = decode_range(pack_rows(whole.rows), whole, ALL, False)
+    *_, expected = decode_range(whole.frame(), whole, ALL, False)
 
     for position in range(whole.through):
         found = read_range(log, 1, position + reverse, ALL, Limits(2, MUCH, 1 + position % 2 * MUCH), reverse)
-        *_, events = decode_range(pack_rows(found.rows), found, ALL, reverse)
+        *_, events = decode_range(found.frame(), found, ALL, reverse)
 
         low, high = sorted((found.after, found.through))
         assert low < high
@@ -211,7 +212,7 @@ def test_a_miss_of_the_page_cache_at_any_lookup_leaves_a_range_with_the_entries_
                 ends.add(short.through)
 
                 assert short.rows == whole.rows[: len(short.rows)]
-                assert len(decode_range(pack_rows(short.rows), short, ALL, reverse)[-1]) == short.events
+                assert len(decode_range(short.frame(), short, ALL, reverse)[-1]) == short.events
     assert len(ends) > 10
 
 
@@ -309,9 +310,14 @@ def test_corrupt_replies_are_handled_identically(agreed, seed):
     log, reverse = StoredLog(seed, 30, sizes=(1,)), seed % 2 == 1
     selection = random.Random(seed).choice(SELECTIONS)
     found = read_range(log, 1, log.index.position(1) // 2, selection, Limits(8, MUCH, MUCH), reverse)
-    frame, chunk = pack_rows(found.rows), pack_chunk(read_stream(log, 1, "a-1", count_max=5).appends)
+    frame, chunk = found.frame(), pack_chunk(read_stream(log, 1, "a-1", count_max=5).appends)
 
-    for corrupt in (*flipped(frame, log.chance), frame[:-1], frame + b"\0", pack_rows(found.rows[::-1])):
+    for corrupt in (
+        *flipped(frame, log.chance),
+        frame[:-1],
+        frame + b"\0",
+        msgpack.packb(msgpack.unpackb(frame)[::-1]),
+    ):
         agreed(decode_range, corrupt, found, selection, reverse)
     for corrupt in (*flipped(chunk, log.chance), chunk[:-1], chunk + b"\0"):
         agreed(decode_chunk, corrupt, reverse)
@@ -326,7 +332,7 @@ def test_small_entries_of_every_format_are_read_without_the_reference(reverse):
     with patch.object(RangeRead, "add_entry", None), patch.object(StoredRuns, "part", None):
         ranges = [(read_range(log, 1, after, each, reverse=reverse), each) for each in SELECTIONS if not each.tag_query]
         streams = [read_stream(log, 1, stream, reverse=reverse) for stream in ("bé", "b-erased")]
-    decoded = [decode_range(pack_rows(found.rows), found, each, reverse)[-1] for found, each in ranges]
+    decoded = [decode_range(found.frame(), found, each, reverse)[-1] for found, each in ranges]
     decoded += [decode_chunk(pack_chunk(each.appends), reverse) for each in streams]
 
     assert len({(each.data[1], each.is_gap) for each in log.entries}) == 4

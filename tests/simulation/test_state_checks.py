@@ -13,12 +13,14 @@ from rewind.core.groups.claim import PartitionClaim
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.receiving.fanout import Index
 from rewind_cluster.raft.progress import Progress
+from rewind_node.partition.data_leader import DataLeader
 
 BUGS = {  # by the message of the assertion that finds each
     "delivered events are counted": Change(PartitionClaim._deliver, "- self._delivered_count += 1"),
     "the window is counted": Change(Progress.sent, "- self.inflight_bytes += size"),
     "the index has the attached subscribers": Returns(Index.add),
     "an ended buffer keeps its checkpoint": Returns(LeasedBuffer._discard),
+    "idle with work": Change(DataLeader.is_idle, "- or self.groups.unproposed"),
 }
 
 

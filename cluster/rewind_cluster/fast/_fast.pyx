@@ -5,12 +5,22 @@ This code follows no pointers but libzmq's and those in `slices.pxi`, and uses n
 casts of objects. Each index and each type is checked, so corrupt or hostile input ends in an exception.
 """
 
+from cpython.object cimport PyTypeObject
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 cdef extern from *:
     const uint32_t SOURCES_CHECKSUM  # defined by the build
 
-cdef object new_tuple = tuple.__new__  # This creates a named tuple without running Python code.
+cdef extern from "Python.h":
+    object tuple_new "PyTuple_Type.tp_new"(PyTypeObject *, tuple, void *)
+    bint is_subtype "PyType_IsSubtype"(PyTypeObject *, PyTypeObject *)
+
+
+cdef inline new_tuple(type kind, fields):
+    """Create a named tuple without running Python code."""
+    if kind is None or not is_subtype(<PyTypeObject *>kind, <PyTypeObject *>tuple):
+        raise TypeError("not a class of tuples")
+    return tuple_new(<PyTypeObject *>kind, (fields,), NULL)
 
 
 def built_from():

@@ -5,8 +5,8 @@
 
 cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about 600 for a microsecond.
     ENTRY_COST = 700
-    INDEX_ROW_COST = 500  # the part of an entry's cost that `follow_log` saves
-    RUN_COST = 450
+    INDEX_ROW_COST = 600  # the part of an entry's cost that `follow_log` saves
+    RUN_COST = 300
     EVENT_COST = 250  # charged for each event of a run that cannot be copied as it is stored
     TAGS_COST = 100  # charged for matching an event's tags, and more for each byte of its metadata
     TAGS_BYTE_COST = 12
@@ -16,10 +16,12 @@ cdef enum:  # The costs of the native steps, in the bytes of `Range.cost`: about
     SKIPPED_ENTRIES_MAX = 64
 
 cdef enum:
+    ROW_HEAD_BYTES_MAX = 20  # an array's header, two numbers and a nil
     BODY_BYTES_MAX = 16 * 1024  # Larger entries are worth keeping in the reference's cache, for other subscribers.
     PROPOSED_BYTES_MAX = 64 * 1024  # Readers by the tag index seldom share entries, so their limit is higher.
-    DENSE_ENTRIES_MIN = 32  # After so many entries that lie close together, a scan goes on without the index.
+    DENSE_ENTRIES_MIN = 4  # After so many entries that lie close together, a scan goes on without the index.
     DENSE_DISTANCE_MAX = 3  # Passing more entries of other contexts would cost more than the index does.
+    BATCH_ENTRIES = 32  # Such a scan checks the pages of so many entries at once, and its time budget between them.
 
 
 def unpack_position(reference, PositionRow, bytes key, bytes value):
@@ -48,9 +50,9 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
                         return False
                     continue
                 if builder.dense_count >= dense_min and not builder.reverse and not builder.skips:
-                    builder.follow_log(get, log_key, read.index.position(read.context))
+                    builder.follow_log(read, log_table(partition), log_key, piece_bytes)
                     # The search in the index is slow, so it must become rare if this ends early again and again.
-                    rows, builder.dense_count, dense_min = read.rows_after(builder.through), 0, 2 * dense_min
+                    rows, builder.dense_count, dense_min = read.rows_after(builder.through), 0, 4 * dense_min
                 if builder.has_ended():
                     return False
         finally:
@@ -92,19 +94,19 @@ cdef class RangeBuilder:
     cdef EntryCursor entry
     cdef object found, types, deletion_table, erased_id, erased_metadata, compacted
     cdef bytes prefix
-    cdef bytearray row_head
     cdef bint reverse, skips_missing
     cdef uint64_t context, expired, last_deletion, last_index, dense_count
     cdef int64_t count_max, bytes_max, first_bytes_max, cost_max
     cdef list filters
     cdef dict deletions  # This has the result of each lookup in the deletion table.
     # The progress.
-    cdef list rows
+    cdef bytearray rows
     cdef uint64_t through, last_timestamp, deleted
-    cdef int64_t size, events, cost
+    cdef int64_t row_count, events, cost
     # The current entry would add these.
     cdef uint64_t new_timestamp, new_visible
-    cdef int64_t new_size, new_events
+    cdef int64_t new_rows, new_events
+    cdef Py_ssize_t size_before
     cdef TagMatcher matcher  # None unless the query has tags
     cdef bint skips
     cdef uint64_t body_max
@@ -122,19 +124,18 @@ cdef class RangeBuilder:
         self.compacted = read.index.streams.segments.compacted
         self.last_deletion, filters = self.deletion_table.last_index_and_filters(read.context, self.compacted)
         self.filters = [FilterWords(each.words) for each in filters]
-        self.row_head = bytearray(20)  # It holds an array's header, two numbers and a nil.
         self.rows, self.expired = self.found.rows, self.found.expired
         self.load()
 
     cdef load(self):
         found = self.found
         self.through, self.last_timestamp, self.deleted = found.through, found.last_timestamp, found.deleted
-        self.size, self.events, self.cost = found.size, found.events, found.cost
+        self.row_count, self.events, self.cost = found.row_count, found.events, found.cost
 
     cdef save(self):
         found = self.found
         found.through, found.last_timestamp, found.deleted = self.through, self.last_timestamp, self.deleted
-        found.size, found.events, found.cost = self.size, self.events, self.cost
+        found.row_count, found.events, found.cost = self.row_count, self.events, self.cost
 
     cdef bint add_by_reference(self, read, row) except -1:
         self.save()
@@ -148,7 +149,7 @@ cdef class RangeBuilder:
 
     cdef bint try_add(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
         """Add the entry of an index row, or return False and leave the range as it is."""
-        cdef Py_ssize_t row_count = len(self.rows)
+        self.size_before = len(self.rows)
         if self.skips:
             self.through = min(self.through, position + count - 1) if self.reverse else max(self.through, position - 1)
         if self.through + 1 != (position + count if self.reverse else position) or position <= self.expired:
@@ -159,54 +160,60 @@ cdef class RangeBuilder:
             self.read_entry(data, index, position, count)
             expect(count > 0 and (self.new_visible == count or self.skips_missing))
             # A range ends after the run that reaches `count_max`, which is the entry's end if it has nothing else.
-            is_one_row = len(self.rows) == row_count + 1 and <uint64_t>self.new_events == count
+            is_one_row = self.new_rows == 1 and <uint64_t>self.new_events == count
             expect(self.events + self.new_events < self.count_max or is_one_row)
-            expect(self.size + self.new_size < self.bytes_max and self.new_size <= self.first_bytes_max)
+            expect(len(self.rows) < self.bytes_max and len(self.rows) - self.size_before <= self.first_bytes_max)
         except (ValueError, TypeError):
-            del self.rows[row_count:]
+            resize(self.rows, self.size_before)
             return False
         except BaseException:  # A lookup of deletions has missed the page cache.
-            del self.rows[row_count:]
+            resize(self.rows, self.size_before)
             raise
-        if self.reverse and len(self.rows) > row_count + 1:
-            self.rows[row_count:] = self.rows[row_count:][::-1]
         self.through = position - 1 if self.reverse else position + count - 1
         self.last_timestamp = self.entry.timestamp if self.reverse else self.new_timestamp
         self.deleted += count - self.new_visible
         self.events += self.new_events
-        self.size += self.new_size
-        self.cost += ENTRY_COST + (len(data) + self.new_size) // 2
+        self.row_count += self.new_rows
+        self.cost += ENTRY_COST + (len(data) + len(self.rows) - self.size_before) // 4
         distance, self.last_index = max(index, self.last_index) - min(index, self.last_index), index
         self.cost += SKIPPED_ENTRY_COST * min(distance - 1, <uint64_t>SKIPPED_ENTRIES_MAX)
         self.dense_count = self.dense_count + 1 if distance <= DENSE_DISTANCE_MAX else 0
         return True
 
-    cdef int follow_log(self, get, log_key, uint64_t head) except -1:
-        """Add the plain entries that follow the last one in the log, up to the applied position `head`.
+    cdef int follow_log(self, read, table, log_key, Py_ssize_t piece_bytes) except -1:
+        """Add the entries that follow the last one in the log, up to a gap or the applied position.
 
-        Each must begin at the next position. So one that is lost, or passed because it is corrupt, ends this.
+        Each must have the next index and position. So one that is lost, or passed because it is corrupt, ends this.
         """
         cdef bytes data
-        cdef uint64_t count, index = self.last_index
-        while self.through < head and index - self.last_index < DENSE_DISTANCE_MAX and not self.has_ended():
-            index += 1
-            data = get(log_key(index))
-            if data is None or len(data) < BODY_AT or data[FORMAT_AT] != ENTRY_FORMAT:
-                break
-            count = number_at(data, COUNT_AT, 4)
-            if not count or number_at(data, CONTEXT_AT, 4) != self.context:
-                self.cost += ENTRY_COST
-            elif count <= head - self.through and self.try_add(data, index, self.through + 1, count):
+        cdef uint64_t count, index = self.last_index, first = 0
+        cdef uint64_t head = read.index.position(read.context)
+        engine = read.store.engine
+        while self.through < head and index >= first and not self.has_ended():
+            first = index + 1
+            for data in engine.iterate_values(table, log_key(first), min(<uint64_t>BATCH_ENTRIES, head - self.through)):
+                index += 1
+                if index - self.last_index > DENSE_DISTANCE_MAX or self.has_ended() or len(data) < BODY_AT:
+                    return 0
+                count = number_at(data, COUNT_AT, 4)
+                if not count or number_at(data, CONTEXT_AT, 4) != self.context:
+                    self.cost += ENTRY_COST
+                    continue
+                if count > head - self.through or number_at(data, INDEX_AT, 8) != index:
+                    return 0
+                if len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= self.body_max:
+                    data = read.store.entry(read.index.partition, index)
+                    self.cost += LOOKUP_COST
+                if not self.try_add(data, index, self.through + 1, count):
+                    return 0
                 self.cost -= INDEX_ROW_COST
-            else:
-                break
         return 0
 
     cdef int read_entry(self, bytes data, uint64_t index, uint64_t position, uint64_t count) except -1:
         cdef EntryCursor entry = self.entry
         entry.open(data)
         verify_body(data)
-        self.new_size = self.new_events = self.new_visible = 0
+        self.new_rows = self.new_events = self.new_visible = 0
         self.new_timestamp = entry.timestamp
         if entry.format == COMPACTED_FORMAT and not entry.count:  # It is a gap.
             return expect(entry.first_index <= index <= entry.index)
@@ -261,10 +268,14 @@ cdef class RangeBuilder:
         if self.types is not None or self.matcher is not None or len(self.prefix):
             matches = self.count_matches()
         if matches:
-            is_as_stored = matches == count and offsets is None and not erased
-            row = self.copy_row(start) if is_as_stored else self.build_row(start, offsets, erased)
-            self.rows.append(row)
-            self.new_size += len(row)
+            size = len(self.rows)
+            if matches == count and offsets is None and not erased:
+                self.copy_row(start)
+            else:
+                self.rows += self.build_row(start, offsets, erased)
+            if self.reverse and self.new_rows:  # An entry's runs can only be read forward.
+                self.rows[self.size_before :] = self.rows[size:] + self.rows[self.size_before : size]
+            self.new_rows += 1
             self.new_events += matches
         return 0
 
@@ -322,15 +333,17 @@ cdef class RangeBuilder:
             return self.matcher.matches(entry.events)
         return self.types is None or entry.events.type() in self.types
 
-    cdef bytes copy_row(self, uint64_t start):
-        """Return the `EventRow` of the whole run, whose columns are those of its record."""
+    cdef int copy_row(self, uint64_t start) except -1:
+        """Add the `EventRow` of the whole run, whose columns are those of its record."""
         cdef EntryCursor entry = self.entry
-        cdef bytearray head = self.row_head
-        size = put_number(head, put_number(head, 1, entry.position + start), entry.timestamp + start)
-        head[0], head[size] = FIXED_ARRAY + 7, NIL
-        return join_slices(
-            head, size + 1, entry.data, entry.columns_at, entry.columns_end, entry.payload_end, entry.walk.place
-        )
+        cdef bytearray rows = self.rows
+        cdef Py_ssize_t begin = len(rows)
+        resize(rows, begin + ROW_HEAD_BYTES_MAX)
+        end = put_number(rows, put_number(rows, begin + 1, entry.position + start), entry.timestamp + start)
+        rows[begin], rows[end] = FIXED_ARRAY + 7, NIL
+        resize(rows, end + 1)
+        append_slice(rows, entry.data, entry.columns_at, entry.columns_end)
+        return append_slice(rows, entry.data, entry.payload_end, entry.walk.place)
 
     cdef bytes build_row(self, uint64_t start, list offsets, set erased):
         """Return the `EventRow` of the run's matching events, with a stream and a version for each."""

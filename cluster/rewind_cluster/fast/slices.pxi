@@ -5,6 +5,10 @@
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.string cimport memchr, memcmp, memcpy
 
+cdef extern from "Python.h":
+    int resize "PyByteArray_Resize"(object, Py_ssize_t) except -1
+
+cdef uint64_t EACH_BYTE = 0x0101010101010101
 cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's CRC-32, repeated so that a build needs no zlib headers.
 cdef uint32_t CRC_START = 0xFFFFFFFF
 # The tables of a slicing-by-8 CRC. Their bounds are not checked, so they are indexed only by `uint8_t`.
@@ -51,7 +55,12 @@ cdef inline Py_ssize_t find_nul(bytes data, Py_ssize_t start, Py_ssize_t stop) e
 cdef inline bint is_printable(bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
     cdef const uint8_t *at = slice_at(data, start, stop)
     cdef Py_ssize_t place
-    for place in range(stop - start):
+    cdef uint64_t word
+    for place in range(0, stop - start - 7, 8):  # Only a byte outside the range sets a high bit in one of the terms.
+        memcpy(&word, at + place, 8)
+        if (word | word + EACH_BYTE | word - EACH_BYTE * c' ') & EACH_BYTE << 7:
+            return False
+    for place in range(stop - start & ~7, stop - start):
         if not c' ' <= at[place] <= c'~':
             return False
     return True
@@ -61,19 +70,12 @@ cdef inline bytes cut(bytes data, Py_ssize_t start, Py_ssize_t stop):
     return PyBytes_FromStringAndSize(<const char *>slice_at(data, start, stop), stop - start)
 
 
-cdef inline bytes join_slices(
-    bytearray head, Py_ssize_t size, bytes data, Py_ssize_t start, Py_ssize_t stop, Py_ssize_t resume, Py_ssize_t end
-):
-    """Return `head[:size] + data[start:stop] + data[resume:end]`."""
-    cdef const uint8_t *middle = slice_at(data, start, stop)
-    cdef const uint8_t *tail = slice_at(data, resume, end)
-    if not 0 <= size <= len(head):
-        raise IndexError
-    cdef bytes joined = PyBytes_FromStringAndSize(NULL, size + stop - start + end - resume)
-    memcpy(PyBytes_AS_STRING(joined), <const char *>head, size)
-    memcpy(PyBytes_AS_STRING(joined) + size, middle, stop - start)
-    memcpy(PyBytes_AS_STRING(joined) + size + stop - start, tail, end - resume)
-    return joined
+cdef inline int append_slice(bytearray buffer, bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
+    cdef const uint8_t *part = slice_at(data, start, stop)
+    cdef Py_ssize_t size = len(buffer)
+    resize(buffer, size + stop - start)
+    memcpy(<char *>buffer + size, part, stop - start)
+    return 0
 
 
 cdef uint32_t shifted(uint32_t crc, int bits) noexcept:

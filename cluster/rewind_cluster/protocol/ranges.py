@@ -346,9 +346,9 @@ def pack_row(row: EventRow) -> bytes:
     return msgspec.msgpack.encode(row)
 
 
-def pack_rows(packed_rows: Sequence[bytes]) -> Frame:
-    """Return the second frame of an `AllIs` or `EventsAre`, of rows that are packed already."""
-    return b"".join((msgpack.Packer().pack_array_header(len(packed_rows)), *packed_rows))
+def pack_rows(packed_rows: Sequence[bytes | bytearray], count: int | None = None) -> Frame:
+    """Return the second frame of an `AllIs` or `EventsAre`, of packed rows. Give their `count` if they are joined."""
+    return b"".join((msgpack.Packer().pack_array_header(len(packed_rows) if count is None else count), *packed_rows))
 
 
 def unpack_rows(frame: Frame, first: int, last: int) -> list[EventRow]:

@@ -17,7 +17,7 @@ from rewind_cluster.control_records import Retention
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_REASON
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import check_stream_name, slot
-from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
+from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_cluster.queries import MatchRow, Query
 from rewind_node.admin.lookups import (
     ROWS_MAX,
@@ -258,7 +258,7 @@ def _parked(replica: DataPartition, context: int, lookup: FindParked) -> list[An
 
 def _newest_first(found: Range) -> Iterator[StreamEvent]:
     """Yield the events of a range that was read in reverse."""
-    for run in unpack_rows(pack_rows(found.rows), found.through + 1, found.after):
+    for run in unpack_rows(found.frame(), found.through + 1, found.after):
         events = unpack_events(run.events)
         positions, timestamps, streams, versions = run.by_event()
         for at in reversed(range(run.event_count)):

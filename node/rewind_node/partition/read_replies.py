@@ -26,7 +26,6 @@ from rewind_cluster.protocol.ranges import (
     PositionIs,
     ReadAll,
     TimeIs,
-    pack_rows,
 )
 from rewind_node.network.clients import Client, Timing
 from rewind_node.partition.applied.applying import EventIndex
@@ -199,7 +198,7 @@ class ReadReplies:
             found.deleted,
             withheld,
         )
-        self._outbox.send(client, answer, pack_rows(found.rows))
+        self._outbox.send(client, answer, found.frame())
         self._outbox.charge(RANGE_COST_FACTOR * found.cost)
 
     def _serve_names(self, client: Client, message: ListStreams) -> None:

@@ -545,6 +545,7 @@ class Replica(ABC):
     def check(self) -> None:
         """Assert the invariants of a replica in service. The simulator calls it after each turn."""
         raft, leader, reads = self.raft, self.leader, self.reads
+        raft.check()
         assert self.damage is None, "a quarantined replica was left in service"
         assert self._stored_applied <= self.checkpointed <= self.applied <= raft.log.last_index
         assert self.applied <= raft.commit or raft.log.horizon, "only a gap may reach beyond the commit index"

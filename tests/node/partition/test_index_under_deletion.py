@@ -14,7 +14,6 @@ from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import pack_chunk
-from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.deletion.expiry import watermark_up_to
@@ -113,7 +112,7 @@ class Partition:
                 assert (chunk.version, chunk.first_version) == (view.version(stream), left[0].version if left else 1)
             after = index.position(context) if reverse else view.expired
             found = self.ranges.read(index, context, after, Selection(), Limits(*[LARGE << 10] * 3), reverse=reverse)
-            frames = [pack_rows(found.rows)]
+            frames = [found.frame()]
             rows = accept_rows(1, frames, after, found.through, Filter(), reverse=reverse, deleted=found.deleted)
             assert visible(rows.events()) == list(view.events)[order]
         assert index.streams.without_deleted(context, index.streams.names(context, "", None, LARGE)) == view.names()

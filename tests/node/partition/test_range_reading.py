@@ -49,7 +49,7 @@ def read(entries, rows, after=0, *, reverse=False):
 def test_an_intact_log_is_read_to_its_end():
     found = read([entry_of(1, 1), entry_of(2, 3)], [PositionRow(1, 2, 1), PositionRow(3, 2, 2)])
 
-    assert (found.after, found.through, found.events, len(found.rows)) == (0, 4, 4, 4)
+    assert (found.after, found.through, found.events, found.row_count) == (0, 4, 4, 4)
 
 
 @pytest.mark.parametrize("reverse", [False, True])

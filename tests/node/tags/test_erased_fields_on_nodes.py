@@ -14,7 +14,6 @@ from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import Entry
 from rewind_cluster.feature_levels import V0_5, V0_7
 from rewind_cluster.protocol.client_messages import Code, pack_chunk
-from rewind_cluster.protocol.ranges import pack_rows
 from rewind_node.core import node
 from rewind_node.core.handlers import levels
 from rewind_node.partition import data_partition
@@ -57,9 +56,7 @@ def write(writer, data=b'{"name":"Ada"}', length=1):
 
 def read_range(reader, index, after=0, cost_max=MUCH, *, reverse=False):
     found = reader.read(index, 1, after, Selection(), Limits(MUCH, MUCH, cost_max), reverse=reverse)
-    rows = accept_rows(
-        1, [pack_rows(found.rows)], after, found.through, Filter(), reverse=reverse, deleted=found.deleted
-    )
+    rows = accept_rows(1, [found.frame()], after, found.through, Filter(), reverse=reverse, deleted=found.deleted)
     return found, list(rows.events())
 
 

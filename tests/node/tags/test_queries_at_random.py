@@ -14,7 +14,6 @@ from rewind_cluster.deletion.records import pack_deletion, pack_watermark
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.fast import PAIRS
-from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import MatchRow
 from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
 from rewind_cluster.tags import join_tags
@@ -156,7 +155,7 @@ class Partition:
         while after != (0 if reverse else self.index.position(1)):
             found = self.ranges.read(self.index, 1, after, selection, limits, reverse=reverse)
             assert found.through < after if reverse else found.through > after
-            wanted, frames = Filter(None, prefix, query), [pack_rows(found.rows)]
+            wanted, frames = Filter(None, prefix, query), [found.frame()]
             events += accept_rows(1, frames, after, found.through, wanted, reverse=reverse).events()
             self._check_timestamp(found.through + reverse, found.last_timestamp)
             after, cost = found.through, cost + found.cost

@@ -166,7 +166,7 @@ def stored_parts(draw: st.DrawFn) -> tuple[Any, ...]:
 
 def range_call(partition: int, row: EventRow, columns: Events) -> tuple[Any, ...]:
     frame = pack_rows([pack_row(row._replace(events=pack_events(columns)))])
-    return partition, frame, 0, (1 << 64) - 1, rows.Filter(), False
+    return partition, frame, 0, (1 << 64) - 1, rows.Filter(), False, False
 
 
 def chunk_call(version: int, position: int, timestamp: int, columns: Events) -> tuple[Any, ...]:

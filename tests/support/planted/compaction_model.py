@@ -18,7 +18,7 @@ from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.deletion.records import Deletion, LowWatermark, pack_deletion, pack_watermark
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.group_records import Delete, Reset, pack_operation
-from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
+from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_cluster.raft.acceptance import accept
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Member, Membership, MembershipHistory
@@ -191,7 +191,7 @@ def view(store: Store, index: EventIndex, reader: RangeReader) -> View:
         for reverse in (False, True):
             start = index.position(context) if reverse else index.deletions.watermark(context).position
             found = reader.read(index, context, start, Selection(), NO_LIMITS, reverse=reverse)
-            rows = unpack_rows(pack_rows(found.rows), 1, index.position(context))
+            rows = unpack_rows(found.frame(), 1, index.position(context))
             events = sorted(each for row in rows for each in _events(row.events, row.position, row.timestamp))
             ranges[context, reverse] = found.through, found.deleted, events
     return View(list(pack_snapshot(index.snapshot(), 0)), streams, ranges)

@@ -362,7 +362,7 @@ class Host(Machine):
             self._crash_within(self._crash_step, begun_us)
         transport.dial(node.state.peers.dialled)
         self._plan_next(node)
-        check_all([replica.raft for replica in node.state.replicas.values()])
+        check_all(node.state.replicas.values())
         for listener in world.turn_listeners:
             listener(self)
 

@@ -8,7 +8,7 @@ from typing import cast
 from msgspec import Struct
 
 from rewind.core.base.requests import Request, RequestKind, RequestTarget
-from rewind.core.base.rows import EventList, Filter, Rows, accept_chunk, accept_rows
+from rewind.core.base.rows import LAZY_BYTES_MIN, EventList, Filter, Rows, accept_chunk, accept_rows
 from rewind.events import Context, Event
 from rewind.tokens import Origin
 from rewind_cluster import feature_levels
@@ -391,7 +391,10 @@ def read_range(
         if message.after != message.through and (message.through < message.after) != reverse:
             raise ProtocolError(f"a range from {message.after} to {message.through} goes the wrong way")
         after, through = message.after, message.through
-        rows = accept_rows(partition, frames, after, through, event_filter, reverse=reverse, deleted=message.deleted)
+        is_lazy = sum(map(len, frames)) >= LAZY_BYTES_MIN
+        rows = accept_rows(
+            partition, frames, after, through, event_filter, reverse=reverse, deleted=message.deleted, is_lazy=is_lazy
+        )
         if message.withheld and (not row_bytes_max or through != after):
             raise ProtocolError(f"a node withheld events after position {after} without a reason")
         return ContextRange(

@@ -35,6 +35,7 @@ from rewind_cluster.wire import Frame
 
 OLD_FILTER_BYTES_MAX = 64 * 1024 - 64  # nodes before 0.3.0 take headers of 64 KiB, other fields included
 SMALL_ROW_EVENTS_MAX = 16  # The rows of a range are small if they have at most so many events on average.
+LAZY_BYTES_MIN = 64 * 1024  # The events of a smaller reply fit into the CPU's caches, and are decoded in one pass.
 
 _EVENT = partial(tuple.__new__, Event)  # like `Event._make`, without the cost of a Python call
 
@@ -100,10 +101,10 @@ class Rows:
 
 @dataclass(slots=True)
 class EventList:
-    """The events of one range, already decoded; several consumers may share the list."""
+    """The events of one range, without their rows; several consumers may share them."""
 
     partition: int
-    items: Sequence[Event]
+    items: Iterable[Event]
     count: int
     size: int = 0  # the bytes in which they arrived
 
@@ -153,13 +154,19 @@ def accept_rows(
     *,
     reverse: bool = False,
     deleted: int = 0,
+    is_lazy: bool = False,
 ) -> Rows | EventList:
     """Return the rows of a range, or raise `ProtocolError`, or `DamagedError` for events that cannot be read.
 
-    `deleted`: the number of its positions whose events the node reports as missing.
+    `deleted`: the number of its positions whose events the node reports as missing. `is_lazy`: the events will be
+    taken only once, so the native module verifies them now and decodes them then.
     """
     low, high = sorted((after, through))
-    rows = _decode_range(partition, frames[0], low, high, event_filter, reverse) if frames else Rows(partition, (), 0)
+    rows = (
+        _decode_range(partition, frames[0], low, high, event_filter, reverse, is_lazy)
+        if frames
+        else Rows(partition, (), 0)
+    )
     if event_filter.takes_all and rows.count + deleted != high - low:
         raise ProtocolError(f"{rows.count} events came for the {high - low} positions after {low}")
     return rows
@@ -167,7 +174,7 @@ def accept_rows(
 
 @native_fast_path(Event, EventList, SMALL_ROW_EVENTS_MAX)
 def _decode_range(
-    partition: int, frame: Frame, low: int, high: int, event_filter: Filter, reverse: bool
+    partition: int, frame: Frame, low: int, high: int, event_filter: Filter, reverse: bool, _is_lazy: bool
 ) -> Rows | EventList:
     rows = unpack_rows(frame, low + 1, high)
     # A row that lacks some events, filtered or deleted, lists the `offsets` of the others from its position.

@@ -388,7 +388,7 @@ class Subscriptions:
         """Return a subscription's next range."""
         position, skips_missing = replica.index.position(subscription.context), subscription.client.knows_deletions
         wanted = replica, subscription.context, subscription.through, subscription.selection, skips_missing
-        if self._last_read is not None and self._last_read[0] == wanted and self._last_read[1].size <= credit:
+        if self._last_read is not None and self._last_read[0] == wanted and len(self._last_read[1].rows) <= credit:
             return self._last_read[1]
         first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else credit
         bytes_max = min(credit, PUSH_BYTES_MAX)
@@ -432,7 +432,7 @@ class Subscriptions:
         subscription.deleted += found.deleted
         subscription.last_timestamp = found.last_timestamp or subscription.last_timestamp
         if found.rows:
-            rows = pack_rows(found.rows)
+            rows = found.frame()
             state.metrics.events_pushed += found.events
             self._pushed[subscription.partition] += found.events
             status = self._status(subscription, replica)

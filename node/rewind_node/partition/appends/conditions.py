@@ -14,14 +14,14 @@ from rewind_cluster.columns import ID_BYTES, starts, unpack_events
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import ANY_VERSION, Code
-from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
+from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_cluster.queries import Query, check_query
 from rewind_cluster.repetitions import Difference, fingerprint, fingerprints, first_difference, named_tags
 from rewind_node.network.clients import Client
 from rewind_node.partition.appends.overlay import Overlay, OverlayEvent, stream_of_each_event
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.mismatch import Mismatch
-from rewind_node.partition.reads.range_reader import Limits, RangeReader
+from rewind_node.partition.reads.range_reader import Limits, Range, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import OtherTagsError
 
@@ -186,11 +186,11 @@ class Conditions:
         """Return the matching events of one range, and where the range ends."""
         found = self._ranges.read(self._index, context, after, selection, limits, reverse=False)
         self._cost += found.cost + EVENT_COST * found.events
-        return _events_in(found.rows, after, found.through), found.through
+        return _events_in(found), found.through
 
 
-def _events_in(rows: list[bytes], after: int, through: int) -> Iterator[_StoredEvent]:
-    for row in unpack_rows(pack_rows(rows), after + 1, through) if rows else ():
+def _events_in(found: Range) -> Iterator[_StoredEvent]:
+    for row in unpack_rows(found.frame(), found.after + 1, found.through) if found.rows else ():
         ids, types, datas, metadatas = unpack_events(row.events)
         columns = _split_ids(ids), types, datas, metadatas or [None] * len(types)
         yield from map(_StoredEvent._make, zip(*row.by_event(), *columns, strict=True))

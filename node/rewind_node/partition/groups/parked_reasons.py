@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.group_records import Replay, Settle, pack_operation
 from rewind_cluster.protocol.group_messages import NO_MEMBER, Park
-from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
+from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
@@ -164,7 +164,7 @@ class ParkedReasons:
         """
         read = self._ranges.read(self._index, context, position - 1, Selection(), LOOKUP_LIMITS, reverse=False)
         found: dict[int, Place | None] = {position: None}
-        for row in unpack_rows(pack_rows(read.rows), position, read.through):
+        for row in unpack_rows(read.frame(), position, read.through):
             positions, _, streams, versions = row.by_event()
             deletions = self._index.deletions.of_streams(context, set(streams))
             for own, stream, version in zip(positions, streams, versions, strict=True):

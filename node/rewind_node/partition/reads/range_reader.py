@@ -21,6 +21,7 @@ A *run* is a record batch, the consecutive appends of one session. A *gap* is an
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, groupby, islice
 from operator import attrgetter
@@ -31,14 +32,17 @@ from rewind_cluster.entry import HEADER_BYTES, Entry, is_compacted, read_positio
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.names import MESSAGE_BYTES_MAX, STREAM_BYTES_MAX
+from rewind_cluster.protocol.ranges import pack_rows
 from rewind_cluster.queries import Query
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
+from rewind_cluster.wire import Frame
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.erased_fields import Runs, UnreducedRun, mark_unreduced, readable_runs
 from rewind_node.partition.reads.hiding import hide_in_run
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
+from rewind_node.storage.base.page_cache import AHEAD_ITEMS_MAX
 from rewind_node.storage.log.log_pieces import PIECE_BYTES
 from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
@@ -48,6 +52,8 @@ ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry in Python, ab
 SCAN_POSITIONS_PER_NAME = 4  # So close to the end, for each tag and type of a query, a scan is faster than the index.
 INDEXED_TYPES_MAX = 64  # With more types in matches without tags, a read scans.
 SHORT_RANGE_EVENTS_MIN = 64  # Fewer matches before a miss of the page cache are not worth a second plan and a reply.
+SAMPLE_ROWS = 8  # So many index rows show whether a scan is among consecutive entries with few events.
+SAMPLE_EVENTS_MAX = 4 * SAMPLE_ROWS
 STEP_GROWTH_MAX = 8  # Each step of a read by the index fetches twice as many rows as the last, up to this factor.
 
 
@@ -76,8 +82,8 @@ class Range:
     after: int
     through: int
     last_timestamp: int = 0  # the timestamp of the last event examined, matching or not
-    rows: list[bytes] = field(default_factory=list)  # packed `EventRow`s
-    size: int = 0  # the bytes in `rows`
+    rows: bytearray = field(default_factory=bytearray)  # packed `EventRow`s, one after the other
+    row_count: int = 0
     events: int = 0
     deleted: int = 0  # This counts the range's positions whose events are deleted, or in a sibling partition.
     expired: int = 0  # the context's low watermark: the position of its last expired event
@@ -85,14 +91,18 @@ class Range:
     cost: int = 0
     stuck: bool = False  # nothing was read, because the first row is over its limit
 
+    def frame(self) -> Frame:
+        """Return the rows as a message carries them."""
+        return pack_rows([self.rows], self.row_count)
+
     def try_add(self, row: tuple[int, bytes], limits: Limits) -> bool:
         """Add a row (event count, packed bytes) unless it exceeds the byte limit; return whether it was added."""
         count, packed = row
-        if len(packed) > (limits.bytes_max - self.size if self.rows else limits.first_bytes_max):
+        if len(packed) > (limits.bytes_max - len(self.rows) if self.rows else limits.first_bytes_max):
             self.stuck = not self.rows
             return False
-        self.rows.append(packed)
-        self.size += len(packed)
+        self.rows += packed
+        self.row_count += 1
         self.cost += len(packed)
         self.events += count
         return True
@@ -112,7 +122,7 @@ class Range:
 
     def is_full(self, limits: Limits) -> bool:
         """Whether any limit has been reached."""
-        return self.events >= limits.count_max or self.size >= limits.bytes_max or self.cost >= limits.cost_max
+        return self.events >= limits.count_max or len(self.rows) >= limits.bytes_max or self.cost >= limits.cost_max
 
 
 @dataclass(slots=True)
@@ -219,10 +229,24 @@ class RangeReader:
             if add_entries(read, rows) and read.next_position != (0 if read.reverse else head + 1):
                 raise _hole(index, context, read.next_position)
         except NotCachedError:
-            rows = islice(read.rows_after(min(found.through, head)), read.limits.count_max)
-            self._store.fetch_entries(index.partition, (row.index for row in rows))
+            self._fetch_ahead(read, head)
             if not read.limits.may_be_short or found.through == found.after:
                 raise
+            if abs(found.through - found.after) < SHORT_RANGE_EVENTS_MIN and self._store.engine.cache.may_extend_wait():
+                raise
+
+    def _fetch_ahead(self, read: RangeRead, head: int) -> None:
+        """Request the entries that a scan needs next. Small ones that lie close together need no lookup each."""
+        partition, count_max = read.index.partition, read.limits.count_max
+        with suppress(NotCachedError):
+            rows = islice(read.rows_after(min(read.found.through, head)), count_max)
+            sample = list(islice(rows, SAMPLE_ROWS))
+            is_dense = len(sample) == SAMPLE_ROWS and 0 < sample[-1].index - sample[0].index < 2 * SAMPLE_ROWS
+            if is_dense and sample[-1].last_position - sample[0].first_position < SAMPLE_EVENTS_MAX:
+                first = U64.pack(sample[0].index)
+                self._store.engine.cache.read_ahead(log_table(partition), first, min(count_max, AHEAD_ITEMS_MAX))
+            else:
+                self._store.fetch_entries(partition, (row.index for row in chain(sample, rows)))
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context

@@ -59,6 +59,9 @@ class TablesReader(Protocol):
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
         """Return the values of the first `count` pairs from `start` on. It is faster per pair than `scan`."""
 
+    def iterate_values(self, table: str, start: bytes, count: int) -> Iterable[bytes]:
+        """Return `values`, each read when it is taken. Use them within the block of a `getter`."""
+
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start.
 

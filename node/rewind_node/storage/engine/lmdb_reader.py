@@ -7,7 +7,7 @@ not see the commits that only the journal has; `offline_reader` adds those.
 import errno
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
@@ -193,6 +193,13 @@ class LmdbReader:
         except lmdb.Error as error:
             raise self._failure(error) from error
         return found
+
+    def iterate_values(self, table: str, start: bytes, count: int) -> Iterable[bytes]:
+        """Return `values`, each read when it is taken. Use them within a `getter`, which translates LMDB's errors."""
+        if monotonic() >= self.cache.check_at:
+            self.cache.check(table, start, count)
+        cursor = self._transaction.cursor(self._tables[table])
+        return islice(cursor.iternext(keys=False), count) if cursor.set_range(start) else ()
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return the pairs that follow the existing key `after`, in stored order; an empty `after` means the start."""

@@ -118,6 +118,8 @@ class MemoryEngine:
         first = bisect_left(found.keys, start)
         return [found.values[key] for key in found.keys[first : first + count]]
 
+    iterate_values = values
+
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start."""
         found = self._read(table, after)

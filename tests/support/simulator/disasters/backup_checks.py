@@ -24,7 +24,6 @@ from rewind_cluster.backups.names import split_path
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
-from rewind_cluster.protocol.ranges import pack_rows
 from rewind_node.exits import UsageError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.range_reader import RangeReader
@@ -131,9 +130,7 @@ def _check_compacted(world: World, store: Store, partition: int, wanted: Sequenc
     for context in sorted({entry.context for entry in wanted if entry.event_count}):
         view = views_of(wanted, context)[-1]
         found = reader.read(index, context, view.expired, Selection(), NO_LIMITS, reverse=False)
-        rows = accept_rows(
-            partition, [pack_rows(found.rows)], found.after, found.through, Filter(), deleted=found.deleted
-        )
+        rows = accept_rows(partition, [found.frame()], found.after, found.through, Filter(), deleted=found.deleted)
         if (found.expired, served := tuple(visible(rows.events()))) != (view.expired, view.events):
             yield WRONG_RESTORE, f"context {context} has {found.expired, served} instead of {view}"
 

@@ -14,7 +14,6 @@ from rewind.core.base.rows import Filter, accept_rows
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.lineage import children
 from rewind_cluster.names import CONTROL
-from rewind_cluster.protocol.ranges import pack_rows
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import VANISHED, GroupState
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
@@ -72,6 +71,6 @@ def _events(store: Store, index: EventIndex) -> list[tuple[int, int, Any]]:
     for context in index.positions.heads():
         after = index.deletions.watermark(context).position
         found = reader.read(index, context, after, Selection(), NO_LIMITS, reverse=False)
-        rows = accept_rows(0, [pack_rows(found.rows)], after, found.through, Filter(), deleted=found.deleted)
+        rows = accept_rows(0, [found.frame()], after, found.through, Filter(), deleted=found.deleted)
         events += [(context, event.position, event) for event in rows.events()]
     return events

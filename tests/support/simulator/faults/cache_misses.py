@@ -59,7 +59,7 @@ class SimulatedPages(Pages):
             self._faults += 1
         return self._faults
 
-    def missing(self, table: str, key: bytes, count: int, reverse: bool) -> tuple[bytes, list[int]]:  # noqa: ARG002 - one row at a time
+    def missing(self, table: str, key: bytes, *_: object) -> tuple[bytes, list[int]]:
         """Return the key, and the page of its row if that is missing."""
         page = crc32(table.encode() + key[:-1], key[-1] // ROWS_PER_PAGE if key else 0)
         if page not in self._cached_us:

@@ -23,7 +23,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import V0_4
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, AppendBatch
-from rewind_cluster.protocol.ranges import pack_rows, unpack_rows
+from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.indexes.tag_index import START, TYPE
@@ -157,8 +157,7 @@ def _read_all(
         found = replica.read_range(context, after, selection, Limits(LARGE, LARGE, LARGE), reverse=reverse)
         assert found.through != after, "a range makes no progress"
         events = []
-        for packed in found.rows:
-            (row,) = unpack_rows(pack_rows([packed]), 1, head)
+        for row in unpack_rows(found.frame(), 1, head):
             (positions, *_), (_, _, datas, metadatas) = row.by_event(), unpack_events(row.events)
             events += sorted(zip(positions, datas, metadatas or [None] * len(datas), strict=True), reverse=reverse)
         bounds = replica.applied, replica.applied, after, found.through

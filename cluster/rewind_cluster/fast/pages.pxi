@@ -36,17 +36,20 @@ cdef class PageTrees:
     """The trees in a memory map of an LMDB file. A page is read only if it is cached."""
 
     cdef const uint8_t[::1] file
-    cdef uint64_t page_bytes, last_node, visits_left, skips_left
+    cdef uint64_t page_bytes, page_count, last_node, visits_left, skips_left
     cdef uint64_t[RECENT_PAGES] recent  # numbers of cached pages
     cdef double forget_at
     cdef list found
 
     def __init__(self, file, page_bytes):
-        self.file, self.page_bytes = file, page_bytes
+        self.file, self.page_bytes, self.page_count = file, page_bytes, len(file) // page_bytes
 
     def is_cached(self, uint64_t number):
         """Return whether a page is in memory now."""
-        return number >= self.file.shape[0] // self.page_bytes or is_resident(&self.file[number * self.page_bytes])
+        if number < self.page_count and not is_resident(&self.file[number * self.page_bytes]):
+            return False
+        self.recent[number % RECENT_PAGES] = number
+        return True
 
     cpdef tuple missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse, uint64_t skips=0):
         """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages.
@@ -80,7 +83,7 @@ cdef class PageTrees:
 
     cdef int has(self, uint64_t number) except -1:
         """Return whether a page is cached, and otherwise add it to `found`."""
-        if number >= self.file.shape[0] // self.page_bytes:
+        if number >= self.page_count:
             raise IndexError
         if self.recent[number % RECENT_PAGES] != number:
             if not is_resident(&self.file[number * self.page_bytes]):

@@ -67,7 +67,7 @@ def row_in(reference, StreamRow, table, engine, segment, name, version):
     try:
         highest = version
         block.seek(segment, version)
-        for at in range(block.start, block.stop, ROW_BYTES):
+        for at from block.start <= at < block.stop by ROW_BYTES:
             expect(previous <= number_at(block.value, at, 8))
             previous = number_at(block.value, at, 8)
             found = at if previous <= highest else found
@@ -92,7 +92,7 @@ cdef class RestOfStream:
 
     cdef int add(self, bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
         cdef Py_ssize_t at
-        for at in range(start, stop, ROW_BYTES):
+        for at from start <= at < stop by ROW_BYTES:
             first, count, length = number_at(data, at, 8), number_at(data, at + 8, 4), number_at(data, at + 24, 4)
             expect(1 <= first <= BASE_MAX and count > 0 and number_at(data, at + 12, 8) > self.expired_index)
             if self.rows or first + count - 1 > self.after:

@@ -46,7 +46,7 @@ from rewind_node.storage.base.page_cache import WAITING
 
 # An index checkpoint begins this often, or sooner under heavy load. That bounds the entries to reapply after a restart.
 CHECKPOINT_INTERVAL_US = 10_000_000
-PAGED_READS = ReadStream, ReadAll, ListStreams, GetMarks  # Their replies are large, so a congested client gets none.
+PAGED_READS = ReadStream, ReadAll, ListStreams, GetMarks  # Their large replies wait while a client is congested.
 LISTEN_US = 10_000_000  # how long after a read a follower asks for immediate commit notifications
 # A leader counts as up to date as of this long ago if a majority has answered since. That is five default heartbeats.
 CURRENT_WITHIN_US = 1_000_000
@@ -68,7 +68,7 @@ class DataPartition(Replica):
         stream_cache: StreamCache,
     ) -> None:
         super().__init__(partition, node)
-        self.raft.listen(node.now_us, node.now_us)  # Without readers, a follower may learn of commits late.
+        self.raft.listen(node.now_us, node.now_us)  # Stop listening for commits until a reader comes.
         self.index = EventIndex(partition, self.store, self.applied, len(cluster_map.partitions), stream_cache)
         self.replies = ReadReplies(self, self.index, cluster_map, ranges)
         self.deleted_contexts = DeletedContexts(cluster_map, self.index.deletions.watermarks)
@@ -244,7 +244,7 @@ class DataPartition(Replica):
         at_least = message.at_least
         if isinstance(message, ReadAll):
             at_least = max(at_least, message.after or 0)
-        # A position that the leader lacks after a read-index round does not exist, so the read fails without waiting.
+        # A position that the leader lacks after a read-index round does not exist, so such a read gets a round.
         fresh = message.fresh or (self.leading and at_least > 0 and at_least > self._head(message.context))
 
         def serve() -> None:

@@ -10,7 +10,8 @@ after Raft has handled the messages and timers, a replica goes through these ste
 5. `end_turn` does deferred work, and says when the next turn is due.
 
 Most turns are *steady*: they only replicate entries and serve reads. `rewind_node.core.steady` then calls `put_entries`
-and `advance_steady` in place of steps 2 to 4, because each function on the way adds to an append's latency.
+and `advance_steady` in place of steps 2 to 4, because each function on the way adds to an append's latency. For the
+same reason some methods have a *short form*: a faster one with the same effect, which handles only the usual case.
 
 Subclasses implement the state machine. It lives in memory, and a *checkpoint* writes it to the store now and then.
 """
@@ -45,7 +46,7 @@ CHECKPOINT_STEP_BYTES = 32 * 1024
 # A new leader with more unapplied entries than this transfers leadership, because applying them takes half a second,
 # much longer than a transfer.
 BEHIND_ENTRIES_MAX = 10_000
-TAIL_SLICE_BYTES = 4 * 1024 * 1024
+TAIL_SLICE_BYTES = 4 * 1024 * 1024  # A new leader reads its unapplied entries in slices of this size.
 REPAIR_BYTES_MAX = 1024 * 1024
 REPAIR_ENTRIES_MAX = 512
 SENDERS_MAX = MEMBERS_MAX  # senders that the local membership does not list yet; more cannot be genuine
@@ -138,8 +139,8 @@ class Replica(ABC):
         self.reads = ReadQueue(self.raft, self.store.engine.cache, node.outbox)
         self.damage: str | None = None  # the corruption for which it is quarantined
 
-        # Leading. `follow_role` sets the first two, which lag behind Raft's role until it has run.
-        self.leader: Leader | None = None
+        # Leading. `follow_role` sets the first two, so they lag behind `raft.led_term`. Requests must check `leading`.
+        self.leader: Leader | None = None  # this replica's own work as leader; `raft.leader` says who leads
         self.led_term = 0  # the term of `leader`, or 0
         self.confirmed_round = 0  # the newest read-index round that has succeeded in that term
         self._has_new_round = False  # it has succeeded in this turn
@@ -149,7 +150,7 @@ class Replica(ABC):
         self.last_transfer = 0, 0
 
         # Writing.
-        self.awaiting_sync: list[Output] = []  # Raft outputs that wait for the store to commit
+        self.awaiting_sync: list[Output] = []  # Raft outputs that wait for the store's commit (its fsync)
         self._must_commit = False  # `awaiting_sync` contains writes that must be made durable
         self.state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
@@ -506,7 +507,7 @@ class Replica(ABC):
         self.reads.fail(reason)
 
     def serves_repair(self, first: int) -> bool:
-        """Return whether to send entries. Without a leader a follower does, as the election may need that replica."""
+        """Return whether to help repair a peer. Without a leader a follower does, as the election may need the peer."""
         raft = self.raft
         is_sound = self.is_complete and self.applied >= raft.log.horizon and not raft.quarantined
         return self.leading or (raft.leader == NOBODY and is_sound and first <= self.applied)

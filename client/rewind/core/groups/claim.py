@@ -18,6 +18,9 @@ Three parts beside this module have rules of their own: `incoming` holds the ran
 blamed on the right event, and `rereading` reads an event again if it may have been erased since it arrived. That is
 so once the event's own `lease` has ended, which has nothing to do with the lease on the partition.
 
+A *suspect* is an event that may have crashed an earlier owner. To *announce* an attempt is to report it before the
+delivery, so that it counts even after a crash. A *replay* is the redelivery of a parked event.
+
 Settlements under an old claim are fenced off, whatever the clocks say.
 """
 
@@ -155,7 +158,7 @@ class PartitionClaim:
         # Requests to the cluster.
         self._evicted = _EvictedReads()
         self.rereading = Rereading(rereader)
-        self._wants_reads = False  # one of the two may need a new read
+        self._wants_reads = False  # `_evicted` or `rereading` may need a new read
         self.reporting = Reporting(terms.requested_us, backlogs, terms.ack_interval_us)
         self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(backlogs)
         self._confirmed_us = terms.requested_us  # when the last request was sent that has renewed the lease
@@ -311,7 +314,7 @@ class PartitionClaim:
         return False
 
     def _find_again(self, event: Event, now_us: int) -> tuple[Event, CopyLease] | Missing | None:
-        """Return an event as it was read again, or None if the member has to read it or to end."""
+        """Return an event as it was read again, or None while that read is outstanding or has failed."""
         found = self.rereading.find(event, now_us, is_replay=event.position in self._replays.begun)
         if found is None:
             self._wants_reads = True
@@ -568,7 +571,7 @@ class PartitionClaim:
         return report
 
     def align_reports(self, clock_offset_us: int) -> None:
-        """Time the reports by the leader's monotonic clock, which is so far ahead of ours."""
+        """Time the reports by the leader's monotonic clock, which is `clock_offset_us` ahead of ours."""
         self.reporting.clock_offset_us = clock_offset_us
 
     def _report_delays(self, now_us: int) -> None:
@@ -682,7 +685,7 @@ class PartitionClaim:
 
     @property
     def lost(self) -> bool:
-        """Whether its events can no longer be settled, be it after an orderly release."""
+        """Whether its events can no longer be settled, because it is being released or was dropped."""
         return self.state >= ClaimState.RELEASING
 
     def stop(self, stop_by_us: int, now_us: int) -> None:

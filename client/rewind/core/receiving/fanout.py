@@ -165,7 +165,7 @@ class Subscriber:
         self.buffered_bytes = 0  # delivered, but not consumed yet
         self.state = SubscriberState.PAUSED
         self.is_first = True  # nothing was delivered yet
-        self.lease = NO_LEASE  # the lease of the events that it is about to get
+        self.lease = NO_LEASE  # how long its next events may be used before they are checked for erasure
 
     def keys(self) -> list[Key]:
         """Return its keys in the index. No event matches two of them."""
@@ -257,7 +257,7 @@ class Index:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The parameters of a shared feed. `prefix` is "" unless it serves the subscriptions of a single stream."""
+    """The parameters of a shared feed. `prefix` is "", or the name of the one stream that it serves."""
 
     origin: Origin
     partition: int
@@ -332,7 +332,7 @@ class SharedFeed:
     def accept(self, batch: Batch, expired: int = 0) -> None:
         """Deliver a range of the feed to the attached subscribers, and keep it in the history.
 
-        `expired` is the partition's low watermark.
+        `expired` is the position up to which the context's events in this partition have expired.
         """
         if self._through < min(expired, batch.through):
             self._skip_expired(batch.through)

@@ -28,7 +28,7 @@ from rewind_cluster.protocol.client_messages import ANY_VERSION
 from rewind_cluster.protocol.group_messages import ATTEMPTS_MAX, DELAY_MAX_US, check_group_name
 from rewind_cluster.wire import UINT_MAX
 
-Consistency = Literal["linearizable", "any"]
+Consistency = Literal["linearizable", "leader", "any"]
 
 TIMEOUT_MAX_S = 3600.0  # nodes accept no later deadline
 RETRY_AFTER_S = 1.0  # the default delay of `nack`
@@ -184,10 +184,10 @@ def check_tracing(tracing: Tracing | None) -> Tracing | None:
 
 
 def check_fresh(consistency: object) -> bool:
-    """Return whether the `consistency` argument asks for a linearizable read."""
-    if not isinstance(consistency, str) or consistency not in ("linearizable", "any"):
-        raise InvalidArgument(f'consistency {shown(consistency)} is neither "linearizable" nor "any"')
-    return consistency == "linearizable"
+    """Return whether the `consistency` argument asks for a read at the leader."""
+    if not isinstance(consistency, str) or consistency not in ("linearizable", "leader", "any"):
+        raise InvalidArgument(f'consistency {shown(consistency)} is not "linearizable", "leader" or "any"')
+    return consistency != "any"
 
 
 def check_retention(max_age: object, max_events: object) -> tuple[int, int]:

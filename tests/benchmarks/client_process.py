@@ -44,6 +44,8 @@ async def _work(greeting: dict[str, Any], lines: Lines) -> None:
                 stack.push_async_callback(clients[-1].close)
             if greeting["through_app"]:
                 commands = clients[0].through_app()
+            elif greeting["at_leader"]:
+                commands = Commands([each.at_leader() for each in clients])
             else:
                 commands = Commands([await each.by_tags() for each in clients] if greeting["by_tags"] else clients)
             await _serve_tasks(clients, commands, lines)

@@ -58,7 +58,7 @@ class Workload:
     """A load. `in_flight` and `connections` are those of each client process; `rate` is the total a second.
 
     With a `history`, it consists of commands that read so many events, from a stream or `by_tags`. Those
-    `through_app` use `rewind.app` and its cache.
+    `through_app` use `rewind.app` and its cache. Those `at_leader` read with `consistency="leader"` where it exists.
     """
 
     name: str
@@ -70,6 +70,7 @@ class Workload:
     history: int = 0
     by_tags: bool = False
     through_app: bool = False
+    at_leader: bool = False
     readers: Readers | None = None
 
 
@@ -79,6 +80,7 @@ ONE = Workload("one", 1, 1)
 RATES = tuple(Workload(f"rate-{rate}", 2, 1024, rate=rate) for rate in (200, 1000, 5000, 15_000))
 CONNECTIONS = Workload("connections", 2, 16, connections=16)
 COMMAND = replace(CONNECTIONS, name="command", history=HISTORY)
+LEADER_COMMAND = replace(COMMAND, name="command-leader", at_leader=True)
 LONG_COMMAND = replace(COMMAND, name="command-500", history=500)
 FOLLOWED_COMMAND = replace(COMMAND, name="command-followed", readers=Readers(subscriptions=1, groups=1))
 SHARED_COMMAND = Workload("command-16", 1, 16, history=HISTORY)
@@ -100,6 +102,7 @@ WORKLOADS = (
     FIVE_GROUPS,
     CONNECTIONS,
     COMMAND,
+    LEADER_COMMAND,
     FOLLOWED_COMMAND,
     LONG_COMMAND,
     SHARED_COMMAND,
@@ -121,6 +124,7 @@ def clients_of(
     paced: bool = False,
     by_tags: bool = False,
     through_app: bool = False,
+    at_leader: bool = False,
     connections: int = 1,
     python: str = sys.executable,
 ) -> Fleet:
@@ -129,7 +133,7 @@ def clients_of(
     With a list of addresses, the connections of each process go to them in turn.
     """
     greeting = {"store": store, "address": address, "in_flight": in_flight, "paced": paced, "connections": connections}
-    greeting |= {"by_tags": by_tags, "through_app": through_app}
+    greeting |= {"by_tags": by_tags, "through_app": through_app, "at_leader": at_leader}
     return Fleet(json.dumps(greeting), count, (python, "-P", "-c", LAUNCHER, "client_process"))
 
 
@@ -174,7 +178,7 @@ class Session:
         self._servers = servers
         self._sizes = sizes
         self._stack = stack
-        self._fleets: dict[tuple[int, bool, bool, bool], Fleet] = {}
+        self._fleets: dict[tuple[int, bool, bool, bool, bool], Fleet] = {}
 
     def measure(self, workload: Workload) -> dict[str, float]:
         """Run one workload and return its figures."""
@@ -189,7 +193,7 @@ class Session:
             return self._beside_readers(fleet, workload, workload.readers)
         if sizes.warm_up_s:
             gentle = replace(workload, in_flight=min(workload.in_flight, BATCHES.in_flight), rate=None)
-            warm_up_s = sizes.warm_up_s * (CONNECTIONS_WARM_UPS if workload == CONNECTIONS else 1)
+            warm_up_s = sizes.warm_up_s * (CONNECTIONS_WARM_UPS if workload in (CONNECTIONS, LEADER_COMMAND) else 1)
             self._run(fleet, tasks_of(gentle, warm_up_s, sizes.event_bytes))
         time.sleep(SETTLE_S)
         victim = self._servers.busiest_leader() if workload == FAILOVER else None
@@ -202,7 +206,8 @@ class Session:
 
     def _fleet(self, workload: Workload) -> Fleet:
         connections, paced = workload.connections, workload.rate is not None
-        key = connections, paced, workload.by_tags, workload.through_app
+        at_leader = workload.at_leader and self._servers.client == "rewind"  # Other stores need no further connections.
+        key = connections, paced, workload.by_tags, workload.through_app, at_leader
         if key not in self._fleets:
             servers, in_flight = self._servers, SINGLES.in_flight if connections == 1 else 1
             fleet = clients_of(
@@ -213,6 +218,7 @@ class Session:
                 paced=paced,
                 by_tags=workload.by_tags,
                 through_app=workload.through_app,
+                at_leader=at_leader,
                 connections=connections,
                 python=servers.python,
             )

@@ -38,6 +38,7 @@ def test_an_appended_event_has_the_same_fields_in_python_and_over_http(caller, s
 
     result = caller.append("order-1", event, expected=0).json
     page = caller.get("/v1/read", stream="order-1", consistency="any", at_least=result["token"]).json
+    assert caller.get("/v1/read", stream="order-1", consistency="leader").json == page
 
     [stored], [read] = store.read("order-1"), page["events"]
     place = {

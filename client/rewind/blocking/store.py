@@ -400,6 +400,7 @@ class Store:
 
         `reverse`: newest first. `limit`: that many at most. `consistency="any"` reads any replica, which may lag; with
         `at_least`, a token, it has caught up that far. `timeout` applies to each chunk of about 1,000 events.
+        `consistency="leader"` saves the leader's round trip to its followers, and may lag only while leaders change.
         `before`: only versions below it. To page backwards, give the last version of the previous page.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`

@@ -264,7 +264,7 @@ class Calls:
 
     def _read_consistency(self, partition: int, consistency: str, at_least: str | None) -> ReadConsistency:
         positions = {} if at_least is None else read_token(at_least, self.origin)
-        return ReadConsistency(arguments.check_fresh(consistency), positions.get(partition, 0))
+        return ReadConsistency(arguments.check_fresh(consistency), positions.get(partition, 0), consistency == "leader")
 
     def read(
         self,
@@ -335,10 +335,7 @@ class Calls:
         return ContextRead(
             self.origin,
             positions,
-            {
-                partition: ReadConsistency(required.fresh, max(required.at_least, positions[partition]))
-                for partition, required in consistencies.items()
-            },
+            {partition: required.reaching(positions[partition]) for partition, required in consistencies.items()},
             self.timeout(timeout),
             event_filter=event_filter,
             limit=arguments.check_limit(limit),

@@ -124,7 +124,7 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
 )
 @click.option("--limit", type=click.IntRange(min=0), metavar="N", help="N events at most.")
 @click.option("--reverse", is_flag=True, help="Newest first.")
-@consistency_option(help="Where to read: at the leader, or at any replica, which may lag.")
+@consistency_option(help="With leader, a read may lag while leaders change; with any, at any time.")
 @click.option("--at-least", metavar="TOKEN", help="Wait until this token's position is reached.")
 @pass_options
 def read(

@@ -67,7 +67,11 @@ types_option = click.option(
 
 
 consistency_option = partial(
-    click.option, "--consistency", type=click.Choice(["linearizable", "any"]), default="linearizable", show_default=True
+    click.option,
+    "--consistency",
+    type=click.Choice(["linearizable", "leader", "any"]),
+    default="linearizable",
+    show_default=True,
 )
 missing_ok_option = click.option("--missing-ok", is_flag=True, help="Succeed also if there is none of that name.")
 

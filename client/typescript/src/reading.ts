@@ -10,8 +10,11 @@ interface PagingOptions extends CallOptions {
   limit?: number | undefined;
   /** Begins with the newest event. */
   reverse?: boolean | undefined;
-  /** With `"any"`, a follower may answer, which can lack the latest appends. `readAll` needs `ordered: false`. */
-  consistency?: "linearizable" | "any" | undefined;
+  /**
+   * With `"leader"`, a read is faster, but can lack the latest appends while leaders change.
+   * With `"any"`, a follower may answer, which can always lack them, and `readAll` needs `ordered: false`.
+   */
+  consistency?: "linearizable" | "leader" | "any" | undefined;
   /** The `token` of an append that the read must include. */
   atLeast?: string | undefined;
   /** Gives each event's exact data as a `Uint8Array`. */

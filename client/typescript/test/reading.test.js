@@ -39,6 +39,7 @@ test("reads go over pages in both directions", async () => {
   assert.deepEqual(await versions(store.read(stream, { after: 2, before: 5, reverse: true })), [4, 3]);
   const { token } = await store.append(stream, [event()], { expected: 2100 });
   assert.deepEqual(await versions(store.read(stream, { consistency: "any", atLeast: token })), numbers(2101));
+  assert.deepEqual(await versions(store.read(stream, { consistency: "leader" })), numbers(2101));
   assert.deepEqual(await versions(store.readAll({ prefix: stream, until: new Date(0) })), []);
 });
 

@@ -4,6 +4,9 @@ Its state machine is the `EventIndex`. Appends go to its `DataLeader`, and are r
 its `ReadQueue`, and `ReadReplies` answers them. Only the leader serves fresh (linearizable) reads. Any replica that has
 applied the requested position serves other reads, unless it is *incomplete*: it has applied compacted entries, but not
 yet the snapshot that makes up for them (see `rewind_node.partition.applied.snapshots`).
+
+A read with `consistency="leader"` arrives as one that is not fresh. So a leader serves no read before it has applied
+all that it, or an earlier leader, may have acknowledged.
 """
 
 from collections.abc import Callable, Sequence
@@ -234,6 +237,19 @@ class DataPartition(Replica):
                 self._current_us = max(self._current_us, known_us)
         return self._current_us
 
+    def read_cached(self, client: Client, message: ReadStream) -> bool:
+        """Answer a read that is not fresh at once, if this leader is up to date and has the stream in its cache."""
+        raft, reads = self.raft, self.reads
+        if self.applied < raft.commit or not raft.committed_in_term or reads.has_backlog or reads.is_turn_full:
+            return False
+        try:
+            is_served = self.replies.serve_cached_stream(client, message, (True, client.heard_us, 1))
+        except DamagedError as error:
+            self.quarantine(str(error))
+            return False
+        reads.accepted += is_served
+        return is_served
+
     def read(self, client: Client, message: Read) -> None:
         """Serve a read as soon as possible. The caller sends fresh reads only to the leader."""
 
@@ -244,8 +260,7 @@ class DataPartition(Replica):
         at_least = message.at_least
         if isinstance(message, ReadAll):
             at_least = max(at_least, message.after or 0)
-        # A position that the leader lacks after a read-index round does not exist, so such a read gets a round.
-        fresh = message.fresh or (self.leading and at_least > 0 and at_least > self._head(message.context))
+        fresh = message.fresh or (self.leading and self._needs_round(message.context, at_least))
 
         def serve() -> None:
             if not self.is_complete:
@@ -272,8 +287,16 @@ class DataPartition(Replica):
         )
         read.is_sequential = type(message) is ListStreams or (type(message) is ReadAll and message.query is None)
         is_congested = client.route in self._outbox.congested
-        if not self.reads.add(read, fresh=fresh, is_congested=is_congested):
+        index = self.raft.commit if self.led_term else 0  # A leader answers appends before it applies them.
+        if not self.reads.add(read, fresh=fresh, is_congested=is_congested, index=index):
             self._outbox.fail(client, message.request, Code.OVERLOADED, "too many reads are waiting; retry later")
+
+    def _needs_round(self, context: int, at_least: int) -> bool:
+        """Return whether a leader needs a read-index round even for a read that is not fresh.
+
+        A new leader learns the commit index from it. And a position that the leader lacks after it does not exist.
+        """
+        return not self.raft.committed_in_term or (at_least > 0 and at_least > self._head(context))
 
     def _head(self, context: int) -> int:
         """Return a context's newest position, or 0 if that has to be read from the disk."""

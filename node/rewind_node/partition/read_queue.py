@@ -65,8 +65,10 @@ class ReadQueue:
         """Whether this turn's replies have reached their byte limit. The small ones of partition 0 are exempt."""
         return self._outbox.bytes >= TURN_ANSWER_BYTES_MAX and self._raft.partition != CONTROL
 
-    def add(self, read: PendingRead, *, fresh: bool, is_congested: bool = False) -> bool:
+    def add(self, read: PendingRead, *, fresh: bool, is_congested: bool = False, index: int = 0) -> bool:
         """Queue a read; a fresh one waits for a read-index round that starts after it. False if the queue is full.
+
+        Any other read waits until `index` is applied.
 
         Congested clients get only half of the queue, because their reads wait for long and would keep all others out.
         No client gets more places than it leaves free.
@@ -79,7 +81,7 @@ class ReadQueue:
         if fresh:
             read.round = self._raft.read()
         else:
-            read.index, self.has_due = 0, True
+            read.index, self.has_due = index, True
         self.pending.append(read)
         self.accepted += 1
         return True

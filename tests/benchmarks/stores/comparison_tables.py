@@ -17,6 +17,7 @@ from workloads import (
     FALLS_BEHIND,
     FIVE_GROUPS,
     FOLLOWED_COMMAND,
+    LEADER_COMMAND,
     LONG_COMMAND,
     ONE,
     RATES,
@@ -55,6 +56,9 @@ THROUGHPUT = (
     Measure("events a second in appends of 100, 512 in flight", DEEP_BATCHES, "append events a second"),
     Measure("events read a second, appended one at a time", READ, "read events a second"),
     Measure("events read a second, appended in batches", READ_BATCHED, "read events a second"),
+    Measure(
+        'commands a second, 32 connections, Rewind with `consistency="leader"`', LEADER_COMMAND, "commands a second"
+    ),
     Measure("commands a second on 500 events", LONG_COMMAND, "commands a second"),
     Measure("commands a second beside a subscription and a group", FOLLOWED_COMMAND, "commands a second"),
     Measure("commands a second, 16 in flight in one process", SHARED_COMMAND, "commands a second"),
@@ -81,6 +85,7 @@ COSTS = tuple(
     Measure(f"{who}, {title}", workload, f"processor time of {who}, µs/event")
     for title, workload in (
         ("a command", COMMAND),
+        ('a command with `consistency="leader"`', LEADER_COMMAND),
         ("a command of 16 in flight", SHARED_COMMAND),
         ("a command through `rewind.app`", APP_COMMAND),
         ("a DCB command", DCB_COMMAND),

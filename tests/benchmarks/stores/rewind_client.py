@@ -1,10 +1,11 @@
 """Appends and reads through Rewind's own clients: asyncio for appends, blocking for reads of whole contexts."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, get_args
 
 import rewind
 from rewind import NO_STREAM, AsyncStore, NewEvent, Store, connect, connect_async
+from rewind.arguments import Consistency
 from rewind.bench.command_workload import Commands, RewindStreams, Streams
 from stores.system import Client, tags_of
 
@@ -44,6 +45,10 @@ class RewindClient(RewindStreams, Client):
             count += bool(event.stream and event.version and event.data)
         return count
 
+    def at_leader(self) -> Streams:
+        """Return reads with `consistency="leader"`, or the ordinary ones in an installation before 0.7.0."""
+        return _AtLeader(self._store) if "leader" in get_args(Consistency) else self
+
     def through_app(self) -> Commands:
         """Return commands that use `rewind.app`."""
         from stores.rewind_app_client import AppCommands, AppStreams
@@ -63,6 +68,13 @@ class RewindClient(RewindStreams, Client):
         if self._ordered is not None:
             await self._ordered.close()
         await self._store.close()
+
+
+class _AtLeader(RewindStreams):
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        reader = self._store.read(stream, after=version, consistency="leader")
+        events = [(event.version, event.data) async for event in reader]
+        return [version for version, _ in events]
 
 
 class _ByTags:

@@ -100,6 +100,10 @@ class Client(ABC):
     async def append_after(self, stream: str, version: int, data: bytes) -> int:
         """Append an event if the stream is at this version, 0 if it is empty, and return the new version."""
 
+    def at_leader(self) -> Streams:
+        """Return reads and appends for commands that read without a confirmation of leadership."""
+        return self
+
     def through_app(self) -> Commands:
         """Return commands that use `rewind.app`."""
         raise NotImplementedError

@@ -190,7 +190,7 @@ PLANTS = (
             Change(
                 DataPartition.read,
                 """
-                - if not self.reads.add(read, fresh=fresh, is_congested=is_congested):
+                - if not self.reads.add(read, fresh=fresh, is_congested=is_congested, index=index):
                 + if not self.reads.add(read, fresh=fresh and type(message) is not ReadAll, is_congested=is_congested):
                 """,
             ),

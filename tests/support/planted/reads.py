@@ -73,6 +73,22 @@ PLANTS = (
         ),
     ),
     Plant(
+        "leader read before applying",
+        'a leader serves a read with consistency="leader" before it has applied what is committed',
+        "it misses appends that it has acknowledged",
+        6,
+        ("disks",),
+        (
+            Change(
+                DataPartition.read,
+                """
+                - index = self.raft.commit if self.led_term else 0
+                + index = 0
+                """,
+            ),
+        ),
+    ),
+    Plant(
         "at_least ignored",
         "a read of any replica does not wait for the position it names",
         "a client does not see what it has written itself",

@@ -1,6 +1,7 @@
 """Current and former leaders, observed from outside, for the workload, the totals and the run's report."""
 
 from dataclasses import dataclass
+from typing import Any
 
 from rewind_cluster.raft.elections import Role
 from simulator.host import Host
@@ -27,6 +28,18 @@ class Leaderships:
         self._world = world
         self._newest: dict[int, Leadership] = {}
         self._before: dict[int, list[int]] = {}  # by partition, the hosts that led, newest last
+        self._highest_terms: dict[int, int] = {}  # by partition; unlike a poll, this misses no leader
+        world.listeners.append(self._heard)
+
+    def _heard(self, _host: Host, event: str, facts: dict[str, Any]) -> None:
+        if event == "leader":
+            self._highest_terms[facts["partition"]] = max(facts["term"], self._highest_terms.get(facts["partition"], 0))
+
+    def undisputed_term(self, host: Host, partition: int) -> int:
+        """Return the term in which a host leads a partition, or 0 if it does not or has a successor."""
+        replica = self._world.replica(host, partition)
+        term = replica.raft.led_term if replica else 0
+        return term if term >= self._highest_terms.get(partition, 0) else 0
 
     def watch(self) -> None:
         """Poll now, and at intervals until the run ends."""

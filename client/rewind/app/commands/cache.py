@@ -1,6 +1,6 @@
 """The cache of folded streams, and the locks that keep the commands of one process from conflicting.
 
-An entry is only a guess, until an accepted append or a read confirms it.
+An entry is only a guess, until an accepted append or a linearizable read confirms it.
 """
 
 import copy
@@ -71,6 +71,7 @@ class Folded(Generic[S]):
     earlier: "Folded[S] | None" = None  # the interrupted fold of a repeated command's first outcome
     trusted_until_s: float = -math.inf  # Until then, an append needs no read first.
     leased_until_s: float = -math.inf  # Until then, its first event is taken to exist.
+    is_confirmed: bool = False  # whether the last read was linearizable
     is_contended: bool = False  # whether the last read found another writer's events
 
     def state(self) -> S:

@@ -111,13 +111,20 @@ class Loader(Generic[S, E]):
         self._deadline = deadline
         self._room = room
 
-    async def load(self, stream: str, cached: Folded[S] | None, before: int | None = None) -> Folded[S]:
-        """Return a stream as it is now, or an incomplete entry. `cached` is changed, and must not be used again."""
+    async def load(
+        self, stream: str, cached: Folded[S] | None, before: int | None = None, *, may_lag: bool = False
+    ) -> Folded[S]:
+        """Return a stream as it is now, or an incomplete entry. `cached` is changed, and must not be used again.
+
+        With `may_lag`, the first read need not be linearizable. The entry's `is_confirmed` says whether the last was.
+        """
         entry = cached or Folded()
         if cached and not await self._can_continue(stream, cached):
             entry = _emptied(cached)
         has_restarted = False
-        while not await self._fold(stream, entry, before):
+        # A node that lacks a known tombstone would return erased data, and that tombstone would not restart the fold.
+        may_lag = may_lag and not entry.known_tombstone
+        while not await self._fold(stream, entry, before, may_lag=may_lag and not has_restarted):
             if has_restarted:  # Each stream with a tombstone is folded twice. Only further deletions count as a delay.
                 self._deadline.left_s()
             entry, has_restarted = _emptied(entry), True
@@ -129,7 +136,7 @@ class Loader(Generic[S, E]):
             text = f"stream {stream!r} takes longer to fold, which a retry continues after version {entry.version}"
             raise self._deadline.error(text)
 
-    async def _fold(self, stream: str, entry: Folded[S], before: int | None) -> bool:
+    async def _fold(self, stream: str, entry: Folded[S], before: int | None, *, may_lag: bool) -> bool:
         """Add the events after an entry to it. Return False if it is outdated."""
         began_s, known, fold = now_s(), entry.version, _Fold(self._model, entry)
         may_pause = self._room > 0
@@ -139,7 +146,14 @@ class Loader(Generic[S, E]):
             fold.begin_read(may_pause=may_pause)
             after = entry.version - 1 if entry.version else None
             timeout_s = self._deadline.read_s(may_overrun=not may_pause)
-            reader = self._runtime.store.read(stream, after=after, before=before, timeout=timeout_s)
+            reader = self._runtime.store.read(
+                stream,
+                after=after,
+                before=before,
+                consistency="leader" if may_lag else "linearizable",
+                timeout=timeout_s,
+            )
+            entry.is_confirmed, may_lag = not may_lag, False
             try:
                 await self._runtime.consume(reader, fold.take)
             except EventsDeleted:

@@ -5,11 +5,13 @@ tags its events, and adds that tag to its query.
 
 The events that a command has decided on may be deleted before its append. So its condition also matches tombstones.
 They have no tags, so those of other streams fail it too, and the append is then repeated with a later condition.
+
+The first attempt reads with `consistency="leader"`. Unless it appends, a linearizable read must confirm its answer.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import resolve
@@ -20,7 +22,7 @@ from rewind.app.commands.command_ids import CommandId, event_ids, key_in, key_of
 from rewind.app.commands.folding import Outcome, stored_outcome
 from rewind.app.commands.stream_commands import Executor, check_list
 from rewind.arguments import check_prefix, check_stream
-from rewind.errors import ConditionFailed, EventsDeleted, InvalidArgument, TooLarge
+from rewind.errors import ConditionFailed, DeadlineExceeded, EventsDeleted, InvalidArgument, TooLarge
 from rewind.events import TOMBSTONE_TYPES, Event, NewEvent
 from rewind.queries import Condition, Match, Query, matches_of, query_rows
 
@@ -56,10 +58,12 @@ class QueryCommand(Generic[S, E]):
         self._command_id = command_id
         self._own_tags = (f"$command:{key.hex()}",) if (key := key_of(command_id)) else ()
         self._streams: set[str] = set()  # those of the events that the current attempt has read
+        self._may_lag = True  # whether the current attempt's read is not linearizable
 
     async def run(self, decide: Callable[[S], object]) -> Outcome[S, E]:
         """Execute the command, and start over after each conflict."""
         while not (outcome := await self._attempt(decide)):
+            self._may_lag = False
             await self._runtime.sleep(self._deadline.backoff_s())
         return outcome
 
@@ -79,15 +83,40 @@ class QueryCommand(Generic[S, E]):
             return bool(own) or self._deadline.has_passed
 
         query = (*self._query, Match(tags=self._own_tags)) if self._own_tags else self._query
-        reader = self._runtime.store.read_all(query=query, prefix=self._prefix, timeout=self._deadline.request_s())
-        await self._runtime.consume(reader, take)
+        reader = self._runtime.store.read_all(
+            query=query,
+            prefix=self._prefix,
+            consistency="leader" if self._may_lag else "linearizable",
+            timeout=self._deadline.request_s(),
+        )
+        try:
+            await self._runtime.consume(reader, take)
+        except Exception as error:
+            if self._may_lag and not isinstance(error, DeadlineExceeded):  # The failing event may have been deleted.
+                return None
+            raise
         self._deadline.left_s()  # The state may lack events. Even with all of them, no further request could be made.
         if own:
-            return await self._first_outcome(own[0], state)
-        if decision := check_list("the decision", decide(Frozen(state).copy())):
-            return await self._append(decision, state, reader.condition)
+            return None if self._may_lag else await self._first_outcome(own[0], state)
+        return await self._decide(decide, state, reader)
+
+    async def _decide(self, decide: Callable[[S], object], state: S, reader: Any) -> Outcome[S, E] | None:
+        try:
+            events, values, state = self._draft(check_list("the decision", decide(Frozen(state).copy())), state)
+        except Exception:
+            if await self._confirm(reader):
+                raise
+            return None
+        if events:
+            return await self._append(events, values, state, reader.condition)
+        if not await self._confirm(reader):
+            return None
         version = await resolve(self._runtime.store.version(self._stream, timeout=self._deadline.request_s()))
         return Outcome((), state, version, reader.checkpoint)
+
+    async def _confirm(self, reader: Any) -> bool:
+        """Return whether the events that a reader has returned were all that matched, at a time during this command."""
+        return not self._may_lag or await self._advance(_with_tombstones(reader.condition)) is not None
 
     def _key(self, stream: str) -> bytes | None:
         return key_of(self._command_id, "query", stream)
@@ -111,7 +140,8 @@ class QueryCommand(Generic[S, E]):
             state = self._model.step(state, event)
         return stored_outcome(self._model, events, state, versions, reader.token)
 
-    async def _append(self, decision: Sequence[E], state: S, condition: Condition) -> Outcome[S, E] | None:
+    def _draft(self, decision: Sequence[E], state: S) -> tuple[list[NewEvent], list[E], S]:
+        """Return the events to append, their objects, and the state after them."""
         model, stream, events, values = self._model, self._stream, [], []
         for value, event_id in zip(decision, event_ids(self._key(stream), len(decision)), strict=True):
             if isinstance(value, Timer):
@@ -121,6 +151,12 @@ class QueryCommand(Generic[S, E]):
             values.append(copy)
             if self._matches(event):
                 state = model.evolve(state, model.read_back(stream, 0, event))
+        return events, values, state
+
+    async def _append(
+        self, events: list[NewEvent], values: list[E], state: S, condition: Condition
+    ) -> Outcome[S, E] | None:
+        stream = self._stream
         guard: Condition | None = _with_tombstones(condition) if self._streams else condition
         while guard:
             timeout_s = self._deadline.request_s()

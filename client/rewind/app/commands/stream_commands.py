@@ -1,7 +1,8 @@
 """Commands on streams: fold, decide, append with the expected versions, and start over after a conflict.
 
 Every answer is linearizable. Events are confirmed by their append. A refusal, a no-op or a repetition appends nothing,
-so it is returned only once a read has confirmed the entries that it came from.
+so it is returned only once a linearizable read has confirmed the entries that it came from. A command's first read is
+therefore no more than a guess, like the cache, and uses `consistency="leader"`.
 """
 
 import math
@@ -180,16 +181,14 @@ class _Command(Generic[S, E]):
 
     async def run(self, decide: Decide[S]) -> list[Outcome[S, E]]:
         entries, expected = self._entries, self._request.expected
-        # An expected version is compared only with a confirmed entry, because the cache may be behind the caller.
+        # An expected version needs a read, because the cache may be behind the caller.
         usable = entries if expected == ANY else {}
         if unread := [stream for stream in self._keys if stream not in usable or not usable[stream].is_trusted]:
-            await self._read(unread)
+            await self._read(unread, may_lag=True)
         while True:
             if any(key in entries[stream].commands for stream, key in self._keys.items()):
                 outcomes = await self._repeat()
             else:
-                if expected != ANY:
-                    self._check_expected(expected)
                 outcomes = await self._attempt(decide)
             if outcomes is not None:
                 return outcomes
@@ -199,13 +198,14 @@ class _Command(Generic[S, E]):
         if not entry.is_unchanged_since(expected):
             raise WrongExpectedVersion(stream, expected, entry.version)
 
-    async def _read(self, streams: Iterable[str]) -> None:
+    async def _read(self, streams: Iterable[str], *, may_lag: bool = False) -> None:
         for stream in streams:
             self._deadline.left_s()
             # The entry is removed first, so that a read which fails halfway leaves none.
-            self._entries[stream] = await self._loader.load(stream, self._entries.pop(stream, None))
+            self._entries[stream] = await self._loader.load(stream, self._entries.pop(stream, None), may_lag=may_lag)
             self._loader.check_complete(stream, self._entries[stream])
-            self._is_confirmed = len(self._keys) == 1  # Several streams are not read at one instant.
+            # Several streams are not read at one instant.
+            self._is_confirmed = len(self._keys) == 1 and self._entries[stream].is_confirmed
 
     async def _confirm(self) -> bool:
         """Return whether the entries are confirmed. If they are not, they have been updated."""
@@ -243,6 +243,8 @@ class _Command(Generic[S, E]):
     async def _attempt(self, decide: Decide[S]) -> list[Outcome[S, E]] | None:
         """Decide once, and return the outcomes, or None to start over."""
         try:
+            if self._request.expected != ANY:
+                self._check_expected(self._request.expected)
             drafts = self._drafts(decide([self._entries[stream] for stream in self._keys]))
         except Exception:
             if await self._confirm():

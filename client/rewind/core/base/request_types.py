@@ -46,8 +46,8 @@ Frames = Sequence[Frame]
 class ReadConsistency(Struct, frozen=True):
     """The consistency of a read: linearizable or not, and the position that its partition must have reached.
 
-    `fresh`: the read is linearizable, so it goes to the leader. `at_least`: the position to be reached.
-    `begun`: the read's first answer has arrived, so its further pages need no confirmation of leadership.
+    `fresh`: the read goes to the leader. `at_least`: the position to be reached.
+    `begun`: it needs no confirmation of leadership, because its first page had one, or with `consistency="leader"`.
     """
 
     fresh: bool
@@ -63,6 +63,10 @@ class ReadConsistency(Struct, frozen=True):
     def confirmed(self) -> bool:
         """Whether the leader must confirm its leadership before it answers (Raft's read index)."""
         return self.fresh and not self.begun
+
+    def reaching(self, position: int) -> "ReadConsistency":
+        """Return the same consistency, for a read that must also reach `position`."""
+        return ReadConsistency(self.fresh, max(self.at_least, position), self.begun)
 
     def from_here(self, position: int) -> "ReadConsistency":
         """Return the consistency for the rest of a read whose first answer came from a replica at `position`.

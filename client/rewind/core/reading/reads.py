@@ -116,9 +116,9 @@ class StreamRead:
     def accept(self, chunk: StreamChunk) -> list[Event]:
         """Return the requested events of a chunk, in order. An error leaves the read unchanged."""
         if chunk.expired and chunk.version < self._after and self._last_version is None:
-            if self._consistency.fresh:
+            if self._consistency.confirmed:
                 raise stream_forgotten(self._stream, self._after, chunk.version, chunk.first_version)
-            # The replica may only be lagging, so the leader is asked.
+            # The replica may only be lagging, so the read is repeated as a linearizable one.
             self._consistency = ReadConsistency(fresh=True, at_least=self._consistency.at_least)
             return []
         if (chunk.first_version > 1 or chunk.expired) and self._ends_at_missing_events(chunk):

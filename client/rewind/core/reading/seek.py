@@ -64,7 +64,7 @@ def seek_checkpoint(
     positions: Mapping[int, int], origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int
 ) -> Request:
     """Return a request for the start at a checkpoint, whose position must exist."""
-    existing = ReadConsistency(consistency.fresh, max(consistency.at_least, positions[partition]))
+    existing = consistency.reaching(positions[partition])
     return seek_position(positions[partition], origin, partition, existing, timeout_us)
 
 

@@ -578,11 +578,19 @@ class ClientProtocol:
         elif message.fresh and not replica.leading:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
+        elif replica.raft.led_term not in (0, replica.led_term):
+            text = f"the new leader of partition {message.partition} is still applying its log"
+            self._fail(client, message.request, Code.NOT_READY, text)
         elif state.map is None or message.context not in state.map.contexts:
             self._fail(client, message.request, *missing_context_error(state.map, message.context))
         elif type(message) is ReadAll and message.query is not None and (refusal := query_refusal(state)):
             self._fail(client, message.request, *refusal)
-        else:
+        elif (
+            message.fresh
+            or type(message) is not ReadStream
+            or state.read_backlog
+            or not replica.read_cached(client, message)
+        ):
             state.wake(replica)
             replica.read(client, message)
 

@@ -19,6 +19,14 @@ def plan_of(*faults: Fault, **shape: int | str) -> Plan:
     return replace(plan, shape=elastic, faults=faults, operations=plan.operations[::5])
 
 
+def leader_reads() -> Plan:
+    """Return a plan with reads of `consistency="leader"`, while a leader applies late and then is deposed."""
+    plan = two_leaders_plan()
+    changes = {"pinned": {"consistency": "leader"}, "append": {"parts": [["account-1", 1, "any"]] * 2}}
+    operations = tuple(replace(each, arguments=each.arguments | changes[each.kind]) for each in plan.operations[:300:3])
+    return replace(plan, faults=(fault(3, "slow-apply", for_s=0.2), plan.faults[1]), operations=operations)
+
+
 def outage(kind: str) -> Plan:
     """Return a plan for three nodes in which the third has an outage."""
     for_us = outages.OUTAGE_US + 2_000_000  # it falls behind only after the others have elected a leader
@@ -101,6 +109,7 @@ def leaders_at_the_current_level() -> Plan:
 
 
 PLANS = {
+    "leader reads": leader_reads(),
     "power cut": power_cut(),
     "forsaken leader": leaders_at_the_current_level(),
     # Without later appends, the first leader has no entry of its new term to send.
@@ -136,6 +145,7 @@ PLANS = {
     **disaster_plans.PLANS,
 }
 SHOWN_BY = {
+    "leader read before applying": "leader reads",
     "steady reply before the sync": "power cut",
     "steady entries without a sync": "power cut",
     "steady leader commits on its own sync": "forsaken leader",

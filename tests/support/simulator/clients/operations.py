@@ -230,7 +230,7 @@ def _read(random: Random) -> dict[str, Any]:
 
 def _version(random: Random) -> dict[str, Any]:
     context = _context(random)
-    consistency = random.choice(("linearizable", "linearizable", "any"))
+    consistency = random.choice(("linearizable", "linearizable", "linearizable", "leader", "any", "any"))
     return {
         "context": context,
         "stream": _stream(random, context),
@@ -245,9 +245,9 @@ def _pinned(random: Random) -> dict[str, Any]:
     return {
         "context": context,
         "stream": _stream(random, context),
-        "consistency": "linearizable",
         "what": random.choice(("read", "version")),
-        "choice": random.getrandbits(32),
+        "choice": (choice := random.getrandbits(32)),
+        "consistency": "leader" if choice % 7 < 2 else "linearizable",
         "wait_ms": random.choice((0, 0, ELECTION_WAIT_MS)),
         "timeout_ms": draw_timeout_ms(random),
     }

@@ -3,6 +3,8 @@
 Most are linearizable and go to a node that may be a stale leader. The client library would switch to the new leader,
 but the old one must still not answer from its outdated state. At the end of a run, every replica is asked for all its
 data, to expose corruption that nothing has read yet.
+
+A read with `consistency="leader"` is checked as a linearizable one if its node was the newest leader throughout.
 """
 
 from collections.abc import Sequence
@@ -71,10 +73,13 @@ class PinnedReader:
         assert request is not None
         self._requests += 1
         tag = self._recorder.begin_read(operation, calls.origin.context, partition)
+        term = self._leaderships.undisputed_term(host, partition) if consistency == "leader" else 0
 
         def answered(message: Any, frames: Sequence[bytes]) -> None:
             if tag not in self._recorder.open:
                 return  # the machine was restarted meanwhile
+            if term and term == self._leaderships.undisputed_term(host, partition):
+                self._recorder.require_fresh(tag)
             if message is None or isinstance(message, Failed) or not request.answered(message, frames):
                 self._recorder.fail_read(tag, None)
             elif request.error is not None:

@@ -203,6 +203,10 @@ class Recorder:
             OpenRead(operation, context, partition, now_us, after, limit, reverse, fresh, at_least, before)
         )
 
+    def require_fresh(self, tag: Tag) -> None:
+        """Have an open read checked as a linearizable one."""
+        self.open[tag] = replace(self._opened_read(tag), fresh=True)
+
     def end_version(self, tag: Tag, version: int) -> None:
         """Record the reply to a version request."""
         self._read(tag, (), version, self._opened_read(tag).limit, 0)

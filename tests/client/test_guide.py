@@ -18,6 +18,7 @@ PAGES = (
     "develop/append-and-read",
     "develop/connecting",
     "develop/deletion",
+    "develop/long-streams",
     "develop/order",
     "develop/recipes",
     "reference/deleted-events",
@@ -81,8 +82,8 @@ def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -
 
 
 def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> None:
-    run("Forgetting a person", names)
-    run("Forgetting a person", names, block=1)
+    run("Erasing events", names)
+    run("Erasing events", names, block=1)
     run("Closing the books on a long stream", names)
     run("Retention for click data", names)
 

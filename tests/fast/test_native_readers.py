@@ -283,6 +283,7 @@ def test_corrupt_replies_are_handled_identically(agreed, seed):
 @pytest.mark.parametrize("reverse", [False, True])
 def test_small_entries_of_every_format_are_read_without_the_reference(reverse):
     log = StoredLog(1, 90, sizes=(5,), compacted=1)
+    log.index.streams.segments.compacted = 91
     after = log.index.position(1) if reverse else 0
 
     with patch.object(RangeRead, "add_entry", None), patch.object(StoredRuns, "part", None):

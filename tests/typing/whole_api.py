@@ -208,6 +208,7 @@ def deleting(store: Store) -> None:
     assert_type(store.delete_stream("cart-7", expected=3, force=True, timeout=1), AppendResult | None)
     assert_type(store.truncate_stream("account-7", before=101), AppendResult | None)
     assert_type(store.erase_fields("person-7", [1], ["name"]).matched, dict[str, int])
+    assert_type(store.erase_fields("person-7", [1], ["name"]).tombstone, AppendResult | None)
     assert_type(store.erase("person-7", versions=[1, 3], expected=ANY), AppendResult | None)
     assert_type([event.is_tombstone for event in store.read("person-7", reverse=True, before=9)], list[bool])
     assert_type([event.erased for event in store.read("person-7", after=None)], list[bool])

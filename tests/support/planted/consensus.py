@@ -359,7 +359,7 @@ PLANTS += (
         ("calm",),
         PeerProtocol._pack,
         """
-        - if peer is not None and peer.level >= V0_5 and state.map is not None and state.map.level >= V0_5:
+        - if peer is not None and not is_too_old and state.map is not None and state.map.level >= V0_5:
         + if state.cluster_map.level >= V0_5:
         """,
     ),

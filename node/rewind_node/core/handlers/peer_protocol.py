@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.errors import ClusterError, ProtocolError
-from rewind_cluster.feature_levels import V0_5
+from rewind_cluster.feature_levels import PROGRAM, V0_5
 from rewind_cluster.lineage import unpack_report
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX, CONTROL
 from rewind_cluster.protocol.nodes import NodeInfo
@@ -179,7 +179,8 @@ class PeerProtocol:
         """
         state = self._state
         cluster_id, clock, resolved = state.cluster_id, state.clock.latest, state.stored_clock.required
-        if peer is not None and peer.level >= V0_5 and state.map is not None and state.map.level >= V0_5:
+        is_too_old = peer is not None and peer.level < PROGRAM and is_rolled_back(state, peer)
+        if peer is not None and not is_too_old and state.map is not None and state.map.level >= V0_5:
             packed, size = pack_inline(others) if others else ([], 0)
             if size <= INLINE_BYTES_MAX:
                 frame = PEER_CODEC.encode(
@@ -188,7 +189,6 @@ class PeerProtocol:
                 if len(frame) <= HEADER_BYTES_MAX:
                     return [frame]
         arrays, frames = [], []
-        is_too_old = peer is not None and is_rolled_back(state, peer)
         for envelope in (*inline, *(others or ())):
             array, entries = pack_envelope(envelope)
             kind, partition = array[:2]

@@ -84,7 +84,7 @@ def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -
 def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> None:
     run("Erasing events", names)
     run("Erasing events", names, block=1)
-    run("Closing the books on a long stream", names)
+    run("Truncating with plain calls", names)
     run("Retention for click data", names)
 
     assert (names["people"], names["balance"], names["clicks"].group_status("statistics").lag) == ({}, 100, 0)

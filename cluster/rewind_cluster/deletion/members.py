@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 PATH_LENGTH_MAX = 255
 DEPTH_MAX = 500  # It equals `NESTING_MAX`, but must stay if that changes.
-VALUES_MAX = 32_768  # Parsing so many takes about 50 ms, and a node cannot pause within an event.
+VALUES_MAX = 32_768  # Parsing so many takes about 100 ms, and a node cannot pause within an event.
 
 _SPACE, _STRING = r"[ \t\n\r]*", r'"[^"\x00-\x1f]*"'
 _SCALAR = rf"{_STRING}|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?|true|false|null"

@@ -14,8 +14,8 @@ from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.queries import ConditionRow
 from rewind_cluster.tags import tags_in
 
-_CONTENT_END = ID_BYTES + 16
-FINGERPRINT_BYTES = _CONTENT_END + 8  # An event's ID, a hash of its type and data, and a hash of its named tags.
+CONTENT_END = ID_BYTES + 16
+FINGERPRINT_BYTES = CONTENT_END + 8  # An event's ID, a hash of its type and data, and a hash of its named tags.
 
 
 class Difference(Enum):
@@ -51,7 +51,7 @@ def first_difference(stored: bytes, wanted: bytes) -> tuple[int, Difference] | N
     for index, at in enumerate(range(0, len(stored), FINGERPRINT_BYTES)):
         if wanted.startswith(stored[at : at + FINGERPRINT_BYTES], at):
             continue
-        if wanted.startswith(stored[at : at + _CONTENT_END], at):
+        if wanted.startswith(stored[at : at + CONTENT_END], at):
             return index, Difference.TAGS
         return index, Difference.CONTENT if wanted.startswith(stored[at : at + ID_BYTES], at) else Difference.ID
     return None

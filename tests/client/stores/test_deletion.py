@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -442,3 +443,17 @@ def test_retries_after_erased_fields_get_the_first_result_while_the_id_stays(sto
     for idempotent in (False, True):
         with pytest.raises(EventsDeleted):
             store.append("s", event, NO_STREAM, idempotent=idempotent)
+
+
+def test_a_retry_is_still_compared_in_the_parts_that_have_lost_no_field(store: rewind.Store) -> None:
+    def append(stream: str, event: NewEvent) -> int:
+        condition = rewind.Condition(rewind.Match(tags=["email:a"]), prefix=stream)
+        return store.append(stream, event, NO_STREAM, condition=condition).version
+
+    for stream, field, change in (("{a}", "name", {"tags": []}), ("{b}", "$tags.email", {"data": b"{}"})):
+        append(stream, event := placed())
+        store.erase_fields(stream, [1], [field])
+
+        assert append(stream, event) == 1
+        with pytest.raises(rewind.DuplicateEventId):
+            append(stream, replace(event, **change))

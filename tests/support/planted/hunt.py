@@ -14,6 +14,7 @@ from functools import cache
 from itertools import chain, count, islice
 from pathlib import Path
 
+from histories.uncompacted import DELETED_DATA_KEPT, LIVE_DATA_LOST
 from histories.violations import Kind
 from simulator.clients.group_operations import has_groups
 from simulator.deletions import plans as deletions
@@ -31,6 +32,7 @@ from simulator.findings import (
     OF_DISASTERS,
     OF_TAGS,
     TERMS_RISE,
+    WRONG_ANSWER,
 )
 from simulator.plan import Plan
 from simulator.profiles import draw_plan, profile_of
@@ -48,6 +50,9 @@ COUNTED = frozenset(
         *ELASTIC,
         *OF_DISASTERS,
         *OF_TAGS,
+        DELETED_DATA_KEPT,
+        LIVE_DATA_LOST,
+        WRONG_ANSWER,
         CALL_NEVER_ENDS,
         CONSUMER_BEHIND,
         GROUP_BEHIND,

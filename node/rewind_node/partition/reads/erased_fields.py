@@ -9,11 +9,11 @@ from itertools import compress, count
 from typing import NamedTuple
 
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
-from rewind_cluster.deletion.fields import Content, with_contents, without_fields
+from rewind_cluster.deletion.fields import TAGS_PREFIX, Content, is_in_data, with_contents, without_fields
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import ChunkRow
 from rewind_cluster.records import NO_SESSION, RecordBatch
-from rewind_cluster.repetitions import FINGERPRINT_BYTES
+from rewind_cluster.repetitions import CONTENT_END, FINGERPRINT_BYTES
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, SparseRun, streams_and_versions
 
@@ -126,13 +126,18 @@ def readable_runs(
             yield each
 
 
-def compared_by_id(stored: bytes, wanted: bytes, deletions: StreamDeletions, first_version: int) -> bytes:
-    """Return stored fingerprints in which an event with erased fields equals the wanted one if it has its ID.
+def without_comparing_erased(
+    stored: bytes, wanted: bytes, named_tags: frozenset[str], deletions: StreamDeletions, first_version: int
+) -> bytes:
+    """Return stored fingerprints that equal the wanted ones in their data, or their named tags, if those lost fields.
 
-    Its content cannot be compared after compaction, and before it, the answer would confirm a guess.
+    Such a part cannot be compared after compaction, and before it, the answer would confirm a guess.
     """
     result = bytearray(stored)
     for version, at in enumerate(range(0, len(stored), FINGERPRINT_BYTES), first_version):
-        if deletions.fields_of(version):
-            result[at + ID_BYTES : at + FINGERPRINT_BYTES] = wanted[at + ID_BYTES : at + FINGERPRINT_BYTES]
+        fields = deletions.fields_of(version)
+        labels = tuple(f"{field.removeprefix(TAGS_PREFIX)}:" for field in fields if field.startswith(TAGS_PREFIX))
+        start = ID_BYTES if any(map(is_in_data, fields)) else CONTENT_END
+        stop = FINGERPRINT_BYTES if labels and any(tag.startswith(labels) for tag in named_tags) else CONTENT_END
+        result[at + start : at + stop] = wanted[at + start : at + stop]
     return bytes(result)

@@ -34,7 +34,7 @@ from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprin
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
-from rewind_node.partition.reads.erased_fields import compared_by_id, remove_in_parts
+from rewind_node.partition.reads.erased_fields import remove_in_parts, without_comparing_erased
 from rewind_node.partition.reads.hiding import hide_in_part
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
@@ -422,7 +422,7 @@ class StreamReader:
             stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + comparable), named_tags)
             start = (version - expected) * FINGERPRINT_BYTES
             if deletions and deletions.fields:
-                stored = compared_by_id(stored, wanted[start:], deletions, version + 1)
+                stored = without_comparing_erased(stored, wanted[start:], named_tags, deletions, version + 1)
             if not _are_same(stored, wanted[start : start + len(stored)], stream, version + 1):
                 return None
             if comparable < count:

@@ -5,7 +5,8 @@ A call's *floor* and *ceiling* are the partition's commit indexes at its start a
 * No remaining match lies between a stored append's original `after` and its position.
 * `ConditionFailed` names a committed match that remained at the floor, and no earlier match remains at the ceiling.
 * Each call is stored at most once, with its tags, and a refused one never. A repetition gets the first result while
-  those events are kept, or `DuplicateEventId` if it differs in a tag that its condition names.
+  those events are kept, or `DuplicateEventId` if it differs in a tag that its condition names. If that tag's label is
+  erased from the event, it may get either.
 * A stored append follows the versions that it expects, and advances its marks in the same entry. Nothing else does.
 * A version conflict and a stale mark name a value that was true during the call.
 * A stored append's checkpoint from before a disaster lies within the inherited log.
@@ -236,12 +237,20 @@ class CommandChecks:
             elif call.places and (others := self._with_other_tags(copies[places.index(call.places)], call)):
                 yield f"got {call}, although it differs from {others[0]} in a tag that its condition names"
 
-    def _with_other_tags(self, copy: Copy, call: CommandCall) -> list[Lifetime]:
-        """Return the stored events that differ from a call's in a tag that the condition names."""
+    def _with_other_tags(self, copy: Copy, call: CommandCall, *, or_erased: bool = False) -> list[Lifetime]:
+        """Return the stored events that differ from a call's in a tag that the condition names, and is not erased."""
         query = self._command.query
         named = {tag for _, tags in (query.matches if query else ()) for tag in tags}
         pairs = zip(copy, (event for events in call.parts.values() for event in events), strict=False)
-        return [stored for stored, sent in pairs if named & ({*sent.tags} ^ {*tags_of(stored.event.metadata)})]
+        found = []
+        for stored, sent in pairs:
+            erased = {
+                tag for tag in named if stored.fields.get(f"$tags.{tag.split(':')[0]}", stored.NEVER) <= call.ceiling
+            }
+            differing = named & ({*sent.tags} ^ {*tags_of(stored.event.metadata)})
+            if differing | (erased & {*sent.tags}) if or_erased else differing - erased:
+                found.append(stored)
+        return found
 
     def _is_as_sent(self, copy: Copy, call: CommandCall) -> bool:
         sent = [(stream, event) for stream, events in call.parts.items() for event in events]
@@ -260,7 +269,7 @@ class CommandChecks:
         if isinstance(error, ConditionFailed):
             yield from self._check_match(call, error.position)
         elif isinstance(error, DuplicateEventId):
-            others = [each.event for copy in self._copies for each in self._with_other_tags(copy, call)]
+            others = [each.event for copy in self._copies for each in self._with_other_tags(copy, call, or_erased=True)]
             if (error.stream, error.id.bytes, error.version) not in [(e.stream, e.id, e.version) for e in others]:
                 yield "that event is not stored with other tags"
         elif isinstance(error, StaleMark):

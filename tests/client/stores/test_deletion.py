@@ -455,5 +455,5 @@ def test_a_retry_is_still_compared_in_the_parts_that_have_lost_no_field(store: r
         store.erase_fields(stream, [1], [field])
 
         assert append(stream, event) == 1
-        with pytest.raises(rewind.DuplicateEventId):
+        with pytest.raises((rewind.DuplicateEventId, WrongExpectedVersion), match=r"other (tags|content)"):
             append(stream, replace(event, **change))

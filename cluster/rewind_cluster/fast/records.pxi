@@ -47,7 +47,7 @@ cdef class Walk:
 
     cdef inline int byte(self) except -1:
         self.skip(1)
-        return slice_at(self.data, self.place - 1, self.place)[0]
+        return <uint8_t>self.data[self.place - 1]
 
     cdef inline uint64_t read(self, int size):
         self.skip(size)

@@ -3,7 +3,6 @@
 from itertools import chain
 
 cdef Py_ssize_t LAZY_EVENTS = 16
-cdef Py_ssize_t PREFETCH_BYTES = 2048  # The walk skips the data, so the CPU cannot guess what it reads next.
 
 cdef extern from "Python.h":
     void untrack "PyObject_GC_UnTrack"(object)
@@ -151,9 +150,7 @@ cdef class Decoder:
         return self.end_row(number)
 
     cdef uint64_t open_events(self) except 0:
-        start = self.walk.place
         size = self.walk.bytes_length()
-        prefetch(self.walk.data, start + PREFETCH_BYTES - 128, start + PREFETCH_BYTES + min(size, PREFETCH_BYTES))
         return self.events.open(self.walk.data, self.walk.place - size, self.walk.place)
 
     cdef int add_event(self, str stream, uint64_t version, uint64_t position, uint64_t timestamp) except -1:

@@ -7,10 +7,6 @@ from libc.string cimport memchr, memcmp, memcpy
 
 cdef extern from "Python.h":
     int resize "PyByteArray_Resize"(object, Py_ssize_t) except -1
-    void prefetch_line "__builtin_prefetch"(const void *)
-
-cdef enum:
-    CACHE_LINE_BYTES = 64
 
 cdef uint64_t EACH_BYTE = 0x0101010101010101
 cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's CRC-32, repeated so that a build needs no zlib headers.
@@ -68,15 +64,6 @@ cdef inline bint is_printable(bytes data, Py_ssize_t start, Py_ssize_t stop) exc
         if not c' ' <= at[place] <= c'~':
             return False
     return True
-
-
-cdef inline int prefetch(bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
-    """Have the CPU load a slice into its caches, as far as the data goes."""
-    cdef const uint8_t *at = slice_at(data, 0, 0)
-    while start < min(stop, len(data)):
-        prefetch_line(at + start)
-        start += CACHE_LINE_BYTES
-    return 0
 
 
 cdef inline bytes cut(bytes data, Py_ssize_t start, Py_ssize_t stop):

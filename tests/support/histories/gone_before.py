@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from histories.tag_model import tags_of
@@ -108,11 +108,17 @@ def find_remains(content: bytes, events: Sequence[LoggedEvent | Reduced], logs: 
             if len(value or b"") < UNIQUE_BYTES or (event.type.startswith("$") and name == "data"):
                 continue
             if value in content and not any(
-                value in other.data or value in (other.metadata or b"")
-                for other in (lefts.get(each.id, each) for each in logs.events())
+                value in other.data or value in (other.metadata or b"") for other in _remaining(lefts, logs)
             ):
                 return f"the {name} of version {event.version} of stream {event.stream!r}"
     return ""
+
+
+def _remaining(lefts: Mapping[bytes, LoggedEvent], logs: UncompactedLogs) -> Iterator[LoggedEvent]:
+    """Yield what disks may hold. An event that loses its tags may be left with the same metadata as a deleted one."""
+    events = [lefts.get(each.id, each) for each in logs.events()]
+    yield from events
+    yield from (form for event in events for form in logs.later_forms(event))
 
 
 def _parts(event: LoggedEvent) -> list[tuple[str, bytes | None]]:

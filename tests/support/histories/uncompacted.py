@@ -210,8 +210,19 @@ class UncompactedLogs:
 
     def events(self) -> Iterator[LoggedEvent]:
         """Yield the events of all entries."""
-        entries = (entry for logs in (self, *self._children.values()) for entry in logs._entries.values())
-        return (event for entry in entries for event in events_of(entry).values())
+        return (event for entry in self._all_entries() for event in events_of(entry).values())
+
+    def later_forms(self, event: LoggedEvent) -> set[LoggedEvent]:
+        """Return what the logged erasures of fields may have made of an event, and the event itself."""
+        forms = {event}
+        for record in (record for entry in self._all_entries() for record in records_of(entry, RecordKind.DELETION)):
+            deletion = unpack_deletion(record.payload)
+            if deletion.stream == event.stream and any(a <= event.version <= b for a, b in deletion.erased):
+                forms |= {form.without(deletion.fields) for form in forms}
+        return forms
+
+    def _all_entries(self) -> Iterator[Entry]:
+        return (entry for logs in (self, *self._children.values()) for entry in logs._entries.values())
 
 
 def deleted_by(history: Sequence[Entry]) -> Deleted:

@@ -103,7 +103,7 @@ HOT_FUNCTIONS = {
     "rewind.core.appends.append": "_run _run_of_parts",
     "rewind.core.appends.writer": "batches",
     "rewind.core.base.request_types": "get_version read_chunk read_range",
-    "rewind.core.base.rows": "_decode_chunk",
+    "rewind.core.base.rows": "accept_rows _decode_chunk",
     "rewind.gateway.event_json": "event_json",
     "rewind_cluster.batches": "split _unpack_run",
     "rewind_cluster.entry": "build build_entry decode",
@@ -118,14 +118,6 @@ HOT_FUNCTIONS = {
     "rewind_node.partition.reads.range_reader": "read",
     "rewind_node.partition.reads.selection": "whole _partial_row",
     "rewind_node.partition.reads.stream_reader": "_read_rows",
-}
-# These are not hot, and have yet to name their arguments. Add none.
-NOT_YET_NAMED = {
-    "rewind.core.reading.seek": "seek_time",
-    "rewind_node.core.node": "__init__",
-    "rewind_node.partition.deletion.entry_compaction": "pack_stretches",
-    "rewind_node.partition.reads.hiding": "hide_in_run _thin_out",
-    "rewind_node.storage.base.layout": "unpack_session_run unpack_state",
 }
 # These take `*args`, which have no names.
 VARIADIC = {"_all", "Group", "HEADER.pack", "logger.warning", "partial", "self._log", "self.rewind", "STATE.pack"}
@@ -255,8 +247,6 @@ def long_calls(node: ast.AST, function: str = "") -> Iterator[str]:
 
 
 def test_only_hot_functions_pass_seven_or_more_arguments_by_position(trees):
-    listed = [*HOT_FUNCTIONS.items(), *NOT_YET_NAMED.items()]
-
     found = {(module, name) for module, tree in trees.items() for name in long_calls(tree)}
 
-    assert found == {(module, name) for module, names in listed for name in names.split()}
+    assert found == {(module, name) for module, names in HOT_FUNCTIONS.items() for name in names.split()}

@@ -5,12 +5,20 @@ from typing import Any
 
 import pytest
 
-from rewind.core.base.request_types import Names, ReadConsistency, StreamChunk
+from rewind.core.base.request_types import ReadConsistency, StreamChunk
 from rewind.core.reading import reads
 from rewind.core.reading.reads import StreamList
 from rewind.errors import ProtocolError
 from rewind.events import ANY, NewEvent
-from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Code, Failed, ReadStream, StreamIs, pack_chunk
+from rewind_cluster.protocol.client_messages import (
+    CLIENT_CODEC,
+    Code,
+    Failed,
+    ReadStream,
+    StreamIs,
+    StreamsAre,
+    pack_chunk,
+)
 
 
 def fill(lab: Any, *sizes: int) -> None:
@@ -164,9 +172,9 @@ def test_a_name_waits_for_partitions_that_may_have_an_earlier_one(make_lab: Call
         lab.calls.origin, (1, 2), "", dict.fromkeys((1, 2), ReadConsistency(fresh=True, at_least=0)), 1
     )
 
-    streams.accept(1, Names(["a", "d"], more=False))
-    streams.accept(2, Names(["b"], more=True))
+    streams.accept(1, StreamsAre(1, ["a", "d"], 0, more=False))
+    streams.accept(2, StreamsAre(1, ["b"], 0, more=True))
 
     assert streams.pop() == ["a", "b"]
-    streams.accept(2, Names(["c"], more=False))
+    streams.accept(2, StreamsAre(1, ["c"], 0, more=False))
     assert streams.pop() == ["c", "d"]

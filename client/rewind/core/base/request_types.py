@@ -115,18 +115,6 @@ class ContextRange:
     withheld: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Names:
-    """One page of stream names, and whether more follow.
-
-    `last_examined` is set if deleted streams were left out. The next page then starts after that name.
-    """
-
-    names: list[str]
-    more: bool
-    last_examined: str = ""
-
-
 def get_map(timeout_us: int) -> Request[None]:
     """Return a request for the cluster map. Its result is None: the core keeps the map."""
     return Request(
@@ -324,11 +312,8 @@ def list_streams(
     *,
     after: str | None,
     count_max: int,
-) -> Request[Names]:
+) -> Request[StreamsAre]:
     """Return a request for names of streams in one partition, in bytewise order."""
-
-    def accept(message: StreamsAre, _: Frames) -> Names:
-        return Names(message.names, message.more, message.last_examined)
 
     def make(number: int, deadline_us: int) -> ListStreams:
         return ListStreams(
@@ -348,7 +333,7 @@ def list_streams(
         timeout_us,
         make,
         StreamsAre,
-        accept,
+        lambda message, _: message,
         target=consistency.target,
         partition=partition,
     )

@@ -25,7 +25,6 @@ from rewind.advice import Advice, advised
 from rewind.core.base.expiry import check_overtaken, stream_forgotten
 from rewind.core.base.request_types import (
     ContextRange,
-    Names,
     ReadConsistency,
     StreamChunk,
     list_streams,
@@ -39,6 +38,7 @@ from rewind.core.reading.seek import Seek, SeekResult, positions_and_low_waterma
 from rewind.errors import EventsDeleted, InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
+from rewind_cluster.protocol.client_messages import StreamsAre
 from rewind_cluster.wire import UINT_MAX
 
 CHUNK_EVENTS_MAX = 1000  # a reader holds two chunks at most: one being consumed and one prefetched
@@ -458,7 +458,7 @@ class StreamList:
             if not self._names[partition]
         ]
 
-    def accept(self, partition: int, chunk: Names) -> None:
+    def accept(self, partition: int, chunk: StreamsAre) -> None:
         """Accept a chunk of names from a partition."""
         if chunk.last_examined or chunk.names:
             self._after[partition] = chunk.last_examined or chunk.names[-1]

@@ -81,7 +81,13 @@ def seek_time(timestamp: int, origin: Origin, partition: int, consistency: ReadC
         f"finding the position of a time (partition {partition})",
         timeout_us,
         lambda number, deadline_us: FindTime(
-            number, partition, origin.context, timestamp, consistency.confirmed, consistency.at_least, deadline_us
+            number,
+            partition,
+            origin.context,
+            timestamp,
+            consistency.confirmed,
+            consistency.at_least,
+            deadline_us=deadline_us,
         ),
         TimeIs,
         lambda message, _: SeekResult(message.after, message.position),

@@ -24,7 +24,7 @@ from rewind_cluster.deletion.records import (
     unpack_watermark,
 )
 from rewind_cluster.entry import MEMBERSHIP, Entry
-from rewind_cluster.records import NO_SESSION, RUN, RecordBatch, RecordKind, iterate_body, pack_run, unpack_run
+from rewind_cluster.records import RUN, RecordBatch, RecordKind, iterate_body, pack_run, unpack_run
 
 GAP_WATERMARKS_MAX = 16_384  # A gap keeps one watermark per context. This many are less than 1 MiB.
 
@@ -143,7 +143,7 @@ def pack_stretches(
         by_part = [list(group) for _, group in groupby(stretch, key=parts.__getitem__)]
         streams, versions = map(list, zip(*(names[group[0]] for group in by_part), strict=True))
         counts = None if len(by_part) == len(stretch) else list(map(len, by_part))
-        batch = RecordBatch(NO_SESSION, 0, 0, in_entry[stretch[0]], streams, versions, counts, None)
+        batch = RecordBatch.rewritten(in_entry[stretch[0]], streams, versions, counts)
         yield pack_run(batch, pack_events(events.slice(stretch[0], stretch[-1] + 1)))
 
 

@@ -12,7 +12,7 @@ from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
 from rewind_cluster.deletion.fields import TAGS_PREFIX, Content, is_in_data, with_contents, without_fields
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import ChunkRow
-from rewind_cluster.records import NO_SESSION, RecordBatch
+from rewind_cluster.records import RecordBatch
 from rewind_cluster.repetitions import CONTENT_END, FINGERPRINT_BYTES
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, SparseRun, streams_and_versions
@@ -88,7 +88,7 @@ class UnreducedRun(NamedTuple):
             if position > after if reverse else position + length - 1 <= after:
                 continue
             charge(cost)
-            run = RecordBatch(NO_SESSION, 0, 0, 0, streams[start:stop], versions[start:stop], None, None)
+            run = RecordBatch.rewritten(0, streams[start:stop], versions[start:stop], None)
             packed = _pack_piece(events, rows, versions, start, stop)
             if isinstance(logged, SparseRun):
                 own = [offset - first for offset in offsets[start:stop]]

@@ -13,7 +13,7 @@ from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.deletion.erasure import erase
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.client_messages import ChunkRow
-from rewind_cluster.records import NO_SESSION, RecordBatch
+from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, SparseRun, streams_and_versions
 
@@ -58,9 +58,7 @@ def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> 
         if is_deleted:
             yield RemovedRun(position, logged.position + stop - 1, timestamp)
         else:
-            run = RecordBatch(
-                NO_SESSION, 0, 0, logged.run.offset + start, streams[start:stop], versions[start:stop], None, None
-            )
+            run = RecordBatch.rewritten(logged.run.offset + start, streams[start:stop], versions[start:stop], None)
             yield LoggedRun(position, timestamp, run, pack_events(events.slice(start, stop)))
         start = stop
 
@@ -75,6 +73,6 @@ def _thin_out(logged: SparseRun, events: Events, kept: list[int]) -> SparseRun |
         return RemovedRun(logged.position, logged.last_position, logged.timestamp)
     streams, versions = streams_and_versions(logged.run)
     columns = [streams[number] for number in kept], [versions[number] for number in kept]
-    run = RecordBatch(NO_SESSION, 0, 0, logged.run.offset, *columns, None, None)
+    run = RecordBatch.rewritten(logged.run.offset, *columns, None)
     packed, offsets = pack_events(events.select(kept)), logged.offsets_of(kept)
     return SparseRun(logged.position, logged.timestamp, run, packed, offsets=offsets, length=logged.length)

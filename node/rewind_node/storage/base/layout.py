@@ -282,7 +282,10 @@ def unpack_state(key: bytes, value: bytes) -> ReplicaState:
     start = STATE.size + (U64.size if length & _HAS_COMPACTED else 0)
     stop = start + (length & ~_HAS_COMPACTED)
     compacted, membership, previous = int.from_bytes(payload[STATE.size : start]), payload[start:stop], payload[stop:]
-    return ReplicaState(replica, term, vote, applied, membership, membership_index, previous, previous_index, compacted)
+    return ReplicaState(
+        replica, term, vote, applied=applied, membership=membership, membership_index=membership_index,
+        previous_membership=previous, previous_index=previous_index, compacted=compacted,
+    )  # fmt: skip
 
 
 def pack_position(partition: int, context: int, row: PositionRow) -> tuple[bytes, bytes]:
@@ -318,7 +321,7 @@ def unpack_session_run(key: bytes, value: bytes) -> SessionRun:
         answer = msgpack.unpackb(memoryview(payload)[RUN_HEAD.size :])
     except Exception as error:  # msgpack raises many exception types on invalid input.
         raise DamagedError(f"the row {key.hex()} of table {SESSIONS} cannot be read: {error}") from error
-    return SessionRun(session, first_sequence, count, index, offset, low, answer)
+    return SessionRun(session, first_sequence, count=count, index=index, offset=offset, low=low, answer=answer)
 
 
 def group_key(partition: int, context: int, group: str) -> bytes:

@@ -21,6 +21,7 @@ from rewind_cluster import fast, feature_levels
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
+from rewind_cluster.util.allocator import reuse_large_buffers
 from rewind_node.admin.lookup_scheduler import LookupScheduler
 from rewind_node.admin.process import AdminProcess, snapshot, snapshot_when_removed
 from rewind_node.base.log_writer import lines_lost
@@ -79,7 +80,7 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: setattr(stopping, "requested", True))
         _log_start(node, options)
-        _tune_garbage_collector()
+        _tune_memory()
         http_process = admin  # Unlike `admin`, this name is never None, which the closure below relies on.
         lookups = LookupScheduler(node.state, admin.channel, monotonic_us)
         self_check = SelfCheck(node.state, options, key_file, config)
@@ -130,12 +131,13 @@ def _log_start(node: Node, options: NodeOptions) -> None:
         state.log.info("slower without the native module: install a C compiler and Python's headers, then reinstall")
 
 
-def _tune_garbage_collector() -> None:
+def _tune_memory() -> None:
     # The objects created so far live as long as the process, and a turn creates thousands of objects but no cycles.
     # With its default settings the collector would cost more than a microsecond per append.
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
+    reuse_large_buffers()
 
 
 def _wait_until_stopped(admin: AdminProcess, stopping: Stopping, reason: str) -> None:

@@ -31,6 +31,7 @@ from rewind_cluster.fast import native_fast_path
 from rewind_cluster.protocol.client_messages import unpack_chunk
 from rewind_cluster.protocol.ranges import EventRow, unpack_rows
 from rewind_cluster.queries import MatchRow, QueryRows
+from rewind_cluster.util.allocator import reuse_large_buffers
 from rewind_cluster.wire import Frame
 
 OLD_FILTER_BYTES_MAX = 64 * 1024 - 64  # nodes before 0.3.0 take headers of 64 KiB, other fields included
@@ -161,6 +162,8 @@ def accept_rows(
     `deleted`: the number of its positions whose events the node reports as missing. `is_lazy`: the events will be
     taken only once, so the native module verifies them now and decodes them then.
     """
+    if is_lazy:
+        reuse_large_buffers()
     low, high = sorted((after, through))
     rows = (
         _decode_range(partition, frames[0], low, high, event_filter, reverse, is_lazy)

@@ -245,6 +245,28 @@ def test_an_event_that_would_become_unreadable_is_refused_without_quoting_it(sto
     assert ("Ada" in str(raised.value), stored(store)) == (False, before)
 
 
+@pytest.mark.parametrize(
+    "events",
+    [
+        (NewEvent("Shipped", b'{"customer":8,"address":"Oak"}'),),
+        (NewEvent("Unknown", b'{"customer":8}'), Shipped("Oak")),
+        (NewEvent("Called", b'{"phone":"1"}'),),
+    ],
+)
+def test_an_owner_that_only_the_json_or_only_the_class_has_is_ambiguous(store, events):
+    @dataclass
+    class Called:
+        phone: str = ""
+        customer: int | None = None
+
+    personal = {Shipped: {"address": "customer"}, Called: {"phone": "customer"}}
+    codec = Codec(Placed | Shipped | Called, tags={"customer": "customer"}, personal=personal)
+    write(store, "a", *events, Placed(7))
+
+    with pytest.raises(InvalidArgument, match="another person"):
+        commands(store, codec).forget("customer:7")
+
+
 def test_mistakes_are_refused(store):
     mistakes = [
         ("no field that Placed", lambda: codec_with({Placed: {"nmae": "customer"}})),

@@ -102,15 +102,15 @@ class Forgetting:
         if type(value) is Erased or (value is None and event.erased):
             return {owner: [UNKNOWN] for owner in owners}
         if value is None:
-            return self._named_in_skipped(event)
+            return self._named_in_json(event, event.tags)
         named = {}
         for owner in owners:
             if (person := getattr(value, owner, _ABSENT)) is not _ABSENT:
                 named[owner] = self._tags_for(labels[owner], person)
         return named
 
-    def _named_in_skipped(self, event: Event) -> dict[str, list[str]]:
-        """Do the same for a type without a class: by its JSON, or else, if it has personal fields, by its tags."""
+    def _named_in_json(self, event: Event, tags: Collection[str] = ()) -> dict[str, list[str]]:
+        """Do the same without a class: by the event's JSON, or else, if it has personal fields, by `tags`."""
         try:
             data = json.loads(event.data)
         except (ValueError, RecursionError):
@@ -118,7 +118,7 @@ class Forgetting:
         named = {}
         for owner, label in self._personal.labels.items():
             keys = [key for key in self._owner_keys[owner] if isinstance(data, dict) and key in data]
-            stored = [tag for tag in event.tags if tag.startswith(f"{label}:")]
+            stored = [tag for tag in tags if tag.startswith(f"{label}:")]
             if keys:
                 try:
                     named[owner] = [tag for key in keys for tag in self._tags_for(label, data[key])]
@@ -136,12 +136,15 @@ class Forgetting:
 
         def take(event: Event) -> None:
             named = self._named_in(event) if event.type in self._personal.naming else {}
-            for owner, tags in named.items():
+            in_json = {} if event.type.startswith("$") else self._named_in_json(event)  # Its class may omit an owner.
+            for owner, tags in (in_json | named).items():
                 in_stream[owner].update(tags)
             candidates: dict[str, Collection[str]] = {}
             for field, owner in self._personal.owners.get(event.type, {}).items():
-                candidates[field] = named.get(owner, in_stream[owner])
-                if owner not in named:
+                if owner in named and (named[owner] or owner in in_json):
+                    candidates[field] = named[owner]
+                else:  # If its class has the owner, the event may be older than that field, or belong to nobody.
+                    candidates[field] = in_stream[owner] | {UNKNOWN} if owner in named else in_stream[owner]
                     inherited.setdefault(owner, len(in_stream[owner]))
             if fields := self._to_erase(event, candidates):
                 plan.setdefault(fields, []).append(event.version)
@@ -166,8 +169,8 @@ class Forgetting:
         if unclear := [field for field in fields if not self._persons.issuperset(candidates[field])]:
             raise InvalidArgument(
                 f"{', '.join(unclear)} in event {event.version} of stream {event.stream!r} may belong to another "
-                "person, whom the stream also names, or has named in an erased event: use store.erase_fields for that "
-                f"stream, and repeat this call with skip={[event.stream]!r}"
+                "person, because the stream names several, or an event's owner is missing or erased: use "
+                f"store.erase_fields for that stream, and repeat this call with skip={[event.stream]!r}"
             )
         try:
             rest = self._codec.decode(event._replace(data=removal.content.data))

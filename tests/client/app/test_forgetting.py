@@ -267,6 +267,20 @@ def test_an_owner_that_only_the_json_or_only_the_class_has_is_ambiguous(store, e
         commands(store, codec).forget("customer:7")
 
 
+@pytest.mark.parametrize("name", ["Registered", "Joined"])
+def test_a_field_that_is_listed_by_its_key_loses_its_tag(store, name):
+    def from_joined(data) -> Registered:
+        return Registered(**data)
+
+    personal = {name: {"mail": "customer"}} | ({Registered: {"email": "customer"}} if name == "Joined" else {})
+    codec = Codec(Registered | Sent, tags=TAGS, old={"Joined": from_joined}, personal=personal)
+    write(store, "a", NewEvent(name, b'{"customer":7,"mail":"Ada"}', tags=["customer:7", "email:Ada"]))
+
+    commands(store, codec).forget("customer:7")
+
+    assert next(store.read("a")).tags == ("customer:7",)
+
+
 def test_mistakes_are_refused(store):
     mistakes = [
         ("no field that Placed", lambda: codec_with({Placed: {"nmae": "customer"}})),

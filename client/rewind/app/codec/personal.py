@@ -49,6 +49,9 @@ class PersonalFields:
                 )
             cls = reader if isinstance(reader, type) else None
             if owners := self._stored(cls, personal.get(cls, {}), personal.get(name, {})):
+                if name in self._converted and len(results[name]) == 1:  # Its tags are those of its class.
+                    current = self._stored(results[name][0], personal.get(results[name][0], {}), {})
+                    owners = {field: current[field] for field in current if field.startswith(TAGS_PREFIX)} | owners
                 with_client_errors(check_fields)(owners)
                 self.owners[name] = owners
         self.labels = {owner: tags[owner] for owners in self.owners.values() for owner in owners.values()}
@@ -63,7 +66,8 @@ class PersonalFields:
 
     def _stored(self, cls: type | None, by_attribute: Mapping[str, str], by_key: Mapping[str, str]) -> dict[str, str]:
         """Return the stored fields of one stored name. A field's tag is among them, because it repeats the value."""
-        declared, found = {**by_key, **by_attribute}, dict(by_key)
+        aliased = {field: by_key[key] for field in self._tags if cls for key in _keys(cls, field) if key in by_key}
+        declared, found = {**by_key, **aliased, **by_attribute}, dict(by_key)
         for field, owner in declared.items():
             with_client_errors(check_fields)([field])
             if owner not in [*self._tags]:  # A wrong one may be unhashable.

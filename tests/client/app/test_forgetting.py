@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from pydantic import AliasChoices, BaseModel, Field
+from pydantic import AliasChoices, BaseModel, Field, RootModel
 
 import rewind
 from rewind import ErasedFields, InvalidArgument, NewEvent
@@ -279,6 +279,18 @@ def test_a_field_that_is_listed_by_its_key_loses_its_tag(store, name):
     commands(store, codec).forget("customer:7")
 
     assert next(store.read("a")).tags == ("customer:7",)
+
+
+@pytest.mark.parametrize("path", ["parcels.address", "parcels.root.address"])
+def test_a_path_leads_through_a_root_model(store, path):
+    class Packed(BaseModel):
+        customer: int
+        parcels: RootModel[list[Shipped]]
+
+    codec = Codec(Packed, tags={"customer": "customer"}, personal={Packed: {path: "customer"}})
+    write(store, "a", NewEvent("Packed", b'{"customer":7,"parcels":[{"address":"Elm"}]}'))
+
+    assert matched(commands(store, codec).forget("customer:7")) == {"a": {"parcels.address": 1}}
 
 
 def test_mistakes_are_refused(store):

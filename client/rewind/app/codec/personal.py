@@ -125,7 +125,9 @@ def _stored_paths(annotation: Any, path: str, outer: tuple[object, ...] = ()) ->
         cls = get_origin(member) or member
         if cls in (NoneType, ..., str, bytes, int, float, bool):
             continue
-        if isinstance(cls, type) and issubclass(cls, Sequence | AbstractSet) and not hasattr(cls, "_fields"):
+        if getattr(cls, "__pydantic_root_model__", False):  # It stores its only field without a key.
+            yield from _stored_paths(_annotation(cls, "root"), path.removeprefix("root."), (*outer, annotation))
+        elif isinstance(cls, type) and issubclass(cls, Sequence | AbstractSet) and not hasattr(cls, "_fields"):
             for item in get_args(member) or [Any]:
                 yield from _stored_paths(item, path, (*outer, annotation))
         elif isinstance(cls, type) and (stored_fields(cls) is not None or issubclass(cls, tuple)):

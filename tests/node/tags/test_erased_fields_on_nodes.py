@@ -14,9 +14,10 @@ from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import Entry
 from rewind_cluster.feature_levels import V0_5, V0_7
 from rewind_cluster.protocol.client_messages import Code, pack_chunk
+from rewind_cluster.queries import ConditionRow, MatchRow
 from rewind_node.core import node
 from rewind_node.core.handlers import levels
-from rewind_node.partition import data_partition
+from rewind_node.partition import data_leader, read_queue, read_replies
 from rewind_node.partition.deletion import entry_compaction
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.deletion_table import StreamDeletions
@@ -45,9 +46,9 @@ def parsed(monkeypatch):
     return calls
 
 
-def erase_name(writer, before=2):
+def erase_name(writer, before=2, stream="s"):
     request = DeletionRequest(Tombstone.ERASED, before, fields=["name"])
-    return writer.append(writer.run(stream="s", kind="$erased", data=request.tombstone_data, deletion=request))
+    return writer.append(writer.run(stream=stream, kind="$erased", data=request.tombstone_data, deletion=request))
 
 
 def write(writer, data=b'{"name":"Ada"}', length=1):
@@ -114,19 +115,19 @@ def test_a_read_parses_only_the_piece_of_a_large_append_that_it_sends_and_pays_f
     erase_name(writer, 9)
     replica, reader = leader.state.replicas[1], RangeReader(leader.state.store)
 
-    chunk = replica.reader.chunk(1, "s", 4, MUCH, MUCH, reverse=reverse)
-    found, events = read_range(reader, replica.index, 4, data_partition.RANGE_COST_MAX, reverse=reverse)
+    chunk = replica.replies.reader.chunk(1, "s", 4, MUCH, MUCH, reverse=reverse)
+    found, events = read_range(reader, replica.index, 4, read_replies.RANGE_COST_MAX, reverse=reverse)
 
     assert accept_chunk(1, "s", [pack_chunk(chunk.appends)], reverse=reverse) == events
     assert [(event.version, event.data) for event in events] == [(4 if reverse else 5, KEPT)]
     assert (len(parsed), chunk.more) == (2, True)
-    assert min(chunk.opened_bytes, found.cost) > data_partition.TURN_ANSWER_BYTES_MAX
+    assert min(chunk.opened_bytes, found.cost) > read_queue.TURN_ANSWER_BYTES_MAX
 
 
 def test_compaction_pauses_between_events_and_then_no_read_parses_or_uses_an_old_copy(
     cluster, writer, leader, parsed, monkeypatch
 ):
-    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 200_000)
+    monkeypatch.setattr(data_leader, "SNAPSHOT_INTERVAL_US", 200_000)
     slices, work = [], Compaction.work
     monkeypatch.setattr(Compaction, "work", lambda self: slices.append(len(parsed)) or work(self))
     write(writer, LARGE, 4)
@@ -136,7 +137,7 @@ def test_compaction_pauses_between_events_and_then_no_read_parses_or_uses_an_old
     erase_name(writer, 5)
     cluster.until(lambda: replica.index.streams.segments.compacted)
     parsed.clear()
-    chunk = replica.reader.chunk(1, "s", 0, MUCH, MUCH, reverse=False)
+    chunk = replica.replies.reader.chunk(1, "s", 0, MUCH, MUCH, reverse=False)
     events = read_range(reader, replica.index)[1]
 
     assert max(later - earlier for earlier, later in pairwise(slices)) == 1
@@ -145,7 +146,7 @@ def test_compaction_pauses_between_events_and_then_no_read_parses_or_uses_an_old
 
 
 def test_data_that_no_client_has_checked_is_emptied_on_all_replicas(cluster, writer, monkeypatch):
-    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 200_000)
+    monkeypatch.setattr(data_leader, "SNAPSHOT_INTERVAL_US", 200_000)
     for data in (b'{"name":"Ada","a":' + b"[" * 980 + b"]" * 980 + b"}", b'{"name":"Ada', b"\xffAda"):
         write(writer, data)
     erase_name(writer, 4)
@@ -159,7 +160,7 @@ def test_data_that_no_client_has_checked_is_emptied_on_all_replicas(cluster, wri
 
 
 def test_the_self_check_stops_a_compaction_that_takes_fields_of_other_events(cluster, writer, leader, monkeypatch):
-    monkeypatch.setattr(data_partition, "SNAPSHOT_INTERVAL_US", 200_000)
+    monkeypatch.setattr(data_leader, "SNAPSHOT_INTERVAL_US", 200_000)
     monkeypatch.setattr(entry_compaction, "has_version", lambda *_: True)
     write(writer, length=2)
     index = leader.state.replicas[1].index
@@ -193,3 +194,23 @@ def test_a_truncation_drops_the_fields_of_the_events_that_it_deletes():
     row = row.after(Deletion("s", 7, 0, ((2, 3),), fields=("b",)), 2)
 
     assert row.after(Deletion("s", 8, 4), 3).fields == {"a": ((5, 5),)}
+
+
+def test_a_large_repetition_that_is_read_in_pieces_is_undecided_and_not_refused(writer, leader, monkeypatch):
+    run = partial(
+        writer.run,
+        "a",
+        stream="{k}s",
+        data=KEPT,
+        length=3,
+        condition=ConditionRow((MatchRow((), ("a",)),), None, "{k}"),
+    )
+    replica, original = leader.state.replicas[1], run()
+    with monkeypatch.context() as patch:
+        patch.setattr(data_leader.DataLeader, "request_snapshot", lambda _: None)
+        assert writer.append(original) == erase_name(writer, 4, "{k}s") == [Code.OK]
+
+        assert writer.append(run(events=original.events)) == [Code.UNDECIDED]
+
+    writer.cluster.until(lambda: replica.index.streams.segments.compacted)
+    assert writer.append(run(events=original.events)) == [Code.OK]

@@ -165,9 +165,14 @@ class Conditions:
         if isinstance(match, OverlayEvent):  # The first append may still be lost.
             raise _UndecidedError
         first = match.position - offset
-        # An append lies within one run, and a read returns at least that.
-        events, _ = self._read(context, first - 1, Selection(), Limits(len(ids), MESSAGE_BYTES_MAX, CHECK_COST_MAX))
+        # An append lies within one run, and a read returns at least that, unless it has to remove erased fields.
+        events, through = self._read(
+            context, first - 1, Selection(), Limits(len(ids), MESSAGE_BYTES_MAX, CHECK_COST_MAX)
+        )
         stored = list(islice(events, len(ids)))
+        is_cut = through < first + len(ids) - 1 <= self._index.position(context)
+        if is_cut and self._index.deletions.may_affect(context, self._index.streams.segments.compacted + 1):
+            raise _UndecidedError
         if [(each.position, each.stream) for each in stored] != list(enumerate(stream_of_each_event(single), first)):
             return None
         named = named_tags(single.condition)

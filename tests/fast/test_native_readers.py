@@ -22,7 +22,7 @@ from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.fast import PAIRS
 from rewind_cluster.protocol.client_messages import pack_chunk
 from rewind_cluster.queries import MatchRow
-from rewind_node.partition.applied.applying import EventIndex
+from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.reads import chunks, range_reader, stream_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeReader
 from rewind_node.partition.reads.selection import Selection
@@ -173,9 +173,13 @@ def test_chunks_and_their_events_are_the_same(agreed, seed):
 
     for _ in range(150):
         stream, reverse = choice(STREAMS), choice([False, True])
-        limits = choice([None, log.chance.randrange(40)]), choice([1, 7, MUCH]), choice([1, 3000, MUCH, MUCH])
-        chunk = agreed(read_stream, log, choice([1, 1, 2]), stream, *limits, reverse)
+        read = log, choice([1, 1, 2]), stream, choice([None, log.chance.randrange(40)]), choice([1, 7, MUCH])
+        chunk = agreed(lambda *read: read_stream(*read)._replace(opened_bytes=0), *read, MUCH, reverse)
+        agreed(read_stream, *read, 1, reverse)
+        short = read_stream(*read, 3000, reverse)  # An entry counts twice if both readers open it, so it may end early.
 
+        assert short.appends == chunk.appends[: max(1, len(short.appends))]
+        assert short.more == (chunk.more or short.appends != chunk.appends)
         assert isinstance(agreed(decode_chunk, pack_chunk(chunk.appends), reverse), list)
 
 
@@ -252,7 +256,7 @@ def test_a_command_reads_its_stream_and_fills_the_cache_without_the_reference(ag
     log.index.cache.bytes_max = MUCH
 
     def read():
-        return [(read_stream(log, 1, "bé", after), dict(log.index.cache.streams)) for after in (None, 7)]
+        return [(read_stream(log, 2, "bé", after), dict(log.index.cache.streams)) for after in (None, 7)]
 
     expected = agreed(read)
     with patch.object(StreamReader, "chunk", None):
@@ -277,6 +281,9 @@ def test_each_lost_or_truncated_row_is_reported(agreed, table, reverse):
     starts = {context: log.index.position(context) if reverse else 0 for context in (1, 2)}
 
     def read_both():
+        if table == layout.POSITIONS and not reverse:  # A longer read would follow the log, and need no further row.
+            places = [(each.context, each.first_position - 1) for each in log.originals]
+            return [read_range(log, *place, ALL, Limits(1, MUCH, MUCH)) for place in places]
         return [read_range(log, *start, reverse=reverse) for start in starts.items()]
 
     for key, value in list(log.store.engine.scan(table, b"\0", b"\xff")):
@@ -353,7 +360,7 @@ def test_a_native_read_ends_at_its_cost_limit_even_if_nothing_matches():
 def test_a_scan_that_follows_the_log_skips_no_damaged_entry_and_ends_at_the_applied_position(agreed, seed):
     log, table = StoredLog(seed, 150, sizes=(1,), compacted=0, splits=(False,)), layout.log_table(1)
     *entries, unapplied = [each for each in log.entries if each.context == 1]
-    log.index.deletions = EventIndex(1, log.store, 0).deletions
+    log.index.deletions = DeletionTable(1, log.store)
     log.index.positions._fresh[1].pop()
     head = log.index.positions.known_heads[1] = unapplied.first_position - 1
 
@@ -373,7 +380,7 @@ def test_a_scan_that_follows_the_log_skips_no_damaged_entry_and_ends_at_the_appl
 @pytest.mark.usefixtures("agreed")
 def test_only_a_scan_that_follows_the_log_is_charged_less():
     log = StoredLog(0, 300, sizes=(1,), compacted=0, splits=(False,))
-    log.index.deletions = EventIndex(1, log.store, 0).deletions
+    log.index.deletions = DeletionTable(1, log.store)
 
     forward, backward = (
         RangeReader(log.store).read(log.index, 1, after, ALL, UNLIMITED, reverse=after > 0)

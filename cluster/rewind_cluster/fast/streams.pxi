@@ -82,12 +82,11 @@ def row_in(reference, StreamRow, table, engine, segment, name, version):
 cdef class RestOfStream:
     """The index rows of a stream above a version. They must be consecutive, unexpired, and within a read's limits."""
 
-    cdef object StreamRow
-    cdef list rows
+    cdef bytearray packed
     cdef uint64_t after, head, count_max, bytes_left, expired_index
 
-    def __cinit__(self, StreamRow, uint64_t after, uint64_t count_max, uint64_t bytes_max, uint64_t expired_index):
-        self.StreamRow, self.rows, self.after, self.head = StreamRow, [], after, after
+    def __cinit__(self, uint64_t after, uint64_t count_max, uint64_t bytes_max, uint64_t expired_index):
+        self.packed, self.after, self.head = bytearray(), after, after
         self.count_max, self.bytes_left, self.expired_index = count_max, bytes_max, expired_index
 
     cdef int add(self, bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
@@ -95,12 +94,12 @@ cdef class RestOfStream:
         for at from start <= at < stop by ROW_BYTES:
             first, count, length = number_at(data, at, 8), number_at(data, at + 8, 4), number_at(data, at + 24, 4)
             expect(1 <= first <= BASE_MAX and count > 0 and number_at(data, at + 12, 8) > self.expired_index)
-            if self.rows or first + count - 1 > self.after:
-                expect(first == self.head + 1 or (first <= self.head and not self.rows))
+            if len(self.packed) or first + count - 1 > self.after:
+                expect(first == self.head + 1 or (first <= self.head and not len(self.packed)))
                 self.head = first + count - 1
                 expect(self.head - self.after <= self.count_max and length < self.bytes_left)
                 self.bytes_left -= length
-                self.rows.append(unpack_row(self.StreamRow, data, at))
+                append_slice(self.packed, data, at, at + ROW_BYTES)
         return 0
 
 
@@ -117,7 +116,7 @@ def packed_chunk(
         if context in index.deletions.contexts:
             expired_index = index.deletions.watermark(context).index
             expect(index.deletions.of(context, stream) is None and not (expired_index and start))
-        rest = RestOfStream(StreamRow, start, count_max, bytes_max, expired_index)
+        rest = RestOfStream(start, count_max, bytes_max, expired_index)
         segments, in_memory = index.streams.sources(context, stream, start, count_max)
         try:
             for segment in segments:
@@ -130,13 +129,15 @@ def packed_chunk(
             raise
         for row in in_memory:
             rest.add(row, 0, ROW_BYTES)
-        expect(len(rest.rows) > 0)
-        runs, numbered = StoredRuns(), zip(rest.rows, range(len(rest.rows), 0, -1))
+        packed_rows = bytes(rest.packed)
+        rows = [unpack_row(StreamRow, packed_rows, at) for at in range(0, len(packed_rows), ROW_BYTES)]
+        expect(len(rows) > 0)
+        runs, numbered = StoredRuns(), zip(rows, range(len(rows), 0, -1))
         try:
             parts, left = read_rows(runs, store, index.partition, stream, numbered, 1, bytes_max)
         except NotCachedError:
-            lookups = store.record_lookups(index.partition, rest.rows, bytes_max)
-            expect(len(rest.rows) <= rows_max and store.engine.cache.await_rows(lookups))
+            lookups = store.record_lookups(index.partition, rows, bytes_max)
+            expect(len(rows) <= rows_max and store.engine.cache.await_rows(lookups))
             raise
         chunk = new_tuple(Chunk, (parts, rest.head, False, runs.opened_bytes, 1, 1))
         expect(left == 1 and trim_chunk(chunk, after, reverse=False) is chunk)

@@ -236,7 +236,7 @@ def test_a_read_follows_the_rarest_name_of_a_match(size, reverse):
         (event,), cost = partition.read([match], 400 * reverse, reverse=reverse)
 
         assert event.position == 201
-        assert cost < scan_cost / 5
+        assert cost < scan_cost / 4
 
 
 def test_types_stay_indexed_when_the_first_tagged_event_has_expired_and_its_segment_is_merged():

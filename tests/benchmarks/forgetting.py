@@ -67,8 +67,8 @@ def history(store: rewind.Store, orders: int) -> Iterator[tuple[rewind.Store, st
         for step in range(STREAM_EVENTS):
             for order in range(first, min(first + OPEN_ORDERS, orders)):
                 customer = order % (100 * PERSONS)
-                ends = {0: Placed(customer, PADDING, "Ada"), STREAM_EVENTS - 1: Shipped(PADDING, "1 Elm Row")}
-                yield store, f"order-{order}", CODEC.encode(ends.get(step) or Added(customer, PADDING))
+                later = Added(customer, PADDING) if step < STREAM_EVENTS - 1 else Shipped(PADDING, "1 Elm Row")
+                yield store, f"order-{order}", CODEC.encode(later if step else Placed(customer, PADDING, "Ada"))
 
 
 def timed(node: LocalNode, action: Callable[[], object]) -> Times:

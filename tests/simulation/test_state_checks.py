@@ -20,7 +20,7 @@ BUGS = {  # by the message of the assertion that finds each
     "the window is counted": Change(Progress.sent, "- self.inflight_bytes += size"),
     "the index has the attached subscribers": Returns(Index.add),
     "an ended buffer keeps its checkpoint": Returns(LeasedBuffer._discard),
-    "idle with work": Change(DataLeader.is_idle, "- or self.groups.unproposed"),
+    "idle with work": Returns(DataLeader.next_proposal_us, 0),
 }
 
 

@@ -118,7 +118,11 @@ class MemoryEngine:
         first = bisect_left(found.keys, start)
         return [found.values[key] for key in found.keys[first : first + count]]
 
-    iterate_values = values
+    def iterate_values(self, table: str, start: bytes, count: int) -> Iterator[bytes]:
+        """Yield `values`, each read when it is taken."""
+        keys = self._read(table, start).keys
+        first = bisect_left(keys, start)
+        return (self._read(table, key).values[key] for key in keys[first : first + count])
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start."""

@@ -110,7 +110,8 @@ async def connected(world):
 async def borrowed(world):
     async with world.store.with_context(world.url.rpartition("/")[2].partition("?")[0]) as store:
         await submit(world, store)
-        await acknowledge(world, await store.group("g", ack_interval=2))
+        world.group = await store.group("g", ack_interval=2)  # A group that is dropped leaves in the background.
+        await acknowledge(world, world.group)
 
 
 async def subscription(world):

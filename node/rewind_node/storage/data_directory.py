@@ -95,7 +95,7 @@ class DataDirectory:
         self._shard_descriptor: int | None = os.open(path / SHARD, os.O_PATH)
         self.reserve = DiskReserve(self._shard_descriptor, engine.reusable_bytes)
         self._lock = lock
-        self._engine = engine
+        self.engine = engine
 
     @classmethod
     def open(cls, path: Path) -> "DataDirectory":
@@ -144,7 +144,7 @@ class DataDirectory:
 
     def close(self) -> None:
         """Close the store and release the lock. Uncommitted writes are lost."""
-        self._engine.close()
+        self.engine.close()
         if self._shard_descriptor is not None:
             os.close(self._shard_descriptor)
             self._shard_descriptor = None

@@ -71,6 +71,7 @@ class LmdbEngine(LmdbWriter):
     """`Tables` on the LMDB environment in one directory, with a journal once `keep_journal` has been called."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
+        self.file_commits = 0  # This counts LMDB's own commits. Only they make its file grow.
         self._journal_bytes = 0
         self._pages = FilePages(self._committed_root)
         self.cache = PageCache(self._pages)
@@ -426,6 +427,7 @@ class LmdbEngine(LmdbWriter):
         table = self._environment.open_db(JOURNAL_TABLE.encode(), txn=self._transaction)
         self._transaction.put(JOURNAL_KEY, pack_journal_state(self._journal.next_state), db=table)
         self._transaction.commit()
+        self.file_commits += 1
         self._pages.committed()
         self._freed_pages = 0
         self._reusable_bytes = None

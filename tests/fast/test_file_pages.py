@@ -24,6 +24,7 @@ LOOKUPS = {
     "scan": lambda engine: list(engine.scan("t", BETWEEN, ROWS[1500][0])),
     "reverse scan": lambda engine: list(engine.scan("t", ROWS[1300][0], BETWEEN, reverse=True)),
     "values": lambda engine: engine.values("t", KEY, 50),
+    "iterate_values": lambda engine: list(engine.iterate_values("t", KEY, 50)),
     "run": lambda engine: engine.run("t", KEY, 50),
     "around": lambda engine: engine.around("t", BETWEEN, 10),
 }
@@ -132,3 +133,19 @@ def test_a_walk_through_corrupt_pages_ends_without_an_error(engine, native, tmp_
         lasts.add(native.PageTrees(file, pages.page_bytes).missing(root, KEY, 50, random.random() < 0.5)[0])
 
     assert lasts >= {None, ROWS[1449][0], ROWS[1351][0]}
+
+
+def test_reading_ahead_requests_the_pages_beyond_the_first_that_is_missing(engine, tmp_path):
+    def read(engine):
+        try:
+            return engine.get("t", KEY)
+        except NotCachedError:
+            engine.cache.read_ahead("t", KEY, 200)
+            raise
+
+    evict(tmp_path)
+    finish(engine, read)
+
+    assert [engine.cache.attempt("other", engine.get, "t", ROWS[each][0]) for each in (1430, 1500)] == [
+        ROWS[each][1] for each in (1430, 1500)
+    ]

@@ -242,11 +242,18 @@ class RangeReader:
             rows = islice(read.rows_after(min(read.found.through, head)), count_max)
             sample = list(islice(rows, SAMPLE_ROWS))
             is_dense = len(sample) == SAMPLE_ROWS and 0 < sample[-1].index - sample[0].index < 2 * SAMPLE_ROWS
-            if is_dense and sample[-1].last_position - sample[0].first_position < SAMPLE_EVENTS_MAX:
+            if is_dense and self._may_be_small(partition, sample):
                 first = U64.pack(sample[0].index)
                 self._store.engine.cache.read_ahead(log_table(partition), first, min(count_max, AHEAD_ITEMS_MAX))
             else:
                 self._store.fetch_entries(partition, (row.index for row in chain(sample, rows)))
+
+    def _may_be_small(self, partition: int, rows: list[PositionRow]) -> bool:
+        """Return whether entries seem to be whole in the log's table. Large ones have further pieces elsewhere."""
+        with suppress(NotCachedError):
+            if len(self._store.engine.get(log_table(partition), U64.pack(rows[0].index)) or b"") == PIECE_BYTES:
+                return False
+        return rows[-1].last_position - rows[0].first_position < SAMPLE_EVENTS_MAX
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context

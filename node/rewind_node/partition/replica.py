@@ -549,7 +549,7 @@ class Replica(ABC):
         raft.check()
         assert self.damage is None, "a quarantined replica was left in service"
         assert self._stored_applied <= self.checkpointed <= self.applied <= raft.log.last_index
-        assert self.applied <= raft.commit or raft.log.horizon, "only a gap may reach beyond the commit index"
+        assert self.applied <= raft.commit or not self.is_complete, "only a gap may reach beyond the commit index"
         assert self._must_commit == any(output.writes for output in self.awaiting_sync)
         assert (leader is None) == (self.led_term == 0)
         assert leader is None or self.is_complete

@@ -13,6 +13,10 @@ SET_BACK_MIN = 1_000_000 << COUNTER_BITS
 # After such a setback, a client may advance the clock by this many ticks at a time. Each event takes one tick, and
 # other nodes stamp fewer events than this between two heartbeats.
 CLIENT_STEP_MAX = 1 << 20
+# But a node that restarts resumes up to 0.2 s ahead, which a client may report first. So larger steps are accepted up
+# to a total of five seconds in each minute, which still lets the wall clocks catch up.
+CLIENT_JUMPS_MAX = 5_000_000 << COUNTER_BITS
+MINUTE_US = 60_000_000
 TIMESTAMP_MAX = (1 << 64) - 1
 # The year 2103. Later clocks are ignored, so that timestamps cannot overflow.
 CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)
@@ -23,6 +27,7 @@ class HybridClock:
 
     def __init__(self, latest: int = 0) -> None:
         self.latest = latest
+        self._jumps = 0, 0  # a minute of the wall clock, and the sum of those larger steps in it
 
     # Short form: the node's `SteadyAppender.propose_draft`.
     def read(self, wall_us: int) -> int:
@@ -44,6 +49,10 @@ class HybridClock:
         limit = (wall_us + CLOCK_AHEAD_MAX_US) << COUNTER_BITS
         if self.latest > limit + SET_BACK_MIN:
             limit = self.latest + CLIENT_STEP_MAX
+            minute = wall_us // MINUTE_US
+            total = timestamp - self.latest + (self._jumps[1] if self._jumps[0] == minute else 0)
+            if timestamp > limit and total <= CLIENT_JUMPS_MAX:
+                limit, self._jumps = timestamp, (minute, total)
         self.observe(min(timestamp, limit))
 
 

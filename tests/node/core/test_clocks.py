@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_cluster.clock import CLIENT_STEP_MAX, CLOCK_AHEAD_MAX_US, CLOCK_MAX, COUNTER_BITS, microseconds
+from rewind_cluster.clock import CLIENT_STEP_MAX, CLOCK_AHEAD_MAX_US, CLOCK_MAX, COUNTER_BITS, HybridClock, microseconds
 from rewind_cluster.protocol.client_messages import ANY_VERSION, GetVersion, ListStreams, Ping, Pong, ReadStream
 from rewind_cluster.protocol.ranges import GetPosition, ReadAll, Subscribe
 from rewind_node.health.status import status
@@ -197,3 +197,15 @@ def test_a_subscription_reports_the_last_timestamp_of_filtered_events_once(clust
     heartbeat, _ = client.await_message(lambda message: getattr(message, "after", 0) == 2)
 
     assert (pushed.last_timestamp, heartbeat.last_timestamp) == (timestamp_of(appended), 0)
+
+
+def test_after_a_setback_a_client_brings_the_clocks_of_restarted_nodes_but_only_five_seconds_a_minute():
+    clock, restart = HybridClock(3600_000_000 << COUNTER_BITS), 200_000 << COUNTER_BITS
+
+    def step(wall_us):
+        before = clock.latest
+        clock.observe_client(before + restart, wall_us)
+        return clock.latest - before
+
+    assert [step(wall_us) for wall_us in range(27)] == [restart] * 25 + [CLIENT_STEP_MAX] * 2
+    assert step(60_000_000) == restart

@@ -133,19 +133,3 @@ def test_a_walk_through_corrupt_pages_ends_without_an_error(engine, native, tmp_
         lasts.add(native.PageTrees(file, pages.page_bytes).missing(root, KEY, 50, random.random() < 0.5)[0])
 
     assert lasts >= {None, ROWS[1449][0], ROWS[1351][0]}
-
-
-def test_reading_ahead_requests_the_pages_beyond_the_first_that_is_missing(engine, tmp_path):
-    def read(engine):
-        try:
-            return engine.get("t", KEY)
-        except NotCachedError:
-            engine.cache.read_ahead("t", KEY, 200)
-            raise
-
-    evict(tmp_path)
-    finish(engine, read)
-
-    assert [engine.cache.attempt("other", engine.get, "t", ROWS[each][0]) for each in (1430, 1500)] == [
-        ROWS[each][1] for each in (1430, 1500)
-    ]

@@ -36,34 +36,28 @@ cdef class PageTrees:
     """The trees in a memory map of an LMDB file. A page is read only if it is cached."""
 
     cdef const uint8_t[::1] file
-    cdef uint64_t page_bytes, page_count, last_node, visits_left, skips_left
+    cdef uint64_t page_bytes, last_node, visits_left
     cdef uint64_t[RECENT_PAGES] recent  # numbers of cached pages
     cdef double forget_at
     cdef list found
 
     def __init__(self, file, page_bytes):
-        self.file, self.page_bytes, self.page_count = file, page_bytes, len(file) // page_bytes
+        self.file, self.page_bytes = file, page_bytes
 
     def is_cached(self, uint64_t number):
         """Return whether a page is in memory now."""
-        if number < self.page_count and not is_resident(&self.file[number * self.page_bytes]):
-            return False
-        self.recent[number % RECENT_PAGES] = number
-        return True
+        return number >= self.file.shape[0] // self.page_bytes or is_resident(&self.file[number * self.page_bytes])
 
-    cpdef tuple missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse, uint64_t skips=0):
-        """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages.
-
-        The walk goes on past up to `skips` missing pages of the tree, each of which counts as one row.
-        """
+    cpdef tuple missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse):
+        """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages."""
         cdef double now = monotonic_s()
         if now >= self.forget_at:
             self.forget_at = now + RECENT_S
             for slot in range(RECENT_PAGES):
                 self.recent[slot] = 0
-        self.found, self.visits_left, self.skips_left = [], count + 2 * TREE_DEPTH_MAX, skips
+        self.found, self.visits_left = [], count + 2 * TREE_DEPTH_MAX
         try:
-            if self.walk(root, key, count, reverse, TREE_DEPTH_MAX) == 0 and not skips:
+            if self.walk(root, key, count, reverse, TREE_DEPTH_MAX) == 0:
                 if count > 1:
                     start = self.last_node + NODE_HEADER_BYTES
                     key = bytes(self.file[start : start + self.u16(self.last_node + 6)])
@@ -83,7 +77,7 @@ cdef class PageTrees:
 
     cdef int has(self, uint64_t number) except -1:
         """Return whether a page is cached, and otherwise add it to `found`."""
-        if number >= self.page_count:
+        if number >= self.file.shape[0] // self.page_bytes:
             raise IndexError
         if self.recent[number % RECENT_PAGES] != number:
             if not is_resident(&self.file[number * self.page_bytes]):
@@ -105,13 +99,8 @@ cdef class PageTrees:
         """Check the rows below a page. Return how many are still wanted after them, or -1 if the walk cannot go on."""
         cdef uint64_t node, first, each, page = number * self.page_bytes
         cdef Py_ssize_t slot, high, middle, count, order
-        if not depth or not self.visits_left:
+        if not depth or not self.visits_left or not self.has(number):
             return -1
-        if not self.has(number):
-            if not self.skips_left:
-                return -1
-            self.skips_left -= 1
-            return wanted - 1
         self.visits_left -= 1
         cdef bint is_branch = self.file[page + 10] & 1
         count = (<Py_ssize_t>self.u16(page + 12) - PAGE_HEADER_BYTES) // 2

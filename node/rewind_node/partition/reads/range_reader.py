@@ -21,7 +21,6 @@ A *run* is a record batch, the consecutive appends of one session. A *gap* is an
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, groupby, islice
 from operator import attrgetter
@@ -42,7 +41,6 @@ from rewind_node.partition.reads.hiding import hide_in_run
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
-from rewind_node.storage.base.page_cache import AHEAD_ITEMS_MAX
 from rewind_node.storage.log.log_pieces import PIECE_BYTES
 from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
@@ -52,8 +50,6 @@ ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry in Python, ab
 SCAN_POSITIONS_PER_NAME = 4  # So close to the end, for each tag and type of a query, a scan is faster than the index.
 INDEXED_TYPES_MAX = 64  # With more types in matches without tags, a read scans.
 SHORT_RANGE_EVENTS_MIN = 64  # Fewer matches before a miss of the page cache are not worth a second plan and a reply.
-SAMPLE_ROWS = 8  # So many index rows show whether a scan is among consecutive entries with few events.
-SAMPLE_EVENTS_MAX = 4 * SAMPLE_ROWS
 STEP_GROWTH_MAX = 8  # Each step of a read by the index fetches twice as many rows as the last, up to this factor.
 
 
@@ -229,31 +225,10 @@ class RangeReader:
             if add_entries(read, rows) and read.next_position != (0 if read.reverse else head + 1):
                 raise _hole(index, context, read.next_position)
         except NotCachedError:
-            self._fetch_ahead(read, head)
+            rows = islice(read.rows_after(min(found.through, head)), read.limits.count_max)
+            self._store.fetch_entries(index.partition, (row.index for row in rows))
             if not read.limits.may_be_short or found.through == found.after:
                 raise
-            if abs(found.through - found.after) < SHORT_RANGE_EVENTS_MIN and self._store.engine.cache.may_extend_wait():
-                raise
-
-    def _fetch_ahead(self, read: RangeRead, head: int) -> None:
-        """Request the entries that a scan needs next. Small ones that lie close together need no lookup each."""
-        partition, count_max = read.index.partition, read.limits.count_max
-        with suppress(NotCachedError):
-            rows = islice(read.rows_after(min(read.found.through, head)), count_max)
-            sample = list(islice(rows, SAMPLE_ROWS))
-            is_dense = len(sample) == SAMPLE_ROWS and 0 < sample[-1].index - sample[0].index < 2 * SAMPLE_ROWS
-            if is_dense and self._may_be_small(partition, sample):
-                first = U64.pack(sample[0].index)
-                self._store.engine.cache.read_ahead(log_table(partition), first, min(count_max, AHEAD_ITEMS_MAX))
-            else:
-                self._store.fetch_entries(partition, (row.index for row in chain(sample, rows)))
-
-    def _may_be_small(self, partition: int, rows: list[PositionRow]) -> bool:
-        """Return whether entries seem to be whole in the log's table. Large ones have further pieces elsewhere."""
-        with suppress(NotCachedError):
-            if len(self._store.engine.get(log_table(partition), U64.pack(rows[0].index)) or b"") == PIECE_BYTES:
-                return False
-        return rows[-1].last_position - rows[0].first_position < SAMPLE_EVENTS_MAX
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context

@@ -70,13 +70,8 @@ class Pages:
         """Return how often this thread has waited for a page."""
         return 0
 
-    def missing(
-        self, table: str, key: bytes, count: int, reverse: bool, skips: int = 0  # noqa: ARG002 - for subclasses
-    ) -> tuple[bytes | None, list[int]]:  # fmt: skip
-        """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages.
-
-        With `skips` the search goes on past so many missing pages, whose rows it cannot count, and gives no key.
-        """
+    def missing(self, table: str, key: bytes, count: int, reverse: bool) -> tuple[bytes | None, list[int]]:  # noqa: ARG002 - for subclasses
+        """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages."""
         return None, []
 
     def tree(self, table: str) -> tuple[object, int]:  # noqa: ARG002 - for subclasses
@@ -223,13 +218,6 @@ class PageCache:
                     action(item)
                 except NotCachedError:
                     continue
-
-    def read_ahead(self, table: str, key: bytes, count: int) -> None:
-        """After a `NotCachedError`, request the pages of up to `count` consecutive rows, in one search."""
-        wait = self._wait
-        if self.is_attempt and wait is not None and wait.requests and self._slots < AHEAD_SLOTS:
-            _, missing = self.pages.missing(table, key, count, False, AHEAD_SLOTS)
-            self._request(self.pages.now(), wait, self._extents(missing, self._is_sequential), 0)
 
     def may_extend_wait(self) -> bool:
         """After a `NotCachedError`, return whether an action may wait for more, although it could return a part.

@@ -50,14 +50,12 @@ class FilePages(Pages):
         """Return how often this thread has waited for a page."""
         return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
 
-    def missing(
-        self, table: str, key: bytes, count: int, reverse: bool, skips: int = 0
-    ) -> tuple[bytes | None, list[int]]:
+    def missing(self, table: str, key: bytes, count: int, reverse: bool) -> tuple[bytes | None, list[int]]:
         """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages."""
         if (trees := self._trees or self._map()) is None:
             return None, []
         root = self._roots.get(table) or self._roots.setdefault(table, self._find_root(table))
-        found: tuple[bytes | None, list[int]] = trees.missing(root, key, count, reverse, skips)
+        found: tuple[bytes | None, list[int]] = trees.missing(root, key, count, reverse)
         return found
 
     def tree(self, table: str) -> tuple[object, int]:

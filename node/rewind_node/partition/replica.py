@@ -24,6 +24,7 @@ from rewind_cluster.clock import HybridClock
 from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
 from rewind_cluster.raft.messages import NOBODY, Envelope, ReplicaId
@@ -336,6 +337,19 @@ class Replica(ABC):
             or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
         )
 
+    def may_defer_applying(self, now_us: int) -> bool:
+        """Return whether this is a follower of a data partition that has no readers, and nothing left to write."""
+        raft = self.raft
+        has_readers = self.reads.pending or raft.listens(now_us)
+        return self.partition != CONTROL and not (raft.led_term or has_readers or raft.has_output or self.awaiting_sync)
+
+    def apply_deferred(self, now_us: int) -> None:
+        """Apply a follower's committed entries after the turn's messages were sent."""
+        self._apply_deferred = False
+        self._advance(now_us)
+        if self.state_changed:
+            self.guard(self.put_state)
+
     def end_turn(self, now_us: int) -> int:
         """Apply the entries that a follower deferred in order to acknowledge sooner.
 
@@ -343,10 +357,7 @@ class Replica(ABC):
         next needs a turn even if nothing arrives: the clock's time in microseconds, or 0 for at once.
         """
         if self._apply_deferred and not self.awaiting_sync and self.has_batch_to_apply():
-            self._apply_deferred = False
-            self._advance(now_us)
-            if self.state_changed:
-                self.guard(self.put_state)
+            self.apply_deferred(now_us)
         is_behind = self.applied < self.raft.commit and self.damage is None and not self._apply_deferred
         if is_behind and self._apply_blocked and self.store.engine.cache.waits:
             is_behind = False  # The end of a wait gives every replica a turn.
@@ -409,10 +420,11 @@ class Replica(ABC):
         """Raise the data format to what the entries need, even if this node's map lacks their feature level."""
         if self.raft.log.horizon:
             self.store.raise_format(LEVEL_5_RECORDS)
-        if any(entry.has_tags for entry in entries):
-            self.store.raise_format(TAGGED_ENTRIES)
-        if any(map(erases_fields, entries)):
-            self.store.raise_format(ERASED_FIELDS)
+        for entry in entries:
+            if entry.has_tags:
+                self.store.raise_format(TAGGED_ENTRIES)
+            if erases_fields(entry):
+                self.store.raise_format(ERASED_FIELDS)
 
     def persisted(self) -> list[Envelope]:
         """Return the messages that can be sent now that the store has committed."""

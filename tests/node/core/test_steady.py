@@ -26,7 +26,7 @@ from rewind_cluster.raft.messages import (
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.core import retention
 from rewind_node.core.handlers.peer_protocol import INLINE_BYTES_MAX
-from rewind_node.core.node import MAINTENANCE_INTERVAL_US
+from rewind_node.core.node import BUSY_DELAY_US, MAINTENANCE_INTERVAL_US
 from rewind_node.core.steady import SHORT_SYNC_US
 from rewind_node.storage.base.layout import LEVEL_7_REACHED
 
@@ -344,3 +344,24 @@ def test_a_heartbeat_reply_waits_for_the_sync_only_while_syncs_are_short(start, 
     replies = [batch for _, to, batch, _ in batches if to is leader]
     counts = [(len(envelopes_of(each, HeartbeatReply)), len(envelopes_of(each, AppendReply))) for each in replies]
     assert counts == messages
+
+
+@pytest.mark.parametrize("stays_busy", [True, False])
+def test_a_busy_node_applies_one_follower_a_turn_and_the_rest_at_its_next_maintenance(start, named, stays_busy):
+    cluster = start(partitions=6)
+    client, host = cluster.client(), min(cluster.hosts, key=lambda each: each.node.leads)
+    for number in range(24):
+        client.append(f"order-{number}", named("event"))
+
+    def behind():
+        return sum(each.applied < each.raft.commit for each in host.state.replicas.values())
+
+    after_heartbeat(cluster)
+    count = behind()
+    cluster.until(lambda: behind() < count)
+    assert cluster.now_us % MAINTENANCE_INTERVAL_US >= BUSY_DELAY_US
+    assert behind() == count - 1 > 1
+
+    for milliseconds in [1] * count if stays_busy else [MAINTENANCE_INTERVAL_US // 1000]:
+        cluster.turns(milliseconds)
+    assert behind() == 0

@@ -41,17 +41,11 @@ cdef class Walk:
         return self.place == len(self.data)
 
     cdef inline Py_ssize_t skip(self, uint64_t size) except -1:
-        expect(size <= <uint64_t>(len(self.data) - self.place))
-        self.place += size
+        take(self, size)
         return size
 
     cdef inline int byte(self) except -1:
-        self.skip(1)
-        return <uint8_t>self.data[self.place - 1]
-
-    cdef inline uint64_t read(self, int size):
-        self.skip(size)
-        return number_at(self.data, self.place - size, size)
+        return take_number(self, 1)
 
     cdef inline bytes last(self, Py_ssize_t size):
         """Return the bytes that were just skipped."""
@@ -69,7 +63,7 @@ cdef class Walk:
         if head <= FIXED_NUMBER_MAX:
             return head
         expect(NUMBER_8 <= head <= NUMBER_64)
-        return self.read(1 << head - NUMBER_8)
+        return take_number(self, 1 << head - NUMBER_8)
 
     cdef uint64_t sum_of_counts(self, Py_ssize_t length):
         cdef uint64_t total = 0
@@ -82,14 +76,14 @@ cdef class Walk:
     cdef inline Py_ssize_t array_length(self) except -1:
         head = self.byte()
         if head == ARRAY_16:
-            return self.read(2)
+            return take_number(self, 2)
         expect(FIXED_ARRAY <= head < FIXED_TEXT)
         return head - FIXED_ARRAY
 
     cdef inline Py_ssize_t bytes_length(self) except -1:
         head = self.byte()
         expect(BYTES_8 <= head <= BYTES_32)
-        return self.skip(self.read(1 << head - BYTES_8))
+        return self.skip(take_number(self, 1 << head - BYTES_8))
 
     cdef bytes next_bytes(self):
         return self.last(self.bytes_length())

@@ -1,12 +1,17 @@
-# The only access to `bytes` that Cython does not check. Each function checks its whole slice once, in `slice_at`.
+# The only access to `bytes` that Cython does not check. Each function checks its whole slice once, in `slice_at`
+# or `take`.
 #
 # Cython would check each byte, and create three objects for each slice. That is a third of the cost of a small entry.
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.object cimport PyObject
 from libc.string cimport memchr, memcmp, memcpy
 
 cdef extern from "Python.h":
     int resize "PyByteArray_Resize"(object, Py_ssize_t) except -1
+    # These borrow their argument. Counting its references would take longer than a step of a `Walk` does.
+    Py_ssize_t size_of "PyBytes_GET_SIZE"(PyObject *)
+    const char *start_of "PyBytes_AS_STRING"(PyObject *)
 
 cdef uint64_t EACH_BYTE = 0x0101010101010101
 cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's CRC-32, repeated so that a build needs no zlib headers.
@@ -21,8 +26,23 @@ cdef inline const uint8_t *slice_at(bytes data, Py_ssize_t start, Py_ssize_t sto
     return <const uint8_t *>PyBytes_AS_STRING(data) + start
 
 
+cdef inline const uint8_t *take(Walk walk, uint64_t size) except NULL:
+    """Move a walk over its next bytes, and return them."""
+    cdef uint64_t start = walk.place, length = 0 if walk.data is None else size_of(<PyObject *>walk.data)
+    expect(start <= length and size <= length - start)
+    walk.place = start + size
+    return <const uint8_t *>start_of(<PyObject *>walk.data) + start
+
+
+cdef inline uint64_t take_number(Walk walk, int size):
+    return big_endian(take(walk, size), size)
+
+
 cdef inline uint64_t number_at(bytes data, Py_ssize_t start, int size):
-    cdef const uint8_t *at = slice_at(data, start, start + size)
+    return big_endian(slice_at(data, start, start + size), size)
+
+
+cdef inline uint64_t big_endian(const uint8_t *at, int size) noexcept:
     cdef uint64_t value = 0
     cdef int place
     for place in range(size):

@@ -13,7 +13,7 @@ cdef inline Py_ssize_t open_tags(Walk walk, Py_ssize_t start, Py_ssize_t end) ex
     if end - start < TAGS_KEY_AT + TAGS_KEY_BYTES or number_at(walk.data, start, 1) != MAP_16:
         return 0
     walk.place = start + TAGS_KEY_AT
-    return walk.array_length() if walk.read(TAGS_KEY_BYTES) == TAGS_KEY else 0
+    return walk.array_length() if take_number(walk, TAGS_KEY_BYTES) == TAGS_KEY else 0
 
 
 cdef list read_tags(Walk walk, Py_ssize_t start, Py_ssize_t end):

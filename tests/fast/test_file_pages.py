@@ -130,6 +130,24 @@ def test_a_walk_through_corrupt_pages_ends_without_an_error(engine, native, tmp_
         file[start : start + pages.page_bytes] = intact
         for _ in range(random.choice((1, 10, 1000))):
             file[start + random.randrange(random.choice((32, pages.page_bytes)))] = random.randrange(256)
-        lasts.add(native.PageTrees(file, pages.page_bytes).missing(root, KEY, 50, random.random() < 0.5)[0])
+        trees = native.PageTrees(file, pages.page_bytes)
+        assert trees.missing_ahead(root, KEY, 50) == []
+        lasts.add(trees.missing(root, KEY, 50, random.random() < 0.5)[0])
 
     assert lasts >= {None, ROWS[1449][0], ROWS[1351][0]}
+
+
+def test_reading_ahead_requests_the_pages_beyond_the_first_that_is_missing(engine, tmp_path):
+    def read(engine):
+        try:
+            return engine.get("t", ROWS[1430][0])
+        except NotCachedError:
+            engine.cache.read_ahead("t", KEY, 200)
+            raise
+
+    evict(tmp_path)
+    finish(engine, LOOKUPS["get"])
+    finish(engine, read)
+
+    for key, value in ROWS[1460], ROWS[1500]:
+        assert engine.cache.attempt("other", engine.get, "t", key) == value

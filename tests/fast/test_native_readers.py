@@ -244,6 +244,7 @@ def test_altered_blocks_of_the_index_are_read_identically(agreed, monkeypatch, s
         for stream in [each for each in STREAMS if each.encode() in value] * 10:
             resealed = layout.seal(key, altered(value[:-4], log.chance))
             log.store.engine.put(layout.STREAMS, [(key, log.chance.choice([resealed, resealed, value[:-1]]))])
+            log.index.streams._recent.clear()
             agreed(log.index.streams.segments.row_at, context, stream, log.chance.randrange(20))
             errors += "DamagedError" in agreed(lambda *read: read_stream(*read)[:3], log, context, stream)
         log.store.engine.put(layout.STREAMS, [(key, value)])
@@ -262,6 +263,54 @@ def test_a_command_reads_its_stream_and_fills_the_cache_without_the_reference(ag
     with patch.object(StreamReader, "chunk", None):
         assert read() == expected
     assert all(cached for _, cached in expected)
+
+
+@pytest.mark.usefixtures("agreed")
+def test_a_repeated_read_and_the_append_after_it_search_no_segment():
+    log = StoredLog(1, 40, sizes=(5,))
+    log.checkpoint(40)
+    chunk = read_stream(log, 2, "bé")
+
+    with patch.object(log.store.engine, "floor", side_effect=AssertionError):
+        assert read_stream(log, 2, "bé") == chunk
+        assert log.index.head(2, "bé") == log.index.streams.known_head(2, "bé", crc32("bé".encode())) == chunk.version
+
+
+@pytest.mark.usefixtures("agreed")
+def test_the_rows_that_a_read_has_kept_hide_neither_earlier_rows_nor_a_checkpoint_nor_expiry():
+    log = StoredLog(1, 40, sizes=(5,), compacted=0)
+    version = log.index.head(1, "a-1")
+    read_stream(log, 1, "a-1", 4)
+    whole = read_stream(log, 1, "a-1")
+    assert (whole.appends[0].first_version, whole.version) == (1, version)
+
+    log.checkpoint(40)
+    assert log.index.head(1, "a-1") == version
+    assert read_stream(log, 1, "a-1") == whole
+
+    log.expire(sum(each.context == 1 for each in log.originals))
+    assert log.index.head(1, "a-1") == 0
+    assert read_stream(log, 1, "a-1").appends == []
+
+
+@pytest.mark.usefixtures("agreed")
+def test_a_scan_that_misses_a_page_requests_its_next_index_row_first_and_reads_ahead_within_its_limit():
+    log, calls = StoredLog(2, 60, sizes=(5,), compacted=0, splits=(False,)), []
+    engine = log.store.engine
+
+    with (
+        patch.object(engine, "iterate_values", side_effect=NotCachedError),
+        patch.object(log.store, "fetch_entries", lambda _, indexes: calls.append(list(indexes))),
+        patch.object(engine.cache, "read_ahead", lambda _, key, count: calls.append((int.from_bytes(key), count))),
+    ):
+        found = read_range(log, 1, 0, ALL, Limits(80, MUCH, MUCH, may_be_short=True))
+
+    last, following = next(
+        pair
+        for pair in pairwise(each for each in log.originals if each.context == 1)
+        if pair[1].first_position > found.through
+    )
+    assert calls[:2] == [[following.index], (last.index, 81 - found.events)]
 
 
 def test_entries_are_decoded_identically(native):

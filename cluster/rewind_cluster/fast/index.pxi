@@ -5,6 +5,8 @@ from cpython.unicode cimport PyUnicode_Compare
 # The filters' bits are part of the stored format, so these never change.
 cdef uint64_t SPREAD = 0x9E3779B97F4A7C15
 
+cdef Py_ssize_t VIEW_PROBES_MIN = 8  # A typed view of a filter costs as much as so many probes without one.
+
 
 cdef inline uint64_t filter_number(uint64_t checksum) noexcept:
     return checksum ^ checksum * (SPREAD >> 32) >> 15
@@ -22,16 +24,19 @@ def set_bits(uint64_t[::1] words not None, names):
 
 
 def suspects(filters, checksums):
-    cdef const uint64_t[::1] words
-    cdef uint64_t count, checksum, bits
+    cdef const uint64_t[::1] view
+    cdef uint64_t count, checksum, bits, word
     cdef Py_ssize_t number, place
+    cdef bint has_view = len(checksums) >= VIEW_PROBES_MIN
     found = []
     for number, each in enumerate(filters):
         words = each.words
         count = len(words)
+        if has_view:
+            view = words
         for place, checksum in enumerate(checksums):
-            bits = filter_bits(checksum)
-            if words[filter_number(checksum) % count] & bits == bits:
+            bits, word = filter_bits(checksum), filter_number(checksum) % count
+            if (view[word] if has_view else <uint64_t>words[word]) & bits == bits:
                 found.append((number, place))
     return found
 

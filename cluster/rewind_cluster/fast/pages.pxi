@@ -20,6 +20,7 @@ cdef enum:
     NODE_HEADER_BYTES = 8
     TREE_DEPTH_MAX = 32  # LMDB's own limit. A corrupt tree can have a cycle.
     MISSING_PAGES_MAX = 512  # per lookup, which is more than may be requested at once
+    SKIPPED_LEAVES_MAX = 64
     RECENT_PAGES = 4096
 
 cdef double RECENT_S = 0.1  # A page that was cached is believed to stay so for this long, which saves system calls.
@@ -36,17 +37,29 @@ cdef class PageTrees:
     """The trees in a memory map of an LMDB file. A page is read only if it is cached."""
 
     cdef const uint8_t[::1] file
-    cdef uint64_t page_bytes, last_node, visits_left
+    cdef uint64_t page_bytes, page_count, last_node, visits_left, skips_left
+    cdef int leaf_depth  # that of the walk's first leaf, or 0 before it
     cdef uint64_t[RECENT_PAGES] recent  # numbers of cached pages
     cdef double forget_at
     cdef list found
 
     def __init__(self, file, page_bytes):
-        self.file, self.page_bytes = file, page_bytes
+        self.file, self.page_bytes, self.page_count = file, page_bytes, len(file) // page_bytes
 
     def is_cached(self, uint64_t number):
         """Return whether a page is in memory now."""
-        return number >= self.file.shape[0] // self.page_bytes or is_resident(&self.file[number * self.page_bytes])
+        if number < self.page_count and not is_resident(&self.file[number * self.page_bytes]):
+            return False
+        self.recent[number % RECENT_PAGES] = number
+        return True
+
+    def missing_ahead(self, uint64_t root, bytes key, Py_ssize_t count):
+        """Return the missing pages of `count` rows after a cached one. A missing leaf counts as one row."""
+        self.skips_left = SKIPPED_LEAVES_MAX
+        try:
+            return self.missing(root, key, count, False)[1]
+        finally:
+            self.skips_left = 0
 
     cpdef tuple missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse):
         """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages."""
@@ -55,7 +68,7 @@ cdef class PageTrees:
             self.forget_at = now + RECENT_S
             for slot in range(RECENT_PAGES):
                 self.recent[slot] = 0
-        self.found, self.visits_left = [], count + 2 * TREE_DEPTH_MAX
+        self.found, self.visits_left, self.leaf_depth = [], count + 2 * TREE_DEPTH_MAX, 0
         try:
             if self.walk(root, key, count, reverse, TREE_DEPTH_MAX) == 0:
                 if count > 1:
@@ -77,7 +90,7 @@ cdef class PageTrees:
 
     cdef int has(self, uint64_t number) except -1:
         """Return whether a page is cached, and otherwise add it to `found`."""
-        if number >= self.file.shape[0] // self.page_bytes:
+        if number >= self.page_count:
             raise IndexError
         if self.recent[number % RECENT_PAGES] != number:
             if not is_resident(&self.file[number * self.page_bytes]):
@@ -99,8 +112,13 @@ cdef class PageTrees:
         """Check the rows below a page. Return how many are still wanted after them, or -1 if the walk cannot go on."""
         cdef uint64_t node, first, each, page = number * self.page_bytes
         cdef Py_ssize_t slot, high, middle, count, order
-        if not depth or not self.visits_left or not self.has(number):
+        if not depth or not self.visits_left:
             return -1
+        if not self.has(number):
+            if self.skips_left < 2 or depth != self.leaf_depth:
+                return -1
+            self.skips_left -= 1
+            return wanted - 1
         self.visits_left -= 1
         cdef bint is_branch = self.file[page + 10] & 1
         count = (<Py_ssize_t>self.u16(page + 12) - PAGE_HEADER_BYTES) // 2
@@ -118,7 +136,7 @@ cdef class PageTrees:
             if is_branch:
                 wanted = self.walk(self.u48(node), key, wanted, reverse, depth - 1)
             else:
-                wanted, self.last_node = wanted - 1, node
+                wanted, self.last_node, self.leaf_depth = wanted - 1, node, depth
                 if self.u16(node + 4) & 1:  # The value has pages of its own.
                     first = self.u48(node + NODE_HEADER_BYTES + self.u16(node + 6))
                     value_bytes = self.u16(node) | self.u16(node + 2) << 16
@@ -126,6 +144,10 @@ cdef class PageTrees:
                         if not self.has(each) and len(self.found) >= MISSING_PAGES_MAX:
                             return -1
             slot += -1 if reverse else 1
+        # The next branch above leaves hides hundreds of them, so a scan requests it early, and before all others.
+        if self.skips_left and is_branch and depth == self.leaf_depth + 2 and slot < count:
+            if not self.has(self.u48(self.node_at(page, slot))):
+                self.found.insert(0, self.found.pop())
         return wanted
 
 

@@ -57,6 +57,7 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
                     return False
         finally:
             builder.save()
+            read.dense_index = builder.last_index if builder.dense_count >= DENSE_ENTRIES_MIN else 0
     return True
 
 

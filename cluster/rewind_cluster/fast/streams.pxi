@@ -1,5 +1,9 @@
 # Native reads of a stream, from the blocks of the index to the packed reply; see `rewind_node.partition.reads.chunks`.
 
+import zlib
+
+cdef object long_crc32 = zlib.crc32  # For a whole block it is worth a Python call.
+
 cdef enum:  # Part of the stored format, so they never change; see `rewind_node.storage.index.stream_blocks`.
     BLOCK_HEAD_BYTES = 4
     ROW_BYTES = 28
@@ -39,7 +43,7 @@ cdef class BlockCursor:
     cdef int open(self, bytes key, bytes value) except -1:
         cdef Py_ssize_t end = len(value) - SEAL_BYTES, count, place, name_end, last_at = 0, last_end = 0
         cdef int order = 0
-        expect(end >= BLOCK_HEAD_BYTES and number_at(value, end, SEAL_BYTES) == crc32_of_slice(value, 0, end, crc32(key)))
+        expect(end >= BLOCK_HEAD_BYTES and number_at(value, end, SEAL_BYTES) == long_crc32(value[:end], crc32(key)))
         count = number_at(value, 0, 2)
         self.start = self.stop = BLOCK_HEAD_BYTES + number_at(value, 2, 2)
         self.value, self.following, place = value, value[BLOCK_HEAD_BYTES : self.start], self.start + count * ROW_BYTES
@@ -127,8 +131,10 @@ def packed_chunk(
         except NotCachedError:
             expect(store.engine.cache.await_rows(index.streams.lookups(context, stream, start, count_max)))
             raise
-        for row in in_memory:
-            rest.add(row, 0, ROW_BYTES)
+        if 0 < len(rest.packed) <= rows_max * ROW_BYTES:
+            index.streams.keep_stored_rows(context, stream, bytes(rest.packed))
+        for each in in_memory:
+            rest.add(each, 0, len(each))
         packed_rows = bytes(rest.packed)
         rows = [unpack_row(StreamRow, packed_rows, at) for at in range(0, len(packed_rows), ROW_BYTES)]
         expect(len(rows) > 0)

@@ -42,12 +42,7 @@ class StoredLog:
         self.store.create_partition(1)
         self.index = EventIndex(1, self.store, 0)
         self.originals = [self._index_new_entry(number) for number in range(1, length // 2)]
-        self.index.positions.freeze()
-        self.index.positions.write()
-        self.index.streams.freeze()
-        while not self.index.streams.write(length):
-            pass
-        self.index.streams.finish_checkpoint(length // 2 - 1)
+        self.checkpoint(length // 2 - 1)
         self.originals += [self._index_new_entry(number) for number in range(length // 2, length + 1)]
         deletions = self._delete(length)
         entries = [
@@ -58,6 +53,15 @@ class StoredLog:
         ]
         self.entries = merge_gaps(entries, [each.is_gap for each in entries], length + 1)
         self.store.append_entries(1, self.entries)
+
+    def checkpoint(self, applied: int) -> None:
+        """Store the index rows that are in memory."""
+        self.index.positions.freeze()
+        self.index.positions.write()
+        self.index.streams.freeze()
+        while not self.index.streams.write(applied):
+            pass
+        self.index.streams.finish_checkpoint(applied)
 
     def expire(self, count: int) -> None:
         """Let the first entries of context 1 expire."""

@@ -39,6 +39,7 @@ SAMPLES_PER_BUCKET = 8  # enough that few buckets are much larger than the avera
 
 VERSION_MAX = (1 << 64) - 1
 ROWS_AT_ONCE = 256  # rows passed to the segment writer in one call
+RECENT_STREAMS_MAX = 64  # per partition; a command appends a few milliseconds after its read
 NAMES_DISTRIBUTED_PER_ROW = 8  # names distributed to buckets in the time that writing one row takes
 
 
@@ -186,6 +187,7 @@ class StreamIndex:
         self._writing: _Writing | None = None  # the first of those, once it is begun
         self._written: list[tuple[int, SegmentWriter]] = []
         self._names: dict[tuple[int, int], list[str]] = {}  # sorted stream names for listings, by context and table
+        self._recent: dict[tuple[int, str], bytes] = {}  # see `keep_stored_rows`
 
     def close(self) -> None:
         """Abandon a checkpoint and a merge. Their reference cycles would keep the filters in memory for very long."""
@@ -259,6 +261,8 @@ class StreamIndex:
         in_memory = self._fresh.get(context, _EMPTY).get(stream) or self._frozen.get(context, _EMPTY).get(stream)
         if in_memory is not None:
             return _last_version(_rows(in_memory)[-1])
+        if stored := self._recent.get((context, stream)):
+            return _last_version(stored[-ROW.size :])
         row = self.segments.row_at(context, stream, VERSION_MAX)
         return 0 if row is None else row.last_version
 
@@ -267,6 +271,8 @@ class StreamIndex:
         rows = self._fresh.get(context, _EMPTY).get(stream) or self._frozen.get(context, _EMPTY).get(stream)
         if rows is not None:
             return _last_version(rows if isinstance(rows, bytes) else rows[-1])
+        if self._recent and (stored := self._recent.get((context, stream))):
+            return _last_version(stored[-ROW.size :])
         return 0 if self.segments.rules_out(context, checksum) else None
 
     def last_row(self, context: int, stream: str) -> tuple[int, ...] | None:
@@ -346,7 +352,18 @@ class StreamIndex:
                 in_memory += rows[start : start + count_max + 2]
         if in_memory and _first_version(in_memory[0]) <= after + 1:
             return [], in_memory
+        if (stored := self._recent.get((context, stream))) and _first_version(stored[: ROW.size]) <= after + 1:
+            return [], [stored, *in_memory]
         return [segment.key for segment in self.segments.candidates(context, stream.encode())], in_memory
+
+    def keep_stored_rows(self, context: int, stream: str, packed: bytes) -> None:
+        """Keep the last rows that the segments have of a stream, joined, until a checkpoint adds a segment.
+
+        They serve the next attempt of a read that waits for the disk, and the append that usually follows a read.
+        """
+        if len(self._recent) >= RECENT_STREAMS_MAX:
+            del self._recent[next(iter(self._recent))]
+        self._recent[context, stream] = packed
 
     def _rows_by_table(
         self, context: int, stream: str, after: int, since: int, *, reverse: bool
@@ -501,6 +518,7 @@ class StreamIndex:
         self._frozen = {}
         self._written, self.has_waited = [], False
         self._names.clear()
+        self._recent.clear()
 
     # Merges.
 

@@ -134,6 +134,7 @@ class RangeRead:
     reverse: bool
     visible_runs: Callable[[EventIndex, int, PositionRow], tuple[Runs, int]]
     skips: bool = False  # The rows are proposals of the tag index, and no event between them matches.
+    dense_index: int = 0  # the last entry that the native loop has read, if those before it were small and adjacent
 
     @property
     def next_position(self) -> int:
@@ -225,10 +226,20 @@ class RangeReader:
             if add_entries(read, rows) and read.next_position != (0 if read.reverse else head + 1):
                 raise _hole(index, context, read.next_position)
         except NotCachedError:
-            rows = islice(read.rows_after(min(found.through, head)), read.limits.count_max)
-            self._store.fetch_entries(index.partition, (row.index for row in rows))
+            self._fetch_ahead(read, head)
             if not read.limits.may_be_short or found.through == found.after:
                 raise
+
+    def _fetch_ahead(self, read: RangeRead, head: int) -> None:
+        """Request the entries that a scan needs next. Adjacent ones need no lookup each."""
+        store, partition, found = self._store, read.index.partition, read.found
+        indexes = (row.index for row in islice(read.rows_after(min(found.through, head)), read.limits.count_max))
+        if read.dense_index and not read.reverse:
+            # The next read begins at this row of the index, so its page must not wait for room in the disk's queue.
+            store.fetch_entries(partition, islice(indexes, 1))
+            count = min(read.limits.count_max - found.events, head - found.through)
+            store.engine.cache.read_ahead(log_table(partition), U64.pack(read.dense_index), 1 + max(0, count))
+        store.fetch_entries(partition, indexes)
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context

@@ -20,7 +20,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar, TypeVarTuple
+from typing import Final, TypeVar, TypeVarTuple
+
+import msgspec
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.errors import NotCachedError
@@ -74,6 +76,10 @@ class Pages:
         """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages."""
         return None, []
 
+    def missing_ahead(self, table: str, key: bytes, count: int) -> list[int]:
+        """Return missing pages of about `count` rows after a cached one, if possible also those beyond the first."""
+        return self.missing(table, key, count, False)[1]
+
     def tree(self, table: str) -> tuple[object, int]:  # noqa: ARG002 - for subclasses
         """Return the native object that answers `missing`, if there is one, and a table's root page in it."""
         return None, 0
@@ -86,12 +92,13 @@ class Pages:
         """Start to read pages into memory, and return at once."""
 
 
-class _Request(NamedTuple):
+class _Request(msgspec.Struct, gc=False):
     """A read in flight: the page that is wanted of it, and the time and the number of major faults at its start."""
 
     page: int
     began_at: float
     faults: int
+    slots: int
 
 
 @dataclass(slots=True)
@@ -219,6 +226,13 @@ class PageCache:
                 except NotCachedError:
                     continue
 
+    def read_ahead(self, table: str, key: bytes, count: int) -> None:
+        """Do a `look_ahead` for up to `count` rows that follow a cached one, in one search."""
+        wait = self._wait
+        if self.is_attempt and wait is not None and wait.requests and self._slots < AHEAD_SLOTS:
+            missing = self.pages.missing_ahead(table, key, min(count, AHEAD_ITEMS_MAX))
+            self._request(self.pages.now(), wait, self._extents(missing, self._is_sequential), 0)
+
     def may_extend_wait(self) -> bool:
         """After a `NotCachedError`, return whether an action may wait for more, although it could return a part.
 
@@ -335,8 +349,9 @@ class PageCache:
             if extent not in self._in_flight:
                 if self._slots >= (AHEAD_SLOTS if wait.requests else FIRST_SLOTS) + extra_slots:
                     return False
-                self._in_flight[extent] = _Request(page, now, self._faults)
-                self._slots += self._slots_of(extent)
+                slots = len(extent) * self.pages.page_bytes // SLOT_BYTES or 1
+                self._in_flight[extent] = _Request(page, now, self._faults, slots)
+                self._slots += slots
                 self.pages.request(extent)
                 if page != extent.start:  # The kernel cuts a request to the size of the disk's read-ahead.
                     self.pages.request(range(page, extent.stop))
@@ -355,9 +370,6 @@ class PageCache:
             return {range(start, start + size): pages[0] for start, pages in blocks.items()}
         return {range(min(pages), max(pages) + 1): pages[0] for pages in blocks.values()}
 
-    def _slots_of(self, extent: range) -> int:
-        return max(1, len(extent) * self.pages.page_bytes // SLOT_BYTES)
-
     def _collect_arrivals(self, now: float) -> None:
         """Drop the requests that have been served or have timed out, and repeat those that are late.
 
@@ -368,9 +380,10 @@ class PageCache:
         """
         if repeats := now - self._repeated_at >= REPEAT_S:
             self._repeated_at = now
-        for extent, (page, began_at, faults) in list(self._in_flight.items()):
+        for extent, request in list(self._in_flight.items()):
+            page, began_at = request.page, request.began_at
             if self.pages.is_cached(page):
-                self._requests_work = self._requests_work or faults == self.pages.major_faults()
+                self._requests_work = self._requests_work or request.faults == self.pages.major_faults()
                 if self._requests_work:
                     self._arrived_at, self._suspension_s = now, REQUEST_TIMEOUT_S
             elif now - began_at < REQUEST_TIMEOUT_S:
@@ -383,7 +396,7 @@ class PageCache:
                 self.forget_pages()
                 return
             del self._in_flight[extent]
-            self._slots -= self._slots_of(extent)
+            self._slots -= request.slots
 
     def forget_pages(self) -> None:
         """Drop all requests, as when the file was replaced. The next `poll` ends the waits for them."""

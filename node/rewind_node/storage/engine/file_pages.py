@@ -58,7 +58,12 @@ class FilePages(Pages):
         found: tuple[bytes | None, list[int]] = trees.missing(root, key, count, reverse)
         return found
 
-    def tree(self, table: str) -> tuple[object, int]:
+    def missing_ahead(self, table: str, key: bytes, count: int) -> list[int]:
+        """Return missing pages of about `count` rows after a cached one, also those beyond the first."""
+        trees, root = self.tree(table)
+        return [] if trees is None else trees.missing_ahead(root, key, count)
+
+    def tree(self, table: str) -> tuple[Any, int]:
         """Return the native object that answers `missing`, if there is one, and a table's root page in it."""
         return (self._trees, self._roots[table]) if table in self._roots else (None, 0)
 

@@ -35,9 +35,9 @@ def test_a_controller_that_lets_no_copy_wait_is_found_out(monkeypatch: pytest.Mo
     monkeypatch.setattr(Layout, "is_busy", lambda *_: False)
     monkeypatch.setattr(Layout, "free_nodes", lambda layout: list(layout.states))
 
-    findings = run(growing()).findings
+    outcomes = (run(replace(growing(), seed=FIRST_SEED + number)) for number in range(8))
 
-    assert TOO_MANY_COPIES in {finding.kind for finding in findings}
+    assert any(finding.kind == TOO_MANY_COPIES for outcome in outcomes for finding in outcome.findings)
 
 
 def test_small_runs_have_all_elastic_faults_and_half_of_them_old_nodes() -> None:

@@ -37,9 +37,10 @@ def test_a_copy_of_a_disk_starts_beside_its_original_and_ends(bootstrapped: Any)
     assert bootstrapped.hosts[1].starts == 1
 
 
-def test_no_copy_starts_while_its_original_is_away(bootstrapped: Any) -> None:
+@pytest.mark.parametrize("fault", ["crash", "cut-off"])
+def test_no_copy_starts_while_its_original_is_away(bootstrapped: Any, fault: str) -> None:
     bootstrapped.wait(4_000_000)
-    strike(bootstrapped, "crash", 1)
+    strike(bootstrapped, fault, 1)
 
     strike(bootstrapped, "copy", 1)
 

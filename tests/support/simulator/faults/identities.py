@@ -118,6 +118,7 @@ def _is_known(world: World, host: Host) -> bool:
     return all(
         other.node is not None
         and not other.paused
+        and world.network.connects(host, other)  # A link stays up for a while after a cut.
         and other.node.state.peers.link_answered_by(node.state.nonce) is not None
         and host.node_id in other.node.state.peers.routes.values()
         for other in others

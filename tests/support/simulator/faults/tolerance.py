@@ -75,7 +75,7 @@ def may_miss(world: World, host: Host, partition: int) -> bool:
         return False
     nodes = _next_voters(world, partition)
     unnoticed = nodes & _unnoticed_faults(world, partition)
-    return host.node_id not in nodes or not unnoticed or 2 * len({*unnoticed, host.node_id}) < len(nodes)
+    return host.node_id not in nodes or 2 * len({*unnoticed, host.node_id}) < len(nodes)
 
 
 def _unnoticed_faults(world: World, partition: int) -> set[str]:

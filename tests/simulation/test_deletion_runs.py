@@ -12,6 +12,7 @@ from planted import erased_fields
 from planted.gone import PLANTS
 from planted.plant import Change, Plant, planted
 from simulator import findings
+from simulator.campaign import run_seed
 from simulator.deletions.plans import FIRST_SEED, KINDS
 from simulator.disasters.plans import BACKUP, LOST_MAJORITY, TOTAL_LOSS
 from simulator.network import CALM
@@ -112,6 +113,10 @@ ONCE_FAILED = {
 @pytest.mark.parametrize("name", ONCE_FAILED)
 def test_a_seed_that_once_failed_is_clean(name: str) -> None:
     assert not run(draw_plan(ONCE_FAILED[name])).findings
+
+
+def test_a_node_may_find_corruption_in_the_last_checkpoint_before_it_exits() -> None:
+    assert not run_seed(2_533_409).violations
 
 
 def test_the_seeds_have_every_operation_and_some_disasters() -> None:

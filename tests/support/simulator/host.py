@@ -345,6 +345,7 @@ class Host(Machine):
             if transport.congestion.until_us:
                 node.set_congested(transport.congestion.routes())
             turn(node, transport, NOTHING_READY, now_us, self.clock.wall_us(begun_us), self._measure_us)
+            check_all(node.state.replicas.values())  # `finish` may find corruption, and then nothing is served.
             over = self._stopping.is_over(node, now_us)
             if over:
                 node.finish()
@@ -362,7 +363,6 @@ class Host(Machine):
             self._crash_within(self._crash_step, begun_us)
         transport.dial(node.state.peers.dialled)
         self._plan_next(node)
-        check_all(node.state.replicas.values())
         for listener in world.turn_listeners:
             listener(self)
 

@@ -154,16 +154,20 @@ class GroupAdmin:
         for partition, listing in (yield from self._list(None)).items():
             for row in listing.groups:
                 found.setdefault(row.group, {})[partition] = row
-        return [_status(name, found[name], []) for name in sorted(found)]
+        heads = yield from self._unclaimed_heads(list(found.values()))
+        return [_status(name, found[name], [], heads) for name in sorted(found)]
 
     def status(self, name: str) -> Steps[GroupStatus]:
         """Return one group's status."""
         name = arguments.check_group(name)
         rows, members = yield from self._find(name)
-        # Without this, a group whose first members have not claimed their partitions yet would show no lag.
-        unclaimed = [each for each in self._calls.partitions if each not in rows] if members else []
-        heads = yield {each: get_position(self._origin, each, FRESH, self._left_us) for each in unclaimed}
-        return _status(name, rows, members, sum(heads.values()))
+        heads = yield from self._unclaimed_heads([rows])
+        return _status(name, rows, members, heads)
+
+    def _unclaimed_heads(self, groups: Sequence[Mapping[int, GroupRow]]) -> Steps[dict[int, int]]:
+        """Return the newest position of each partition that one of the groups has not claimed yet."""
+        unclaimed = [each for each in self._calls.partitions if any(each not in rows for rows in groups)]
+        return dict((yield {each: get_position(self._origin, each, FRESH, self._left_us) for each in unclaimed}))
 
     def oldest_unsettled(self, status: GroupStatus) -> Steps[dict[int, Event | Missing]]:
         """Return the event after a group's checkpoint, for each partition in which it lags."""
@@ -277,8 +281,9 @@ class GroupAdmin:
         return dict((yield requests))
 
 
-def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], unclaimed: int = 0) -> GroupStatus:
-    """Return a group's status. `unclaimed`: the number of events in partitions where it has no state yet."""
+def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], heads: Mapping[int, int]) -> GroupStatus:
+    """Return a group's status. In a partition where it has no state yet, all events up to the head count as lag."""
+    unclaimed = sum(head for number, head in heads.items() if number not in rows)
     partitions = {
         number: GroupPartition(
             owner=row.owner.hex() or None,

@@ -261,6 +261,23 @@ def test_a_group_whose_members_have_claimed_nothing_yet_shows_its_lag(store: Any
     store.call(group.close, timeout=0.01)
 
 
+def test_the_lag_includes_the_partitions_that_a_group_has_not_claimed(store: Any, server: Any) -> None:
+    store.append(*"aaa")
+    unclaimed = server.cluster.partition_of("a")
+    for node in server.cluster.nodes:
+        node.answer = lambda message, _: [] if type(message) is ClaimGroup and message.partition == unclaimed else None
+    group = store.group()
+    until(store, lambda: bool(server.cluster.groups.by_place))
+
+    [listed] = store.call(store.store.groups)
+    store.call(group.close, timeout=0.01)
+    server.cluster.groups.members.clear()
+    without_members = store.call(store.store.group_status, "mailer")
+
+    assert (listed.lag, without_members.lag) == (3, 3)
+    assert unclaimed not in listed.partitions
+
+
 def test_wrong_arguments_of_the_calls_about_groups_are_refused(store: Any) -> None:
     calls = store.store
     store.call(calls.reset_group, "mailer", None)

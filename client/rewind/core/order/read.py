@@ -32,7 +32,7 @@ from rewind_cluster.names import CONTROL
 
 # A round reads this much of each partition, because smaller chunks make a read noticeably slower.
 PARTITION_BYTES = 256 * 1024
-BUFFER_BYTES_MIN = 4 * 1024 * 1024  # A round reads nearly as much as an unordered read has in flight.
+BUFFER_BYTES_MIN = 4 * 1024 * 1024  # A round reads at least as much as an unordered read has in flight.
 BUFFER_BYTES_MAX = 16 * 1024 * 1024  # Up to 64 partitions get their full share of a round.
 # Even with very many partitions chunks are this large, because a smaller one costs more than its events.
 CHUNK_BYTES_MIN = 64 * 1024

@@ -206,7 +206,7 @@ class StreamRead:
 
 RANGE_EVENTS_MAX = 4096  # the most that a node sends at once; about 1 MiB of typical events
 RANGE_BYTES_TARGET = 1024 * 1024
-CHUNKS_AHEAD = 6  # This puts 6 MiB in flight, so each of three nodes can read one chunk while another is on its way.
+CHUNKS_AHEAD = 4  # this puts 4 MiB in flight, enough to keep all nodes of a typical cluster busy
 PREFETCHED_ROW_BYTES_MAX = 1280 * 1024  # A row with one largest event fits. Larger rows are fetched one at a time.
 SHARE_EVENTS_MIN = 16  # a `limit` is not divided into smaller requests than this, which would save nothing
 

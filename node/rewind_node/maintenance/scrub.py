@@ -4,6 +4,7 @@ A *pass* goes through the node's partitions in ascending order. On a large node 
 stored, and it goes on after a restart.
 """
 
+from collections.abc import Hashable
 from contextlib import suppress
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - its own name says nothing
@@ -61,9 +62,10 @@ class Scrub:
         if partition is None or state.now_us - self._stored_us >= STORE_INTERVAL_US:
             self.store_progress()
 
-    def resume(self) -> None:
-        """Continue a slice that has waited for the disk."""
-        if self._current is not None and self._current[1].is_waiting:
+    def resume(self, owners: list[Hashable]) -> None:
+        """Continue the slice if it is among the `owners` whose wait for the disk has ended, and remove it there."""
+        if self._current is not None and self._current[1] in owners:
+            owners.remove(self._current[1])
             self.work()
 
     def store_progress(self) -> None:
@@ -79,7 +81,8 @@ class Scrub:
         if self._current is None or self._current[0] is not replica:
             if replica.partition != progress.partition or not progress.last_entry:
                 progress = progress._replace(partition=replica.partition, entry=1, last_entry=replica.applied)
-            self._current = replica, LogCheck(state.store, replica.partition, progress.entry)
+            # The pages of other logs would be evicted before their turn, and displace what readers need meanwhile.
+            self._current = replica, LogCheck(state.store, replica.partition, progress.entry, fetches_neighbours=False)
         check = self._current[1]
         try:
             is_finished = check.walk(min(progress.last_entry, replica.applied), SLICE_BYTES)

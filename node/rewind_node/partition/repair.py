@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import (
     ERASED_FIELDS,
     INDEX_TABLES,
@@ -40,6 +41,7 @@ from rewind_node.storage.base.tables import are_cached
 from rewind_node.storage.log.store import ReplicaState, Store
 
 SLICE_BYTES = 512 * 1024  # log bytes verified in one slice: about 2 ms
+AHEAD_ENTRIES = 32  # or pages, if entries share them. This leaves half of the disk's queue for readers' look-ahead.
 DROP_ROWS = 2000  # index rows dropped in one slice
 FETCH_ENTRIES = 256
 RESTORE_FAULTS_MAX = 8  # page faults after which the rest of the fetched entries is left for the next fetch
@@ -53,11 +55,13 @@ class LogCheck:
     `covered` counts the verified indexes that have no stored entry, because one gap replaces several entries.
     `is_waiting` means that the last `walk` has stopped at a page that the disk has yet to deliver.
     A check that begins at a later `first_index` takes the chain up to there as given.
+    If it `fetches_neighbours`, it requests the file's pages around a missing one, and otherwise its log's next pages.
     """
 
-    def __init__(self, store: Store, partition: int, first_index: int = 1) -> None:
+    def __init__(self, store: Store, partition: int, first_index: int = 1, *, fetches_neighbours: bool = True) -> None:
         self._store = store
         self._partition = partition
+        self._fetches_neighbours = fetches_neighbours
         self.next_index = first_index
         self._lacks_digest = first_index > 1
         self.digest = NO_DIGEST
@@ -75,10 +79,19 @@ class LogCheck:
         if not self.is_waiting:
             self._bytes_left = bytes_max
         self.is_waiting = False
-        self.is_waiting = self._store.engine.cache.attempt(self, self._walk, last_index, sequential=True) is WAITING
+        outcome = self._store.engine.cache.attempt(self, self._walk, last_index, sequential=self._fetches_neighbours)
+        self.is_waiting = outcome is WAITING
         return self.next_index > last_index
 
     def _walk(self, last_index: int) -> None:
+        try:
+            self._verify_entries(last_index)
+        except NotCachedError:
+            if not self._fetches_neighbours:
+                self._store.read_ahead(self._partition, self.next_index - 1, AHEAD_ENTRIES)
+            raise
+
+    def _verify_entries(self, last_index: int) -> None:
         size = 0
         for data in self._store.scan_entries(self._partition, self.next_index, last_index):
             entry = Entry.decode(data)

@@ -224,6 +224,38 @@ def test_the_scrub_finds_an_uncached_corrupt_entry_and_it_is_repaired_from_an_un
     assert_fetched(eviction, 3 * len(STREAMS) // 2)
 
 
+class RecordedEviction(Eviction):
+    """An eviction that also knows the pages of the following rows, and records the requests."""
+
+    def __init__(self, host, *tables):
+        super().__init__(host, *tables)
+        self.extents = []
+
+    def missing_ahead(self, table, key, count):
+        keys = [each for each in self._keys.get(table, ()) if each >= key][:count]
+        return [page for each in keys for page in self.missing(table, each)[1]]
+
+    def request(self, pages):
+        self.extents.append(pages)
+        super().request(pages)
+
+
+@pytest.mark.slow
+def test_the_scrub_fetches_only_its_own_pages_in_few_waits_and_resumes_no_other_work(lab, monkeypatch):
+    host, resumptions = lab.follower, []
+    lab.cluster.turns(200)  # The estimates of the logs' sizes are made meanwhile.
+    eviction, waits_before = RecordedEviction(host, LOG), host.engine.cache.wait_count
+    monkeypatch.setattr(host.core, "_resume", lambda: resumptions.append(lab.cluster.now_us))
+
+    host.core.scrub.due_us = 0
+    lab.cluster.until(lambda: host.core.scrub.progress.ended_wall_us, 1000)
+
+    assert_fetched(eviction, len(STREAMS) - FAULTS_MAX)
+    assert {len(extent) for extent in eviction.extents} == {1}
+    assert host.engine.cache.wait_count - waits_before < len(STREAMS) // 10
+    assert resumptions == []
+
+
 @pytest.mark.slow
 def test_an_uncached_replica_is_deleted(lab):
     host = lab.follower

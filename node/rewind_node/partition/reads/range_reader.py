@@ -238,7 +238,7 @@ class RangeReader:
             # The next read begins at this row of the index, so its page must not wait for room in the disk's queue.
             store.fetch_entries(partition, islice(indexes, 1))
             count = min(read.limits.count_max - found.events, head - found.through)
-            store.engine.cache.read_ahead(log_table(partition), U64.pack(read.dense_index), 1 + max(0, count))
+            store.read_ahead(partition, read.dense_index, max(0, count))
         store.fetch_entries(partition, indexes)
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:

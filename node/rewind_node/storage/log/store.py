@@ -217,6 +217,10 @@ class Store:
         with self.engine.getter(layout.log_table(partition)) as get:
             self.engine.cache.look_ahead(read, takewhile(lambda _: cached_bytes < AHEAD_CACHED_BYTES_MAX, distinct))
 
+    def read_ahead(self, partition: int, index: int, count: int) -> None:
+        """After a `NotCachedError`, request about `count` entries after a cached one, without their further pieces."""
+        self.engine.cache.read_ahead(layout.log_table(partition), U64.pack(index), 1 + count)
+
     def record_lookups(self, partition: int, rows: Iterable[StreamRow], bytes_max: int) -> Iterator[Lookup]:
         """Yield the lookups that read the records of index rows, until those amount to `bytes_max`."""
         table, page_value_bytes = layout.log_table(partition), self.engine.page_value_bytes

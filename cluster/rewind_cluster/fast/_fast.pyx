@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=True, nonecheck=True, initializedcheck=True, infer_types=True, auto_pickle=False
 """Native implementations of Python functions; see `rewind_cluster.fast`. Each is documented at its Python reference.
 
-This code follows no pointers but libzmq's and those in `slices.pxi`, and uses no manual allocation and no unchecked
-casts of objects. Each index and each type is checked, so corrupt or hostile input ends in an exception.
+This code follows no pointers but libzmq's and those of `slices.pxi` and `mapped.pxi`, and uses no manual allocation and
+no unchecked casts of objects. Each index and each type is checked, so corrupt or hostile input ends in an exception.
 """
 
 from cpython.object cimport PyTypeObject
@@ -43,5 +43,6 @@ include "events.pxi"
 include "chunks.pxi"
 include "copies.pxi"
 include "packing.pxi"
+include "mapped.pxi"
 include "pages.pxi"
 include "multipart.pxi"

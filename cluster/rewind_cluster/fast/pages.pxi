@@ -1,4 +1,4 @@
-# The prediction of page faults, for `rewind_node.storage.engine.file_pages`. `lmdb_pages` beside it has the format of a page.
+# The prediction of page faults, for `rewind_node.storage.engine.file_pages`.
 # This file has no Python reference: without it, a node limits the time that it waits for its disk.
 
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
@@ -16,9 +16,6 @@ cdef extern from *:
     bint is_resident(const uint8_t *byte)  # It does not read the byte. If the system cannot tell, the answer is yes.
 
 cdef enum:
-    PAGE_HEADER_BYTES = 16
-    NODE_HEADER_BYTES = 8
-    TREE_DEPTH_MAX = 32  # LMDB's own limit. A corrupt tree can have a cycle.
     MISSING_PAGES_MAX = 512  # per lookup, which is more than may be requested at once
     SKIPPED_LEAVES_MAX = 64
     RECENT_PAGES = 4096
@@ -33,22 +30,19 @@ cdef inline double monotonic_s() noexcept:
 
 
 @cython.final
-cdef class PageTrees:
-    """The trees in a memory map of an LMDB file. A page is read only if it is cached."""
+cdef class PageTrees(MappedTrees):
+    """Trees that also tell which pages a lookup lacks. For that they read a page only if it is cached."""
 
-    cdef const uint8_t[::1] file
-    cdef uint64_t page_bytes, page_count, last_node, visits_left, skips_left
+    cdef const uint8_t *last_leaf
+    cdef uint64_t last_node, visits_left, skips_left
     cdef int leaf_depth  # that of the walk's first leaf, or 0 before it
     cdef uint64_t[RECENT_PAGES] recent  # numbers of cached pages
     cdef double forget_at
     cdef list found
 
-    def __init__(self, file, page_bytes):
-        self.file, self.page_bytes, self.page_count = file, page_bytes, len(file) // page_bytes
-
     def is_cached(self, uint64_t number):
         """Return whether a page is in memory now."""
-        if number < self.page_count and not is_resident(&self.file[number * self.page_bytes]):
+        if number < self.page_count and not is_resident(self.page_at(number)):
             return False
         self.recent[number % RECENT_PAGES] = number
         return True
@@ -71,46 +65,25 @@ cdef class PageTrees:
         self.found, self.visits_left, self.leaf_depth = [], count + 2 * TREE_DEPTH_MAX, 0
         try:
             if self.walk(root, key, count, reverse, TREE_DEPTH_MAX) == 0:
-                if count > 1:
-                    start = self.last_node + NODE_HEADER_BYTES
-                    key = bytes(self.file[start : start + self.u16(self.last_node + 6)])
-                return key, self.found
-        except IndexError:  # The table is empty, or a page is malformed, which LMDB will report.
+                return self.key(self.last_leaf, self.last_node) if count > 1 else key, self.found
+        except Unusual:  # The table is empty, or a page is malformed, which LMDB will report.
             pass
         return None, self.found
 
-    cdef inline uint64_t u16(self, uint64_t at) except? 65536:
-        return self.file[at] | self.file[at + 1] << 8
-
-    cdef inline uint64_t u48(self, uint64_t at) except? 65536:
-        return self.u16(at) | self.u16(at + 2) << 16 | self.u16(at + 4) << 32
-
-    cdef inline uint64_t node_at(self, uint64_t page, Py_ssize_t slot) except? 0:
-        return page + self.u16(page + PAGE_HEADER_BYTES + 2 * slot)
-
     cdef int has(self, uint64_t number) except -1:
         """Return whether a page is cached, and otherwise add it to `found`."""
-        if number >= self.page_count:
-            raise IndexError
+        cdef const uint8_t *page = self.page_at(number)
         if self.recent[number % RECENT_PAGES] != number:
-            if not is_resident(&self.file[number * self.page_bytes]):
+            if not is_resident(page):
                 self.found.append(number)
                 return False
             self.recent[number % RECENT_PAGES] = number
         return True
 
-    cdef Py_ssize_t compare(self, uint64_t node, bytes key) except? -65536:
-        """Return a number below, at or above 0 if a node's key is below, at or above `key`."""
-        cdef Py_ssize_t at, order, size = self.u16(node + 6)
-        for at in range(min(size, len(key))):
-            order = <Py_ssize_t>self.file[node + NODE_HEADER_BYTES + at] - <uint8_t>key[at]
-            if order:
-                return order
-        return size - len(key)
-
     cdef Py_ssize_t walk(self, uint64_t number, bytes key, Py_ssize_t wanted, bint reverse, int depth) except -2:
         """Check the rows below a page. Return how many are still wanted after them, or -1 if the walk cannot go on."""
-        cdef uint64_t node, first, each, page = number * self.page_bytes
+        cdef const uint8_t *page = self.page_at(number)
+        cdef uint64_t node, first, each
         cdef Py_ssize_t slot, high, middle, count, order
         if not depth or not self.visits_left:
             return -1
@@ -120,33 +93,35 @@ cdef class PageTrees:
             self.skips_left -= 1
             return wanted - 1
         self.visits_left -= 1
-        cdef bint is_branch = self.file[page + 10] & 1
-        count = (<Py_ssize_t>self.u16(page + 12) - PAGE_HEADER_BYTES) // 2
+        cdef bint is_branch = self.field(page, 10, 2) & BRANCH_PAGE
+        if depth < TREE_DEPTH_MAX:
+            self.prefetch_page(number)
+        count = self.slot_count(page)
         slot, high = is_branch, count  # The first node of a branch has no key.
         while slot < high:
             middle = (slot + high) // 2
-            order = self.compare(self.node_at(page, middle), key)
+            order = self.compare(page, middle, key)
             if order < 0 or (order == 0 and (is_branch or reverse)):
                 slot = middle + 1
             else:
                 high = middle
         slot -= is_branch or reverse
         while wanted > 0 and 0 <= slot < count:
-            node = self.node_at(page, slot)
             if is_branch:
-                wanted = self.walk(self.u48(node), key, wanted, reverse, depth - 1)
+                wanted = self.walk(self.child_at(page, slot), key, wanted, reverse, depth - 1)
             else:
-                wanted, self.last_node, self.leaf_depth = wanted - 1, node, depth
-                if self.u16(node + 4) & 1:  # The value has pages of its own.
-                    first = self.u48(node + NODE_HEADER_BYTES + self.u16(node + 6))
-                    value_bytes = self.u16(node) | self.u16(node + 2) << 16
+                node = self.node_at(page, slot)
+                wanted, self.last_leaf, self.last_node, self.leaf_depth = wanted - 1, page, node, depth
+                if self.field(page, node + 4, 2) & OVERFLOW_NODE:
+                    first = self.field(page, node + NODE_HEADER_BYTES + self.field(page, node + 6, 2), 6)
+                    value_bytes = self.field(page, node, 4)
                     for each in range(first, first + 1 + (PAGE_HEADER_BYTES + value_bytes - 1) // self.page_bytes):
                         if not self.has(each) and len(self.found) >= MISSING_PAGES_MAX:
                             return -1
             slot += -1 if reverse else 1
         # The next branch above leaves hides hundreds of them, so a scan requests it early, and before all others.
         if self.skips_left and is_branch and depth == self.leaf_depth + 2 and slot < count:
-            if not self.has(self.u48(self.node_at(page, slot))):
+            if not self.has(self.child_at(page, slot)):
                 self.found.insert(0, self.found.pop())
         return wanted
 
@@ -159,9 +134,12 @@ cdef class CheckedGet:
     cdef double check_at, sample_at  # Until the latter, a check would pass if the row's pages are cached.
     cdef PageTrees trees
     cdef uint64_t root
+    cdef bint reads_map  # The rows in `trees` are current, so only newer ones need LMDB's `lookup`.
 
-    def __init__(self, lookup, cache, table):
+    def __init__(self, lookup, cache, table, is_changed):
         self.lookup, self.cache, self.table, self.check_at = lookup, cache, table, cache.check_at
+        self.trees, self.root = cache.pages.tree(table)
+        self.reads_map = self.trees is not None and not is_changed
 
     def get(self, key):
         cdef double now = monotonic_s()
@@ -169,6 +147,5 @@ cdef class CheckedGet:
             if now >= self.sample_at or self.trees is None or self.trees.missing(self.root, key, 1, False)[1]:
                 self.cache.check(self.table, key)
                 self.check_at, self.sample_at = self.cache.check_at, self.cache.sample_at
-                if self.check_at < self.sample_at:
-                    self.trees, self.root = self.cache.pages.tree(self.table)
-        return self.lookup(key)
+        values = self.trees.values(self.root, key, 1) if self.reads_map else None
+        return self.lookup(key) if values is None else values[0]

@@ -84,6 +84,14 @@ class Pages:
         """Return the native object that answers `missing`, if there is one, and a table's root page in it."""
         return None, 0
 
+    def committed_values(self, table: str, key: bytes, count: int) -> list[bytes] | None:  # noqa: ARG002 - for subclasses
+        """Return `count` values from an existing key on, as the file has them, or None to leave that to the engine."""
+        return None
+
+    def committed_floor(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:  # noqa: ARG002 - for subclasses
+        """Return the last pair up to a key, as the file has it, or None to leave that to the engine."""
+        return None
+
     def is_cached(self, page: int) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether a page is in memory."""
         return True

@@ -2,19 +2,23 @@
 
 The native module follows a key through the tree of LMDB's last commit, in a memory map of its own, and asks `mincore`
 about each page before it reads it. The pages that the open transaction has changed since are in memory anyway.
+
+It also copies rows from that map, which is faster than LMDB's binding. LMDB never overwrites a page of its last commit,
+and `changed_keys` tells which of its rows are out of date.
 """
 
-import mmap
 import os
 import resource
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from threading import Thread
 from time import monotonic
 from typing import Any
 
 from rewind_cluster.fast import NATIVE
 from rewind_node.storage.base.page_cache import Pages
+from rewind_node.storage.engine.lmdb_reader import CLOSING_THREAD
 
 
 class FilePages(Pages):
@@ -27,22 +31,26 @@ class FilePages(Pages):
         self._find_root = find_root
         self._roots: dict[str, int] = {}
         self._descriptor: int | None = None
-        self._trees: Any = None  # It holds the only reference to the map, which is made on demand.
+        # These native objects are made on demand, and hold the only references to the map.
+        self._file_map: Any = None
+        self._trees: Any = None
 
     def open(self, file: Path, page_bytes: int) -> None:
         """Start to use a file, in place of the previous one."""
+        self._unmap_in_background()
         self.close()
         self._descriptor, self.page_bytes = os.open(file, os.O_RDONLY), page_bytes
 
     def close(self) -> None:
         """Close the map and the descriptor. Either would keep the erased bytes of a replaced file on the disk."""
         self.committed()
+        self._file_map = None
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
 
     def committed(self) -> None:
-        """Drop the roots and the map, because a commit of LMDB moves the former and may outgrow the latter."""
+        """Drop the trees, because a commit of LMDB moves their roots and may extend the file."""
         self._roots.clear()
         self._trees = None
 
@@ -65,7 +73,19 @@ class FilePages(Pages):
 
     def tree(self, table: str) -> tuple[Any, int]:
         """Return the native object that answers `missing`, if there is one, and a table's root page in it."""
-        return (self._trees, self._roots[table]) if table in self._roots else (None, 0)
+        if (trees := self._trees or self._map()) is None:
+            return None, 0
+        return trees, self._roots.get(table) or self._roots.setdefault(table, self._find_root(table))
+
+    def committed_values(self, table: str, key: bytes, count: int) -> list[bytes] | None:
+        """Return `count` values from an existing key on, as of LMDB's last commit, or None to leave that to LMDB."""
+        trees, root = self.tree(table)
+        return None if trees is None else trees.values(root, key, count)
+
+    def committed_floor(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
+        """Return the last pair up to a key, as of LMDB's last commit, or None to leave that to LMDB."""
+        trees, root = self.tree(table)
+        return None if trees is None else trees.floor(root, key)
 
     def is_cached(self, page: int) -> bool:
         """Return whether a page is in memory, or True if that is unknown."""
@@ -80,10 +100,19 @@ class FilePages(Pages):
         except OSError:
             return  # The request then times out.
 
+    def _unmap_in_background(self) -> None:
+        """Drop the map in a thread, because that takes time for each page that was read."""
+        if self._file_map is not None:
+            references, self._file_map, self._trees = [self._file_map], None, None
+            Thread(target=references.clear, name=CLOSING_THREAD).start()
+
     def _map(self) -> Any:
         if NATIVE is not None and self._descriptor is not None:
-            with suppress(OSError):  # The process is out of descriptors or address space, so the time budget must do.
-                mapped = mmap.mmap(self._descriptor, 0, prot=mmap.PROT_READ)
-                mapped.madvise(mmap.MADV_RANDOM)
-                self._trees = NATIVE.PageTrees(mapped, self.page_bytes)
+            with suppress(OSError):  # The process is out of address space, so LMDB and the time budget must do.
+                size = os.fstat(self._descriptor).st_size
+                if self._file_map is None or self._file_map.size < size:
+                    self._unmap_in_background()
+                    # In a new map each page takes a minor fault again, so there is room for the file to grow.
+                    self._file_map = NATIVE.FileMap(self._descriptor, 2 * size)
+                self._trees = NATIVE.PageTrees(memoryview(self._file_map)[:size], self.page_bytes)
         return self._trees

@@ -219,6 +219,7 @@ class LmdbEngine(LmdbWriter):
             raise self._failed_before()
         self._perform(LmdbEngine._commit)
         self._changes.clear()
+        self._changed.tables.clear()
         self._begin_with_room()
 
     def defragment(self, omitted: Sequence[TableRange] = ()) -> FileDefragmentation:
@@ -245,7 +246,6 @@ class LmdbEngine(LmdbWriter):
         assert not self._changes
         self._journal.close()
         self._flush_journal()
-        self._pages.close()
         self._failed = True  # until the new file is open
         try:
             (self._path / JOURNAL_FILE).unlink(missing_ok=True)
@@ -283,6 +283,7 @@ class LmdbEngine(LmdbWriter):
         else:
             count = self._perform(operation, *arguments)
         if count:
+            self._changed.add(name, *arguments)
             self._remember((name, *arguments))
         return count
 

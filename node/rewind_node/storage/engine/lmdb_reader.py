@@ -26,6 +26,7 @@ from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedEr
 from rewind_node.storage.base.layout import seal, unseal
 from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.base.tables import TABLE_END, Pair
+from rewind_node.storage.engine.changed_keys import ChangedKeys
 from rewind_node.storage.engine.journal import FILE_MODE, JournalState
 from rewind_node.storage.engine.lmdb_pages import holds_all_pages
 
@@ -52,7 +53,7 @@ JOURNAL_KEY = b"state"
 JOURNAL_STATE = Struct(">QI")
 # LMDB reports a write that a full disk cut short as EIO. With less free space than this, EIO means a full disk.
 FULL_BYTES = 1 << 20
-CLOSING_THREAD = "close-deleted-file"
+CLOSING_THREAD = "close-file"
 CHECKED_ROWS_MAX = 256  # A scan checks twice as many rows each time, so that a short one fetches little in vain.
 VALUES_AT_ONCE = 16  # An attempt reads the clock after so many values, each of which may be a page fault.
 
@@ -79,6 +80,7 @@ class LmdbReader:
         self._tables = TableHandles(self._path)
         # Cursors of the current transaction. Reusing one saves 0.2 µs a seek.
         self._cursors: dict[str, lmdb.Cursor[bytes]] = {}
+        self._changed = ChangedKeys()
         self._writes = 0  # This lets a scan detect a write during its iteration.
         try:
             self._open_tables()
@@ -109,15 +111,22 @@ class LmdbReader:
             elif NATIVE is None:
                 yield partial(self.get, table)
             else:
-                yield NATIVE.CheckedGet(self._cursor(table).get, self.cache, table).get
+                yield NATIVE.CheckedGet(self._cursor(table).get, self.cache, table, table in self._changed.tables).get
         except lmdb.Error as error:
             raise self._failure(error) from error
 
     def floor(self, table: str, key: bytes) -> Pair | None:
         """Return the pair with the greatest key at or below `key`, or None."""
+        cache = self.cache
         try:
-            if monotonic() >= self.cache.check_at:
-                self._check_around(table, key)
+            if cache.is_attempt:
+                if monotonic() >= cache.check_at:
+                    cache.check(table, key, reverse=True)
+                pair = cache.pages.committed_floor(table, key)
+                if pair is not None and not self._changed.overlap(table, pair[0], key):
+                    return pair
+                if monotonic() >= cache.check_at:
+                    cache.check(table, key)  # LMDB also reads the value at which its search ends.
             cursor = self._cursor(table)
             if cursor.set_range(key):
                 if cursor.key() == key or cursor.prev():
@@ -195,9 +204,11 @@ class LmdbReader:
         return found
 
     def iterate_values(self, table: str, start: bytes, count: int) -> Iterable[bytes]:
-        """Return `values`, each read when it is taken. Use them within a `getter`, which translates LMDB's errors."""
+        """Return `values`, large ones as they are taken. Use them within a `getter`, which translates LMDB's errors."""
         if monotonic() >= self.cache.check_at:
             self.cache.check(table, start, count)
+        if table not in self._changed.tables and (values := self.cache.pages.committed_values(table, start, count)):
+            return values
         cursor = self._transaction.cursor(self._tables[table])
         return islice(cursor.iternext(keys=False), count) if cursor.set_range(start) else ()
 
@@ -267,7 +278,7 @@ class LmdbReader:
                 f"{self._path / DATA_FILE} does not say which journal continues it: {error}; {RESTORE}"
             ) from error
 
-    def _check_around(self, table: str, key: bytes, count: int = 1) -> None:
+    def _check_around(self, table: str, key: bytes, count: int) -> None:
         """Check the rows on both sides of a key, because LMDB reads the value at which a search ends."""
         try:
             self.cache.check(table, key, count)

@@ -147,9 +147,7 @@ class StreamSegments:
         """Yield the lookups with which a forward read of `rows` begins in each segment, for `count_max` events."""
         name = stream.encode()
         for segment in self.candidates(context, name)[:count_max]:  # Each has at least one event.
-            key = segment.key + row_key(name, after)
-            yield layout.STREAMS, key, 1, True
-            yield layout.STREAMS, key, 1, False  # LMDB reads the value at which a search ends.
+            yield layout.STREAMS, segment.key + row_key(name, after), 1, True
 
     def _rows_forward(self, segment: Segment, name: bytes, after: int) -> Iterator[Iterable[StreamRow]]:
         blocks = self._blocks(segment)

@@ -9,7 +9,7 @@ import pytest
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.engine import file_pages
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.engine.lmdb_reader import DATA_FILE
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE, _wait_until_closed
 
 SIZES = (0, 30, 300, 300, 1500, 1500, 4080)
 ROW_COUNT = 400
@@ -113,6 +113,16 @@ def test_a_search_between_two_changes_needs_no_lookup_in_lmdb(engine):
 
     with patch.object(engine, "_cursor", None):
         assert engine.cache.attempt("owner", engine.floor, "t", ROWS[20][0] + b"z") == ROWS[20]
+
+
+def test_a_map_lasts_as_long_as_its_reader(engine, tmp_path):
+    pages, (key, value) = engine.cache.pages, ROWS[9]
+    trees, root = pages.tree("t")
+
+    pages.open(tmp_path / DATA_FILE, pages.page_bytes)
+    _wait_until_closed()
+
+    assert trees.values(root, key, 1) == [value]
 
 
 def test_without_address_space_for_the_map_lmdb_serves_the_rows(engine, native, monkeypatch):

@@ -115,6 +115,25 @@ def test_a_search_between_two_changes_needs_no_lookup_in_lmdb(engine):
         assert engine.cache.attempt("owner", engine.floor, "t", ROWS[20][0] + b"z") == ROWS[20]
 
 
+def test_a_search_finds_a_row_that_was_appended_in_place_of_a_deleted_tail(engine):
+    row = ROWS[19][0] + b"z", b"new"
+
+    engine.delete_range("t", ROWS[20][0], b"z")
+    engine.append("t", [row])
+
+    assert engine.cache.attempt("owner", engine.floor, "t", row[0]) == row
+
+
+def test_a_map_is_replaced_even_if_no_thread_can_start(engine):
+    by_attempt(engine, ROWS[0][0])
+    newer = rows_of(Random(1), range(2 * ROW_COUNT, 6 * ROW_COUNT))
+    engine.append("t", newer)
+    engine.commit_without_journal()
+
+    with patch.object(file_pages.Thread, "start", side_effect=RuntimeError):
+        assert engine.cache.pages.committed_floor("t", newer[-2][0]) == newer[-2]
+
+
 def test_a_map_lasts_as_long_as_its_reader(engine, tmp_path):
     pages, (key, value) = engine.cache.pages, ROWS[9]
     trees, root = pages.tree("t")

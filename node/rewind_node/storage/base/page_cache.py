@@ -4,8 +4,8 @@ Work that only reads runs within `PageCache.attempt`. There the engine calls `ch
 missing, `check` requests it from the kernel and raises `NotCachedError`, which ends the attempt. The work's *owner*
 then waits until `poll` finds the page, and makes another attempt.
 
-The checks only predict, and all data still comes from the engine. A wrong prediction costs a page fault or a needless
-wait, never a wrong answer. Between attempts only page numbers and keys are kept, so repeated work sees new deletions.
+The checks only predict. A wrong prediction costs a page fault or a needless wait, never a wrong answer. Between
+attempts only page numbers and keys are kept, so repeated work sees new deletions.
 
 * **The gate.** Predictions are made only for `GATE_S` after a major fault or a missing page.
 * **The time budget.** Once attempts have blocked for `BUDGET_S`, their lookups raise until the next `poll`. This alone

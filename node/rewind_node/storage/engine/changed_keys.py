@@ -1,7 +1,8 @@
 """The key ranges that LMDB's open transaction has changed. Elsewhere, the rows of its last commit are still current.
 
-The native module reads those from the file; see `file_pages`. Appends are not recorded, because they only add rows
-beyond a table's last, about which that reader never answers. A range that is too wide costs only time.
+The native module reads those from the file; see `file_pages`. Appends to an otherwise unchanged table are not
+recorded, because they lie beyond its last committed row, where that reader gives no answer. A range that is too wide
+costs only time.
 """
 
 from bisect import bisect_left, bisect_right

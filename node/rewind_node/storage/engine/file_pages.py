@@ -104,7 +104,8 @@ class FilePages(Pages):
         """Drop the map in a thread, because that takes time for each page that was read."""
         if self._file_map is not None:
             references, self._file_map, self._trees = [self._file_map], None, None
-            Thread(target=references.clear, name=CLOSING_THREAD).start()
+            with suppress(RuntimeError):  # If no thread can start, this one drops it.
+                Thread(target=references.clear, name=CLOSING_THREAD).start()
 
     def _map(self) -> Any:
         if NATIVE is not None and self._descriptor is not None:

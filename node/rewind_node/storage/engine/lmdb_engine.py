@@ -158,6 +158,8 @@ class LmdbEngine(LmdbWriter):
             added = self._replay_in_larger_map(LmdbEngine._append, table, items)
         except lmdb.Error as error:
             raise self._failure(error) from error
+        if added and table in self._changed.tables:
+            self._changed.add("put", table, items)
         # The change is recorded as `append_again`, whose replay skips the order check that is made here.
         if added and self._defragmentation is None:
             self._changes.append(("append_again", table, items))

@@ -277,6 +277,23 @@ def test_a_repeated_read_and_the_append_after_it_search_no_segment():
 
 
 @pytest.mark.usefixtures("agreed")
+def test_a_read_waits_for_a_further_block_of_its_stream_without_the_reference(monkeypatch):
+    monkeypatch.setattr(stream_blocks, "VALUE_BYTES_MAX", 100)
+    log = StoredLog(1, 40, sizes=(5,))
+    engine = log.store.engine
+
+    with (
+        patch.object(engine, "get", side_effect=NotCachedError) as get,
+        patch.object(engine.cache, "may_extend_wait", return_value=True),
+        patch.object(StreamReader, "chunk", side_effect=AssertionError),
+        pytest.raises(NotCachedError),
+    ):
+        read_stream(log, 2, "bé")
+
+    assert get.call_args.args[0] == layout.STREAMS
+
+
+@pytest.mark.usefixtures("agreed")
 def test_the_rows_that_a_read_has_kept_hide_neither_earlier_rows_nor_a_checkpoint_nor_expiry():
     log = StoredLog(1, 40, sizes=(5,), compacted=0)
     version = log.index.head(1, "a-1")

@@ -129,7 +129,9 @@ def packed_chunk(
                 while block.advance(segment):
                     rest.add(block.value, block.start, block.stop)
         except NotCachedError:
-            expect(store.engine.cache.await_rows(index.streams.lookups(context, stream, start, count_max)))
+            # The lookups name only a stream's first block in each segment, and the miss may be at a further one.
+            lookups = index.streams.lookups(context, stream, start, count_max)
+            expect(store.engine.cache.await_rows(lookups) or store.engine.cache.may_extend_wait())
             raise
         if 0 < len(rest.packed) <= rows_max * ROW_BYTES:
             index.streams.keep_stored_rows(context, stream, bytes(rest.packed))

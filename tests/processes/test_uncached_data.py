@@ -114,6 +114,19 @@ def without_stalls(cluster, store):
     assert faults <= FAULTS_PER_READ_MAX * reads
 
 
+# This comes first, because a scan also fetches the neighbours of its pages, which may be those of the index.
+def test_appends_to_old_streams_stall_neither_the_leader_nor_a_follower_s_checkpoint(cold, store):
+    names, reads = NAMES[::40], disk_reads(cold)
+
+    with without_stalls(cold, store):
+        futures = [store.submit(name, NewEvent("Noted", b""), expected=1) for name in names]
+        versions = {future.result().version for future in futures}
+        # Each name is on a page of its own, which the leader reads at once, and a follower at its next checkpoint.
+        eventually(lambda: disk_reads(cold) - reads >= 1.8 * len(names), "the follower has looked the streams up")
+
+    assert versions == {2}
+
+
 def test_an_old_stream_is_read_without_stalling_its_node(cold, store):
     with without_stalls(cold, store):
         events = list(store.read("read"))
@@ -135,18 +148,6 @@ def test_a_subscription_replays_old_events_without_stalling_its_node(cold, store
         events = list(islice(subscription, EVENTS // 2))
 
     assert [event.version for event in events] == list(range(1, EVENTS // 2 + 1))
-
-
-def test_appends_to_old_streams_stall_neither_the_leader_nor_a_follower_s_checkpoint(cold, store):
-    names, reads = NAMES[::40], disk_reads(cold)
-
-    with without_stalls(cold, store):
-        futures = [store.submit(name, NewEvent("Noted", b""), expected=1) for name in names]
-        versions = {future.result().version for future in futures}
-        # Each name is on a page of its own, which the leader reads at once, and a follower at its next checkpoint.
-        eventually(lambda: disk_reads(cold) - reads >= 1.8 * len(names), "the follower has looked the streams up")
-
-    assert versions == {2}
 
 
 def test_a_follower_catches_up_on_old_entries_without_stalling_its_leader(cold, store):

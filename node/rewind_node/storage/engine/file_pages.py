@@ -60,11 +60,8 @@ class FilePages(Pages):
 
     def missing(self, table: str, key: bytes, count: int, reverse: bool) -> tuple[bytes | None, list[int]]:
         """Return the last key of `count` rows from `key` on, or None if there are fewer, and their missing pages."""
-        if (trees := self._trees or self._map()) is None:
-            return None, []
-        root = self._roots.get(table) or self._roots.setdefault(table, self._find_root(table))
-        found: tuple[bytes | None, list[int]] = trees.missing(root, key, count, reverse)
-        return found
+        trees, root = self.tree(table)
+        return (None, []) if trees is None else trees.missing(root, key, count, reverse)
 
     def missing_ahead(self, table: str, key: bytes, count: int) -> list[int]:
         """Return missing pages of about `count` rows after a cached one, also those beyond the first."""

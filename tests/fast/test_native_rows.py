@@ -134,6 +134,25 @@ def test_a_map_is_replaced_even_if_no_thread_can_start(engine):
         assert engine.cache.pages.committed_floor("t", newer[-2][0]) == newer[-2]
 
 
+def test_a_search_does_not_ask_for_the_pages_of_the_next_row(engine):
+    cache, key = engine.cache, ROWS[20][0] + b"z"
+
+    with patch.object(cache, "check") as check:
+        assert cache.attempt("owner", engine.floor, "t", key) == ROWS[20]
+
+    check.assert_called_once_with("t", key, reverse=True)
+
+
+def test_a_file_grows_within_its_map(engine, native):
+    by_attempt(engine, ROWS[0][0])
+    newer = rows_of(Random(1), range(2 * ROW_COUNT, 2 * ROW_COUNT + 50))
+    engine.append("t", newer)
+    engine.commit_without_journal()
+
+    with patch.object(native, "FileMap", side_effect=AssertionError):
+        assert engine.cache.pages.committed_floor("t", newer[-2][0]) == newer[-2]
+
+
 def test_a_map_lasts_as_long_as_its_reader(engine, tmp_path):
     pages, (key, value) = engine.cache.pages, ROWS[9]
     trees, root = pages.tree("t")

@@ -19,6 +19,8 @@ from fork_server import forked_nodes
 from hypothesis import settings
 from tiers import QUICK_TIER, Share, share_of, tier_of
 
+from rewind_cluster import fast
+
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
 SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the quick tier needs no `ip`
 GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
@@ -45,6 +47,11 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):
         _leave_the_shared_network()
         gc.set_threshold(0)  # until the tests are collected
+
+
+def pytest_report_header() -> str:
+    """Say whether the native module is in use, because an edit of its sources turns it off."""
+    return f"rewind: {fast.IN_USE}"
 
 
 def _leave_the_shared_network() -> None:

@@ -7,6 +7,7 @@
     ├── ChangeRefusedError     a membership change must wait for an earlier change or commit
     ├── ProtocolError          a frame that does not follow the protocol: the peer's mistake
     └── DamagedError           stored bytes that fail their checksum or contradict each other
+        └── ConflictError      a leader's log contradicts entries that Raft never replaces
 
 Our own bugs are `assert`s, never one of these.
 """
@@ -40,3 +41,11 @@ class ProtocolError(ClusterError):
 
 class DamagedError(ClusterError):
     """Corruption: bytes fail their checksum or contradict other stored data. It is *not* a peer's mistake."""
+
+
+class ConflictError(DamagedError):
+    """A leader's log contradicts ours at `index`. Either ours is corrupt, or some disk has gone back in time."""
+
+    def __init__(self, text: str, index: int) -> None:
+        super().__init__(text)
+        self.index = index

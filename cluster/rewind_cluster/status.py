@@ -59,7 +59,7 @@ class ReplicaStatus(TypedDict):
 
     node: str
     node_id: str
-    role: str  # leader, follower, learner or quarantined
+    role: str  # leader, follower, learner, quarantined or stopped
     voter: bool
     in_sync: bool  # The leader has recently confirmed that this replica responds and has caught up.
     match: int | None

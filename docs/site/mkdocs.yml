@@ -125,6 +125,7 @@ nav:
       - internals/page-cache.md
       - internals/partitions.md
       - internals/repair.md
+      - internals/reverts.md
       - internals/split.md
       - internals/storage.md
       - internals/supervision.md

@@ -41,6 +41,8 @@ from rewind_node.loop import SNAPSHOT_INTERVAL_US, Stopping, monotonic_us, run, 
 from rewind_node.network.descriptor_reserve import DescriptorReserve
 from rewind_node.network.transport import Transport
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.state.write_counts import accept_as_current
+from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import DataDirectory, mark_as_holding_instances
 from rewind_node.storage.log.prepared import BOOTSTRAP_RECORD_KEY, NODE_ID_KEY
 from rewind_node.storage.log.store import Store
@@ -49,16 +51,21 @@ GC_ALLOCATIONS = 100_000  # net container allocations between two garbage collec
 GC_GENERATION = 50  # Each older generation is collected once per this many collections of the younger one.
 
 
+class _Discarded(Exception):  # noqa: N818 - no error: the node starts over
+    """The node has discarded its outdated data, and must start again as a new one."""
+
+
 def serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None = None) -> int:
     """Run a node until SIGTERM or SIGINT and return the exit code; an early exit raises an error with its own code.
 
     `config` is the configuration file, from which the self-check learns the options of the next start.
     """
     stopping = Stopping()
-    try:
-        return _serve(options, config, stopping)
-    except BootstrapRevoked:
-        return _serve(replace(options, bootstrap=Bootstrap.NEVER), config, stopping)
+    while True:
+        try:
+            return _serve(options, config, stopping)
+        except (BootstrapRevoked, _Discarded):
+            options = replace(options, bootstrap=Bootstrap.NEVER, original=False)
 
 
 def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopping: Stopping) -> int:
@@ -91,13 +98,13 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
                 keyring.keys, keyring.new, keyring.revision = key_file.contents
                 keyring.file_error = key_file.error
             self_check.run()
+            _discard_if_outdated(node, directory)
             _publish(http_process, node, directory, with_status=with_status)
 
         run(node, transport, directory, descriptors, stopping=stopping, lookups=lookups, publish=refresh_and_publish)
         log.info("stopped")
     except BootstrapRevoked as revoked:
-        log.warning("discarding this node's empty cluster in order to join another", reason=str(revoked))
-        directory.discard_data()
+        _discard_empty_cluster(directory, str(revoked))
         raise
     except RemovedNodeError as removed:
         if not options.wait_when_removed or transport is None or admin is None:
@@ -114,6 +121,25 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
             admin.close()
         directory.close()
     return 0
+
+
+def _discard_empty_cluster(directory: DataDirectory, reason: str) -> None:
+    structlog.get_logger().warning("discarding this node's empty cluster in order to join another", reason=reason)
+    if failure := directory.discard_data():
+        raise StorageFailedError(f"{failure}; start this node with an empty data directory") from None
+
+
+def _discard_if_outdated(node: Node, directory: DataDirectory) -> None:
+    """Empty an outdated directory and raise `_Discarded`. If that is not possible, the node waits and says why."""
+    state = node.state
+    if not node.peer_protocol.revert_detector.may_discard:
+        return
+    state.discard_failure = directory.discard_data()
+    if state.discard_failure:
+        state.log.error("the outdated data cannot be discarded", reason=state.discard_failure)
+        return
+    state.log.warning("discarded the outdated data, in order to join again as a new node")
+    raise _Discarded
 
 
 def _log_start(node: Node, options: NodeOptions) -> None:
@@ -151,6 +177,8 @@ def _make_node(
     options: NodeOptions, directory: DataDirectory, keyring: Keyring, log: structlog.typing.FilteringBoundLogger
 ) -> Node:
     if options.original:
+        log.warning("--original turns off the check for outdated data: leave it out at the next start")
+        accept_as_current(directory.store)
         clear_clone_mark(directory.store)
     me = NodeInfo(
         id=_node_id(directory.store),

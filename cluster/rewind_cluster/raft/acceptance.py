@@ -4,6 +4,9 @@ An append is accepted if our log has the entry before it. Entries that we have a
 messages are harmless; an entry whose term conflicts with ours truncates the log from there; the rest is appended. The
 reply must be sent only when all of it is durable.
 
+Index and term identify an entry only while no disk goes back in time. So the digests are compared too, before anything
+is skipped or truncated.
+
 A *gap* is one entry that replaces several compacted ones of one term. If we have the first of its indexes already, it
 is *trimmed*: only the rest is appended. Only compacted entries have a `horizon` (see `rewind_cluster.entry`).
 """
@@ -11,13 +14,14 @@ is *trimmed*: only the rest is appended. Only compacted entries have a `horizon`
 from collections.abc import Sequence
 
 from rewind_cluster.entry import MEMBERSHIP, RECORDS, Entry
-from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.errors import ConflictError
+from rewind_cluster.raft.log import RaftLog, another_history
 from rewind_cluster.raft.membership import Membership, MembershipHistory
 from rewind_cluster.raft.messages import Append, AppendReply
 
 
 def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bool) -> AppendReply:
-    """Append the acceptable entries and return the reply. Raise `DamagedError` if a committed entry conflicts.
+    """Append the acceptable entries and return the reply. Raise `ConflictError` if the logs have diverged.
 
     If storage is `full`, entries without events are still accepted: a new leader must commit its no-op to serve reads,
     and such entries are as small as the votes for which space is reserved.
@@ -35,6 +39,8 @@ def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bo
         accepted = (_missing_part(log, accepted[0]), *accepted[1:])
     first = accepted[0].first_index
     if first <= log.last_index:
+        if first > 1 and _differs(log, first - 1, accepted[0].previous_digest):
+            raise another_history(accepted[0])
         log.truncate(first)
         history.truncate(first)
     append_entries(log, history, accepted)
@@ -68,10 +74,18 @@ def append_entries(log: RaftLog, history: MembershipHistory, entries: Sequence[E
 
 def _unknown(log: RaftLog, entries: Sequence[Entry]) -> Sequence[Entry]:
     """Return the entries from the first one that the log lacks or contradicts."""
-    for offset, entry in enumerate(entries):
-        if log.term_at(entry.index) != entry.term:
-            return entries[offset:]
-    return ()
+    known = next((at for at, entry in enumerate(entries) if log.term_at(entry.index) != entry.term), len(entries))
+    # The last digest covers all entries before it.
+    if known and _differs(log, entries[known - 1].index, entries[known - 1].digest):
+        index = next(entry.index for entry in entries if _differs(log, entry.index, entry.digest))
+        raise ConflictError(f"entry {index} differs from a leader's entry of the same term", index)
+    return entries[known:]
+
+
+def _differs(log: RaftLog, index: int, digest: bytes) -> bool:
+    """Return whether our entry at an index has another digest. One inside a gap has none."""
+    ours = log.entry(index)
+    return ours.index == index and ours.digest != digest
 
 
 def _without_events(entries: Sequence[Entry]) -> Sequence[Entry]:

@@ -7,7 +7,7 @@ records; see `rewind_cluster.entry`. The *driver* is the code that does the repl
 
 - Entries appended by this process stay in memory until they are both durable and committed.
 - An entry is appended only if its index, digest chain and timestamp continue the previous entry.
-- Committed entries are never truncated.
+- Committed entries are never truncated, and nor are *protected* ones, which may have been acknowledged.
 
 Terms never decrease along a log, so only the first index of each term is kept. Two logs that agree on the term at an
 index agree on everything up to it (Raft paper, section 5.3), so that is enough to find where two logs diverge.
@@ -17,7 +17,7 @@ from bisect import bisect_right
 from typing import Protocol
 
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.errors import ConflictError, DamagedError
 from rewind_cluster.raft.messages import TIMESTAMP_MAX
 
 # The cache holds several loop iterations of a busy leader, so that followers that keep up never cause a disk read.
@@ -42,6 +42,12 @@ class LogStore(Protocol):
         """Return the first of `entries`, perhaps none, without waiting for the disk. It fetches the rest meanwhile."""
 
 
+def another_history(entry: Entry) -> ConflictError:
+    """Return the error for a leader's entry that follows one of our index and term, but not of our digest."""
+    text = f"entry {entry.index} continues another history: its predecessor's digest differs"
+    return ConflictError(text, entry.first_index - 1)
+
+
 class RaftLog:
     """The log of one replica. `persisted` is the last index known durable, `first_cached` the first one in memory.
 
@@ -57,6 +63,7 @@ class RaftLog:
         self.appended_bytes = 0  # The total since this process started, including entries truncated later.
         self._cache_bytes_max = cache_bytes_max
         self._commit = 0
+        self.protected = 0
         self._truncated_from: int | None = None
         # The entries after `_last_taken`, which the driver has not taken for writing yet.
         self.unwritten: list[Entry] = []
@@ -133,7 +140,7 @@ class RaftLog:
                 f"entry {self.last_index} of term {self.last_term}"
             )
         if entry.previous_digest != self.last_digest:
-            raise DamagedError(f"entry {entry.index} continues another history: its predecessor's digest differs")
+            raise another_history(entry)
         if entry.timestamp <= self.last_timestamp:
             raise DamagedError(f"entry {entry.index} has timestamp {entry.timestamp}, not after {self.last_timestamp}")
         if entry.term != self.last_term:
@@ -181,9 +188,9 @@ class RaftLog:
         return entries
 
     def truncate(self, first: int) -> None:
-        """Drop the entries from `first` on, or raise `DamagedError` if any of them is committed."""
-        if first <= self._commit:
-            raise DamagedError(f"entry {first} is committed, yet a leader's log differs there")
+        """Drop the entries from `first` on, or raise `ConflictError` if any of them is committed or protected."""
+        if first <= self._commit or first <= self.protected:
+            raise ConflictError(f"entry {first} is committed, yet a leader's log differs there", first)
         assert first <= self.last_index
         self.last_digest, self.last_timestamp = self._chain_state(first - 1)
         index = max(first, self.first_cached)
@@ -200,6 +207,10 @@ class RaftLog:
             self._last_taken = first - 1
             self._truncated_from = first
         self.unwritten = [entry for entry in self.unwritten if entry.index < first]
+
+    def protect(self, index: int) -> None:
+        """Refuse to truncate the durable entries up to `index`, although this process has not seen them commit."""
+        self.protected = max(self.protected, min(index, self.persisted))
 
     def take_truncation(self) -> int | None:
         """Return the index from which the driver must delete the stored entries, if any, and forget it."""

@@ -276,7 +276,12 @@ OPTIONS = (
     _option("http_key", _path, "FILE", "The key of that certificate, in PEM."),
     _option("metrics_open", _switch, "", "Answer /metrics without TLS and without a token."),
     _option("wait_when_removed", _switch, "", "Once removed from the cluster, wait for SIGTERM; do not exit with 8."),
-    _option("original", _switch, "", "Use a data directory that was reported as a copy. The other one must not run."),
+    _option(
+        "original",
+        _switch,
+        "",
+        "Use a data directory that was reported as a copy or as outdated. No other copy of it may run.",
+    ),
 )
 DEFAULTS = {row.name: row.default for row in fields(NodeOptions)}
 REQUIRED = ("name", "data_dir", "seeds")

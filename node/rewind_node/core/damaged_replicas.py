@@ -5,7 +5,11 @@ fetches those entries, and loads the replica again when the repair is done. The 
 applying its log. The throttle paces both like a copy: at full speed on an idle node, within `copy-share` on a busy one.
 
 An unrepairable replica of partition 0 no longer updates the map, but the node's other replicas keep serving and need to
-know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only.
+know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only. An
+outdated node does the same, to learn of the nodes whose reports it needs.
+
+A *stopped* replica is neither repaired nor deleted. That is one whose log has diverged, and every replica of a node
+that is outdated, or whose partition 0 has diverged, because the contexts in its map may then be another history's.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,10 +23,13 @@ from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.partition.repair import FETCH_ENTRIES, Repair, RepairPhase
 from rewind_node.partition.replica import APPLY_BYTES_MAX, Replica
 from rewind_node.state import State
+from rewind_node.state.commit_indexes import StoredCommit
+from rewind_node.state.in_sync import FRESH_US
 
 FETCH_REPEAT_US = 500_000
 REPAIRS_MAX = 5  # after this many repairs without `SERVED_US` of service between, another would fail too
 SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
+STOPPED = "it is stopped, because a data directory has gone back in time"
 REBUILD_SLICE_BYTES = 256 * 1024  # Applying so many bytes of single appends takes about 10 ms.
 
 
@@ -45,20 +52,50 @@ class DamagedReplicas:
         self._histories: dict[int, RepairHistory] = {}
         self._rebuilding: dict[Replica, int] = {}  # each with the last index of its log when it was repaired
 
-    def start_repair(self, partition: int, reason: str) -> None:
-        """Start to repair a replica that is already out of service."""
-        assert self._state.bootstrap_record is not None
-        fork_index = self._state.bootstrap_record.fork_index(partition)
-        repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason, fork_index)
+    def start_repair(self, partition: int, reason: str, *, committed: int = 0, conflict: int = 0) -> None:
+        """Start to repair a replica that is already out of service, unless it must stop. `Repair` has the arguments."""
+        state = self._state
+        assert state.bootstrap_record is not None
+        fork_index = state.bootstrap_record.fork_index(partition)
+        repair = Repair(state.store, partition, reason, fork_index, committed=committed, conflict=conflict)
+        state.repairs[partition] = repair
         history = self._histories.setdefault(partition, RepairHistory())
+        stored = state.commit_indexes.of(partition, repair.replica)
+        if self.must_stop(partition, repair.replica):
+            repair.stop(stored.diverged)
+            return
+        repair.committed = max(repair.committed, stored.index)
+        state.commit_indexes.advance([StoredCommit(partition, repair.replica, repair.committed)])
         if self._state.now_us - history.ended_us >= SERVED_US:
             history.repairs = 0
         history.repairs += 1
-        if history.repairs > REPAIRS_MAX and not repair.unrepairable:
+        if history.repairs > REPAIRS_MAX and not repair.unrepairable and not repair.conflict:
             repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not fixed")
         self._state.log.error(
             "a replica is damaged and under quarantine", partition=partition, reason=repair.description
         )
+
+    def must_stop(self, partition: int, replica: int) -> bool:
+        """Return whether a replica must stay out of service with all its data."""
+        state, control = self._state, self._state.repairs.get(CONTROL)
+        control_id = control.replica if control else state.control.raft.replica if state.control else 0
+        marks = state.commit_indexes.of(partition, replica), state.commit_indexes.of(CONTROL, control_id)
+        return state.write_counts.outdated is not None or any(mark.diverged for mark in marks)
+
+    def stop_all(self) -> None:
+        """Stop all replicas. Those in service leave it at the end of the turn."""
+        for repair in self._state.repairs.values():
+            repair.stop()
+        for replica in self._state.replicas.values():
+            replica.quarantine(STOPPED)
+
+    def _mark_diverged(self, repair: Repair) -> None:
+        state, partition = self._state, repair.partition
+        state.commit_indexes.advance([StoredCommit(partition, repair.replica, repair.committed, repair.diverged)])
+        state.store.commit()
+        state.log.error("a replica has diverged from its leader", partition=partition, index=repair.diverged)
+        if partition == CONTROL:
+            self.stop_all()
 
     def cancel_repair(self, partition: int) -> None:
         """Abandon the repair of a replica whose data is no longer needed."""
@@ -69,7 +106,7 @@ class DamagedReplicas:
     @property
     def is_active(self) -> bool:
         """Whether a repair or a rebuild is unfinished, even if it waits for another node."""
-        return bool(self._rebuilding) or any(not repair.unrepairable for repair in self._state.repairs.values())
+        return bool(self._rebuilding) or any(not repair.has_ended for repair in self._state.repairs.values())
 
     @property
     def has_work(self) -> bool:
@@ -84,6 +121,8 @@ class DamagedReplicas:
             repair.work()
             if repair.phase is RepairPhase.DONE:
                 self._finish_repair(repair.partition, repair)
+            elif repair.diverged:
+                self._mark_diverged(repair)
             elif repair.wanted is not None:
                 self._fetch_entries(repair, repair.wanted)
         return self._rebuild(wait=wait) or repair is not None
@@ -96,8 +135,14 @@ class DamagedReplicas:
                 self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.description)
             if repair.wanted is not None:
                 self._fetch_entries(repair, repair.wanted)
-            elif repair.unrepairable and partition == CONTROL:
+            elif self._follows_map(repair):
                 self._fetch_entries(repair, self._state.cluster_map.index + 1)
+
+    def _follows_map(self, repair: Repair) -> bool:
+        """Return whether partition 0 stays out of service, and its leader's log continues this node's map."""
+        mark = self._state.write_counts.outdated
+        is_only_behind = mark is not None and not mark.has_taken_part and not repair.diverged
+        return repair.partition == CONTROL and (repair.unrepairable or is_only_behind)
 
     def _fetch_entries(self, repair: Repair, first: int) -> None:
         state = self._state
@@ -105,7 +150,12 @@ class DamagedReplicas:
         if state.now_us - self._fetched_us.get(partition, -FETCH_REPEAT_US) < FETCH_REPEAT_US:
             return
         self._fetched_us[partition] = state.now_us
-        message = FetchEntries(state.cluster_id, partition, repair.replica, first, first + FETCH_ENTRIES - 1)
+        reports = state.peers.current_reports(state.now_us, FRESH_US).values()
+        has_leader = any(
+            row.role == "leader" for each in reports for row in each.status.replicas if row.partition == partition
+        )
+        last, leaderless = first + FETCH_ENTRIES - 1, not has_leader and not repair.has_ended
+        message = FetchEntries(state.cluster_id, partition, repair.replica, first, last, leaderless)
         # All nodes are asked, because the leader may be newer than the membership known here.
         for link in state.peers.primary_links:
             state.peers.send(link, message)
@@ -115,12 +165,14 @@ class DamagedReplicas:
         repair = self._state.repairs.get(message.partition)
         if repair is None or message.replica != repair.replica:
             return
-        if not repair.unrepairable:
+        if not repair.has_ended:
             wanted = repair.wanted
-            repair.received(message.first, frames, message.compacted)
+            repair.received(message.first, frames, message.compacted, verified=message.verified)
+            if repair.diverged:
+                self._mark_diverged(repair)
             if repair.wanted != wanted:
                 self._fetched_us.pop(message.partition, None)  # The next corrupt entry is requested at once.
-        elif message.partition == CONTROL:
+        elif self._follows_map(repair) and message.verified:
             self._apply_to_map(message.first, frames)
 
     def _apply_to_map(self, first: int, frames: Sequence[bytes]) -> None:

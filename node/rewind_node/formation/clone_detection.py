@@ -117,7 +117,7 @@ class CloneDetector:
         self.nonce = state.nonce
         self._joined_us: int | None = None
         reason = state.store.node_value(COPY_KEY)
-        if reason:
+        if reason and state.log_report is None:  # A recovery takes the best log, so an outdated one does no harm.
             raise DataDirectoryInUseError(
                 f"{reason.decode()}; if this one is right, stop the other, and see --original"
             )
@@ -166,6 +166,10 @@ class CloneDetector:
         """Handle a welcome from a 0.1.0 process with this node's ID, which never yields. Exit if not yet a member."""
         if self.member_us == 0:
             self._exit(_clone_message(other, self._state.me), permanent=cluster_id != "")
+
+    def exit_as_outdated(self, reason: str) -> NoReturn:
+        """Mark the data directory as a clone and exit, because another copy of it has written since."""
+        self._exit(reason, permanent=True)
 
     def _exit(self, reason: str, *, permanent: bool) -> NoReturn:
         """Exit. With `permanent`, first mark the data directory as a clone, unless it is a sole node's."""

@@ -35,6 +35,7 @@ from rewind_node.partition.applied.applying import apply_to_map, unpack_control
 from rewind_node.partition.deletion.entry_compaction import watermarks_of
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.repair import LogCheck
+from rewind_node.state.commit_indexes import CommitIndexes
 from rewind_node.storage.base import layout
 from rewind_node.storage.log.prepared import Prepared, Recovery, stored_bootstrap_record
 from rewind_node.storage.log.store import LogStore, ReplicaState, Store
@@ -148,7 +149,9 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
             is_voter = is_restored or state.replica in Membership.unpack(state.membership).voters
             if state.applied <= log.last_index:
                 # A backup holds only committed entries, so all of a restored log is reported as applied.
-                applied = log.last_index if is_restored else state.applied
+                applied = (
+                    log.last_index if is_restored else max(state.applied, _stored_commit(store, partition, state, log))
+                )
                 context = _last_context(store, partition, log, state.applied)
                 deleted = _deleted_contexts(store, partition, log, state.applied)
                 if max(store.snapshot_row(partition).horizon, _horizon_after(log, state.applied)) > log.last_index:
@@ -164,6 +167,13 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
     if _horizon_after(log, 0) > log.last_index:
         return _Log(_incomplete_end(store, partition, log, term, applied), context, deleted)
     return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context, deleted)
+
+
+def _stored_commit(store: Store, partition: int, state: ReplicaState, log: RaftLog) -> int:
+    """Return the last entry that a survivor knows as committed, so that a recovery does not drop it unasked."""
+    bootstrap_record = stored_bootstrap_record(store)
+    commits = CommitIndexes(store, bootstrap_record.cluster_id if bootstrap_record else "")
+    return min(commits.of(partition, state.replica).index, log.last_index)
 
 
 def _with_stored_index(store: Store, end: LogEnd) -> LogEnd:

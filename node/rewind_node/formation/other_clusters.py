@@ -27,8 +27,12 @@ from rewind_node.exits import ForeignClusterError
 from rewind_node.formation.peer_discovery import members_at
 from rewind_node.network.peers import Link
 from rewind_node.state import State
+from rewind_node.state.write_counts import forget_witnessing
+from rewind_node.storage.log.store import Store
 
-SEEDS_KEY = "seeds"  # the store key of the seeds with which this node last met its cluster
+# The store key of the seeds with which this node last met its cluster. From 0.8.0 on the list ends in a comma. Older
+# programs take that for another list and write their own, which shows that one of them has run on the directory.
+SEEDS_KEY = "seeds"
 FOREIGN_GRACE_US = 3_000_000  # how long a starting node looks for its own cluster after another has answered
 CLAIM_US = 15_000_000  # a claim lasts this long; it is repeated each second, and must outlast a restart of its sender
 WARNING_TOPIC = "other clusters"
@@ -58,8 +62,8 @@ class OtherClusters:
         """Record that a node of this cluster has answered: the seeds and the data directory belong together."""
         if not self._met_own:
             self._met_own = True
-            if self._stored_seeds() != set(self._state.plan.seeds):
-                self._state.store.put_node_value(SEEDS_KEY, ",".join(self._state.plan.seeds).encode())
+            if self._stored_seeds() != {*self._state.plan.seeds, ""}:
+                self._state.store.put_node_value(SEEDS_KEY, f"{','.join(self._state.plan.seeds)},".encode())
 
     def met_foreign(self, link: Link, cluster_id: str) -> None:
         """Record that another cluster answers at an address that this node dials."""
@@ -128,6 +132,14 @@ class OtherClusters:
         with suppress(DamagedError):  # the seeds are stored again when the node meets its cluster
             return set((self._state.store.node_value(SEEDS_KEY) or b"").decode().split(","))
         return set()
+
+
+def forget_after_rollback(store: Store) -> None:
+    """Forget what was witnessed if a program before 0.8.0 has run since, which would have missed a node's revert."""
+    with suppress(DamagedError):
+        if (seeds := store.node_value(SEEDS_KEY)) and not seeds.endswith(b","):
+            forget_witnessing(store)
+            store.put_node_value(SEEDS_KEY, seeds + b",")
 
 
 def _is_alone(state: State) -> bool:

@@ -48,7 +48,9 @@ def attention(
     needed = {
         row["id"]: row for row in nodes if row["duty"] != NodeState.LEAVING or row["replicas"] or row["id"] in voting
     }
-    lines = [
+    stopped = {replica["node_id"] for row in partitions for replica in row["replicas"] if replica["role"] == "stopped"}
+    lines = _own_lines([row for row in nodes if row["id"] in stopped])  # They explain the other lines.
+    lines += [
         f"partition {row['partition']} has no leader: it accepts no appends until a majority of its replicas is up"
         for row in partitions
         if row["leader"] is None and not _is_healthy(row, needed)
@@ -63,11 +65,7 @@ def attention(
         for row in nodes
         if row["duty"] == NodeState.DRAINED
     ]
-    lines += [
-        f"{'the former' if row['former'] else 'node'} {row['name']}: {line}"
-        for row in needed.values()
-        for line in (*(row["reasons"] or ()), *(row["warnings"] or ()))
-    ]
+    lines += _own_lines([row for row in needed.values() if row["id"] not in stopped])
     lines += [
         f"the clock of node {row['name']} is {row['clock_ahead_ms'] / 1000:,.1f} s ahead of the others': set "
         "right whichever is wrong; until then events get the earlier time"
@@ -75,6 +73,14 @@ def attention(
         if row["clock_ahead_ms"]
     ]
     return lines
+
+
+def _own_lines(nodes: Sequence[NodeStatus]) -> list[str]:
+    return [
+        f"{'the former' if row['former'] else 'node'} {row['name']}: {line}"
+        for row in nodes
+        for line in (*(row["reasons"] or ()), *(row["warnings"] or ()))
+    ]
 
 
 def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionStatus], cluster_id: str) -> list[str]:
@@ -145,7 +151,9 @@ def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:
 def _is_healthy(row: PartitionStatus, nodes: Nodes) -> bool:
     """Return whether all voters of a partition are confirmed as in sync, and none has failed since."""
     return row["in_sync"] and all(
-        replica["node_id"] in nodes and nodes[replica["node_id"]]["state"] == "up" and replica["role"] != "quarantined"
+        replica["node_id"] in nodes
+        and nodes[replica["node_id"]]["state"] == "up"
+        and replica["role"] not in ("quarantined", "stopped")
         for replica in row["replicas"]
         if replica["voter"]
     )
@@ -192,7 +200,7 @@ def _out_of_sync(unhealthy: Sequence[PartitionStatus], nodes: Nodes) -> Iterator
                 )
             elif node is None or not replica["voter"]:
                 continue
-            elif node["state"] != "up":
+            elif node["state"] != "up" or replica["role"] == "stopped":
                 is_explained = True
             elif row["leader"] is not None and not replica["in_sync"]:
                 is_explained = True

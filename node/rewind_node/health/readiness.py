@@ -15,6 +15,7 @@ from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.util.formatting import partition_list
 from rewind_node.access.overview import handshake_failure_lines
+from rewind_node.health.reverts import revert_reasons
 from rewind_node.health.work import display_names
 from rewind_node.network.peers import REPORT_AGE_MAX_US
 from rewind_node.partition.replica import Replica
@@ -31,7 +32,7 @@ def reasons_not_ready(state: State) -> list[str]:
         return handshake_failure_lines(state) + [
             f"waiting to bootstrap or join a cluster: {line}" for line in state.bootstrap_blockers
         ]
-    lines = [line for line in (state.joining, state.conflict) if line]
+    lines = [line for line in (*revert_reasons(state), state.joining, state.conflict) if line]
     if state.draining:
         lines.append("this node is shutting down and transferring its leaderships")
     if state.storage_full:
@@ -41,8 +42,9 @@ def reasons_not_ready(state: State) -> list[str]:
     lines += [
         f"partition {repair.partition}: the replica here is under quarantine: {repair.description}"
         for repair in state.repairs.values()
+        if not repair.is_stopped
     ]
-    return lines if state.joining else lines + _replica_reasons(state)
+    return lines if state.joining or state.write_counts.outdated else lines + _replica_reasons(state)
 
 
 def vanished_peers(state: State) -> list[str]:

@@ -12,6 +12,7 @@ from rewind_cluster.protocol.peer_messages import PeerStatus, ReplicaReport
 from rewind_cluster.settings import Settings
 from rewind_cluster.util.formatting import format_age
 from rewind_node.formation.peer_discovery import moved_nodes
+from rewind_node.formation.revert_detection import OUTDATED
 from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
 from rewind_node.network.peers import REASONS_REPORTED_MAX, PeerReport
@@ -52,11 +53,14 @@ def report(state: State) -> PeerStatus:
         link_delay_us=state.link_speed.delay_us,
         link_is_slow=state.link_speed.is_slow,
         native=state.native,
+        writes=state.write_counts.durable,
     )
 
 
 def own_state(state: State) -> str:
     """Return this node's state as the status shows it."""
+    if state.write_counts.outdated is not None:
+        return OUTDATED
     if state.draining:
         return "draining"
     return "joining" if state.bootstrap_record is None or state.joining else "up"

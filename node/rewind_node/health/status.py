@@ -277,7 +277,7 @@ def _partition(state: State, partition: int, reported: _PartitionReports, work: 
             {
                 "node": state.name_of(node),
                 "node_id": node,
-                "role": row.role if row else "follower" if voter else "learner",
+                "role": ("stopped" if row.stopped else row.role) if row else "follower" if voter else "learner",
                 "voter": voter,
                 "in_sync": node in in_sync,
                 "match": reported.matches.get(node),

@@ -7,6 +7,12 @@ acknowledged. The exception is a suffix that conflicts with a committed entry an
 committed: it is truncated, as on any follower, because the repair would wait for it forever. Finally the indexes are
 dropped, to be rebuilt, and the replica is loaded as after a restart.
 
+A log that is intact, and yet contradicts the leader's in a committed entry, has *diverged*: some disk has gone back in
+time, and this replica may have the only copy of acknowledged events. It is *stopped*: neither repaired nor replaced.
+
+All replicas may be corrupt, each in other entries. So while there is no leader, any replica hands out what it has
+stored. Such an entry is taken only if a later entry of the local log names its digest, so no other history gets in.
+
 A leader that has compacted less than this replica could bring deleted data back, so the repair waits for it to catch
 up. A gap (a compacted range of entries) from the leader replaces all local entries in its range.
 
@@ -22,6 +28,7 @@ different number of entries than was counted, because it may have lost an unknow
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -122,16 +129,24 @@ class RepairPhase(Enum):
     DROPPING_INDEXES = auto()
     DONE = auto()
     UNREPAIRABLE = auto()
+    STOPPED = auto()  # Its data is kept as it is, because it has diverged or its node is outdated.
 
 
 class Repair:
-    """The repair of one replica. `fork_index`: the last entry that its partition has inherited from another cluster."""
+    """The repair of one replica. `fork_index`: the last entry that its partition has inherited from another cluster.
 
-    def __init__(self, store: Store, partition: int, reason: str, fork_index: int = 0) -> None:
+    `committed`: the last entry that must not be replaced by another, if that is beyond the applied index.
+    `conflict`: the index at which the leader's log differs, if that is the reason for the repair.
+    """
+
+    def __init__(
+        self, store: Store, partition: int, reason: str, fork_index: int = 0, *, committed: int = 0, conflict: int = 0
+    ) -> None:
         self.partition = partition
         self.reason = reason
         self.phase = RepairPhase.VERIFYING
         self.repaired = 0
+        self.diverged = 0  # the entry at which an intact log contradicts the leader's
         self._store = store
         self._check = LogCheck(store, partition)
         self._fork_index = fork_index
@@ -139,6 +154,9 @@ class Repair:
         self._state = self._read_state()
         # A log that ends before what was applied has lost its end: that is fetched as well.
         self._end = max(self._state.applied, self._state.membership_index) if self._state else 0
+        self.committed = max(committed, self._state.applied if self._state else 0)
+        # A recovery may have kept a log of another history as a learner's, and expects it to be overwritten.
+        self.conflict = conflict if conflict > fork_index else 0
 
     def _read_state(self) -> ReplicaState | None:
         try:
@@ -150,12 +168,17 @@ class Repair:
     @property
     def description(self) -> str:
         """A one-line description of the corruption and the repair, for operators."""
-        return self.reason if self.unrepairable else f"{self.reason}; it is repaired from its leader"
+        return self.reason if self.has_ended else f"{self.reason}; it is repaired from its leader"
 
     @property
     def replica(self) -> int:
         """The ID of the replica under repair, 0 where even that is lost."""
         return 0 if self._state is None else self._state.replica
+
+    @property
+    def compacted(self) -> int:
+        """The deletions before this index have been compacted out of the log."""
+        return 0 if self._state is None else self._state.compacted
 
     @property
     def wanted(self) -> int | None:
@@ -166,6 +189,21 @@ class Repair:
     def unrepairable(self) -> bool:
         """Whether the repair has given up."""
         return self.phase is RepairPhase.UNREPAIRABLE
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the replica's data is kept as it is."""
+        return self.phase is RepairPhase.STOPPED
+
+    @property
+    def must_be_kept(self) -> bool:
+        """Whether the replica is stopped, or may be once its log is verified."""
+        return self.is_stopped or (self.conflict > 0 and not self.unrepairable)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the replica stays out of service."""
+        return self.unrepairable or self.is_stopped
 
     @property
     def has_work(self) -> bool:
@@ -186,6 +224,10 @@ class Repair:
         """Take the replica out of service permanently, and record the reason."""
         self.reason = f"{reason}, so it {REPLACED}"
         self.phase = RepairPhase.UNREPAIRABLE
+
+    def stop(self, diverged: int = 0) -> None:
+        """Keep the replica's data as it is. `diverged`: the entry at which it contradicts the leader's log, if any."""
+        self.phase, self.diverged = RepairPhase.STOPPED, self.diverged or diverged
 
     def _drop_indexes(self) -> None:
         """Drop a slice of the indexes, and rewrite the state each time, in case it has been corrupted since."""
@@ -208,6 +250,8 @@ class Repair:
                 self._store.put_covered(self.partition, self._check.covered)
                 self._store.last_index(self.partition)  # raises unless the end of the log is now certain
                 self.phase = RepairPhase.DROPPING_INDEXES
+                if self.conflict and not self._last_corrupt and not self.repaired:
+                    self.stop(self.conflict)
         except DamagedError:
             self._handle_corruption()
 
@@ -233,21 +277,17 @@ class Repair:
         return entry is not None and entry.first_index == index and entry.previous_digest == self._check.digest
 
     def _stored(self, index: int) -> Entry | None:
-        try:
-            return Entry.decode(self._store.entry(self.partition, index))
-        except DamagedError:
-            return None
+        return _stored_entry(self._store, self.partition, index)
 
-    def received(self, first: int, frames: Sequence[bytes], compacted: int = 0) -> None:
+    def received(self, first: int, frames: Sequence[bytes], compacted: int = 0, *, verified: bool = True) -> None:
         """Handle the leader's committed entries: from `wanted` on, or its last one if `wanted` is not committed yet.
 
-        They replace corrupt entries or extend the log. `compacted` is how far the leader has compacted its log. Raises
-        `ProtocolError` if they do not fit.
+        They replace corrupt entries or extend the log. `compacted` is how far the leader has compacted its log. Entries
+        that are not `verified` are from any replica. Raises `ProtocolError` if they do not fit.
         """
         if self.wanted is None or first > self.wanted or not frames:
             return
-        assert self._state is not None
-        if compacted < self._state.compacted:
+        if compacted < self.compacted:
             return
         try:
             entries = [Entry.decode(data) for data in frames]
@@ -256,12 +296,45 @@ class Repair:
         if entries[0].first_index != first:
             raise ProtocolError(f"the leader sent entry {entries[0].index} as {first}")
         try:
-            if self._is_contradicted_by(entries[0]):
+            if not verified:
+                self._restore_own_entries(entries)
+            elif self._is_contradicted_by(entries[0]):
                 self._resolve_conflict(min(first, self.wanted - 1), entries)
+            elif first == self.wanted and (index := self._first_diverged(entries)):
+                self.stop(index)
             elif first == self.wanted:
                 self._restore_entries(entries)
         except DamagedError as error:
             self.give_up(f"its stored data cannot be repaired: {error}")
+
+    def _restore_own_entries(self, entries: Sequence[Entry]) -> None:
+        """Restore the entries up to the first whose digest the next local entry names, which proves them to be ours."""
+        if entries[0].first_index != self.wanted or self._is_contradicted_by(entries[0]):
+            return
+        for count, entry in enumerate(entries, 1):
+            following = self._stored(entry.index + 1)
+            if following is not None and _continues(entry, following):
+                if all(_continues(*pair) for pair in pairwise(entries[:count])):
+                    self._restore_entries(entries[:count])
+                return
+
+    def _first_diverged(self, committed: Sequence[Entry]) -> int:
+        """Return the index from which the intact local entries differ from committed ones, if it is committed here too.
+
+        After a lost disk write, stale entries are followed by right ones. A log that has diverged never agrees again.
+        """
+        first = 0
+        for entry in reversed(committed):
+            ours = self._stored(entry.index)
+            if ours is not None and ours.index == entry.index:
+                if ours.digest == entry.digest:
+                    break
+                first = entry.index
+        return first if self._must_keep(first) else 0
+
+    def _must_keep(self, index: int) -> bool:
+        """Return whether an entry is committed in this cluster, in a log that has not lost its end."""
+        return self._fork_index < index <= self.committed <= self._store.farthest_index(self.partition)
 
     def _is_contradicted_by(self, entry: Entry) -> bool:
         """Return whether the local entries before the wanted one differ from those that precede a committed entry."""
@@ -273,9 +346,10 @@ class Repair:
         return ours is not None and ours.index == entry.index and ours.digest != entry.digest
 
     def _resolve_conflict(self, index: int, committed: Sequence[Entry]) -> None:
-        """Give up, truncate or wait, because the local entry at `index` differs from the leader's committed one.
+        """Stop, give up, truncate or wait, because the local entry at `index` differs from the leader's committed one.
 
-        The repair gives up if that entry was applied, or if the local log from there on has one of `committed`.
+        If the local log from there on has one of `committed`, a disk write was lost, and the repair gives up. Otherwise
+        the log has diverged if that entry is committed here too. One that has lost its end is given up as well.
 
         Raft would now truncate. But after a lost disk write, the conflicting entry may be a stale one, followed by
         valid entries that this replica has acknowledged. So the log is truncated only if all dropped entries have lower
@@ -290,7 +364,10 @@ class Repair:
             return  # The next fetch brings these entries again.
         ours = [entry for data in rows if (entry := _decode_or_none(data)) is not None]
         digests = {entry.index: entry.digest for entry in committed}
-        if index <= state.applied or any(digests.get(entry.index) == entry.digest for entry in ours):
+        is_write_lost = any(digests.get(entry.index) == entry.digest for entry in ours)
+        if not is_write_lost and self._must_keep(index):
+            self.stop(index)
+        elif is_write_lost or index <= state.applied:
             self.give_up(f"entry {index} differs from the committed entry")
         elif len(rows) < TAIL_ROWS_MAX and all(entry.term < committed[-1].term for entry in ours):
             self._truncate(index, state)
@@ -373,6 +450,34 @@ class Repair:
     def _save_state(self, state: ReplicaState) -> None:
         self._state = state
         self._store.put_replica_state(self.partition, state)
+
+
+def stored_entries(store: Store, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
+    """Return the intact entries of a log that may be corrupt, from `first` on, or none while the disk reads them."""
+
+    def read() -> list[bytes]:
+        found: list[bytes] = []
+        index, size = first, 0
+        while index <= last and size < bytes_max and (entry := _stored_entry(store, partition, index)):
+            if not entry.first_index <= index <= entry.index:
+                break
+            found.append((entry.trimmed(index) if entry.first_index < index else entry).data)
+            index, size = entry.index + 1, size + len(entry.data)
+        return found
+
+    found = store.engine.cache.attempt(("stored entries", partition, first), read, sequential=True)
+    return [] if found is WAITING else found
+
+
+def _continues(entry: Entry, following: Entry) -> bool:
+    return following.first_index == entry.index + 1 and following.previous_digest == entry.digest
+
+
+def _stored_entry(store: Store, partition: int, index: int) -> Entry | None:
+    try:
+        return Entry.decode(store.entry(partition, index))
+    except DamagedError:
+        return None
 
 
 def _decode_or_none(data: bytes) -> Entry | None:

@@ -23,7 +23,7 @@ from typing import Any, ParamSpec, Protocol
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import Entry
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.errors import ConflictError, DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
@@ -113,8 +113,8 @@ class Replica(ABC):
     __slots__ = (
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_new_round",
         "_has_transferred", "_must_commit", "_stored_applied", "applied", "apply_bytes_max", "awaiting_sync",
-        "compacted", "confirmed_round", "damage", "freed_bytes", "last_transfer", "leader", "led_term", "logged_bytes",
-        "node", "partition", "raft", "reads", "senders", "state_changed", "store",
+        "compacted", "confirmed_round", "conflict", "damage", "freed_bytes", "last_transfer", "leader", "led_term",
+        "logged_bytes", "node", "partition", "raft", "reads", "senders", "state_changed", "store",
     )  # fmt: skip
 
     def __init__(self, partition: int, node: NodeServices) -> None:
@@ -139,6 +139,7 @@ class Replica(ABC):
         self.senders: dict[ReplicaId, str] = {}  # the nodes of senders that the local membership does not list yet
         self.reads = ReadQueue(self.raft, self.store.engine.cache, node.outbox)
         self.damage: str | None = None  # the corruption for which it is quarantined
+        self.conflict = 0  # the index at which its leader's log differs, if that is the `damage`
 
         # Leading. `follow_role` sets the first two, so they lag behind `raft.led_term`. Requests must check `leading`.
         self.leader: Leader | None = None  # this replica's own work as leader; `raft.leader` says who leads
@@ -190,6 +191,11 @@ class Replica(ABC):
     def checkpointed(self) -> int:
         """The last index that the stored state reflects. A state that is rebuilt from the log needs no checkpoint."""
         return self.applied
+
+    @property
+    def durable_commit(self) -> int:
+        """The last entry that is on disk and known to be committed."""
+        return min(self.raft.commit, self.raft.log.persisted)
 
     def has_checkpoint_work(self, now_us: int) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether `checkpoint` has anything to do."""
@@ -285,6 +291,7 @@ class Replica(ABC):
         if output.hard_state is not None or output.membership_changed:
             self.state_changed = True
         if output.damage is not None:
+            self.conflict = output.damage.index if isinstance(output.damage, ConflictError) else 0
             self.quarantine(str(output.damage))
         return output.early
 
@@ -509,7 +516,7 @@ class Replica(ABC):
         """
         if self.damage is None:
             self.damage = reason
-        self.close(f"this replica is under repair: {reason}")
+        self.close(f"this replica is under quarantine: {reason}")
         self.request_turn()  # At its end the node takes this replica out of service.
 
     def close(self, reason: str) -> None:

@@ -13,6 +13,7 @@ from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.lineage import LogEnd, LogReport
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Membership
+from rewind_node.formation.clone_detection import COPY_KEY
 from rewind_node.formation.preparation import REPORT_ID_KEY
 from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, record_id
 from rewind_node.storage.base import layout
@@ -52,7 +53,7 @@ def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, 
         term = bootstrap_record.first_term(partition)
         store.put_replica_state(partition, ReplicaState(replica, term, applied=applied, membership=membership.pack()))
     delete_prepared(store)
-    store.engine.delete(layout.NODE, [REPORT_ID_KEY.encode()])
+    store.engine.delete(layout.NODE, [REPORT_ID_KEY.encode(), COPY_KEY.encode()])
 
 
 def _keep(store: Store, log: LogEnd) -> int:

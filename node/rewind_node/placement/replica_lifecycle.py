@@ -111,6 +111,8 @@ class ReplicaDeletion:
         """
         state = self._state
         repair = state.repairs.get(partition)
+        if repair is not None and repair.must_be_kept:
+            return True
         if partition in self._intact:
             self._intact.remove(partition)
             del self._scheduled[partition]
@@ -131,7 +133,9 @@ class ReplicaDeletion:
             return
         is_first = not self._poll_us  # Only a start loads withdrawn replicas, perhaps with a map from before that.
         self._poll_us = self._state.now_us + POLL_INTERVAL_US
-        for partition in (*self._state.replicas, *self._state.repairs):
+        repairs = [partition for partition, repair in self._state.repairs.items() if not repair.must_be_kept]
+        intact = [partition for partition, replica in self._state.replicas.items() if replica.damage is None]
+        for partition in (*intact, *repairs):
             if self._is_obsolete(partition) or (is_first and _was_withdrawn(self._state, partition)):
                 self._schedule(partition, self._state.now_us + GRACE_US)
         if self._state.storage_full:  # no grace period, because appends are refused until the space is free
@@ -201,7 +205,8 @@ class ReplicaCreation:
     def _is_assigned(self, partition: int, replica: ReplicaId) -> bool:
         """Return whether this node was assigned a new replica with this ID. IDs from bootstrap are never new."""
         state = self._state
-        if state.map is None:
+        control = state.repairs.get(CONTROL)
+        if state.map is None or state.write_counts.outdated is not None or (control is not None and control.is_stopped):
             return False
         if partition == CONTROL:  # the map comes from partition 0, so it cannot confirm this replica
             # The bootstrap uses only IDs up to `NODES_MAX`.

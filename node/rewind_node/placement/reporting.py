@@ -28,6 +28,7 @@ def own_replicas(state: State) -> list[ReplicaReport]:
             place=0,
             bytes=0,
             lost=repair.unrepairable,
+            stopped=repair.is_stopped,
         )
     return list(rows.values())
 

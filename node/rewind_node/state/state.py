@@ -30,6 +30,7 @@ from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.partition.repair import Repair
 from rewind_node.partition.replica import Replica
 from rewind_node.state.catch_up import AppendQueue, Sizes, TransferRate
+from rewind_node.state.commit_indexes import CommitIndexes
 from rewind_node.state.disk_speed import DiskSpeed
 from rewind_node.state.failure_detector import FailureDetector
 from rewind_node.state.history import History
@@ -39,6 +40,7 @@ from rewind_node.state.last_backup import LastBackup
 from rewind_node.state.leaders import Leaders
 from rewind_node.state.link_speed import LinkSpeed
 from rewind_node.state.wall_clocks import WallClocks
+from rewind_node.state.write_counts import WriteCounts
 from rewind_node.storage.log.store import Store
 from rewind_node.storage.log.stored_clock import StoredClock
 
@@ -73,6 +75,8 @@ class State:
     ranges: RangeReader = field(init=False)
     activity: Activity = field(init=False)
     last_backup: LastBackup = field(init=False)
+    write_counts: WriteCounts = field(init=False)
+    commit_indexes: CommitIndexes = field(init=False)
     metrics: Metrics = field(default_factory=Metrics)
     stream_cache: StreamCache = field(default_factory=StreamCache)
     key_usage: KeyUsage = field(default_factory=KeyUsage)
@@ -84,7 +88,7 @@ class State:
     map: ClusterMap | None = None  # the cluster's metadata; None until the node belongs to a cluster
     control: ControlPartition | None = None  # the replica of partition 0, the metadata log
     replicas: dict[int, Replica] = field(default_factory=dict)
-    repairs: dict[int, Repair] = field(default_factory=dict)  # corrupt replicas are here instead of in `replicas`
+    repairs: dict[int, Repair] = field(default_factory=dict)  # corrupt and stopped replicas, instead of in `replicas`
     touched: dict[int, Replica] = field(default_factory=dict)  # the replicas that need the full steps of this turn
     # The leaders and the followers that need the short steps of this turn; see `rewind_node.core.steady`.
     steady_leaders: dict[int, Replica] = field(default_factory=dict)
@@ -117,6 +121,7 @@ class State:
     # status of every node.
     warnings: dict[str, list[str]] = field(default_factory=dict)
     conflict: str = ""  # why appends are refused, if another cluster also has this node as a member
+    discard_failure: str = ""  # why an outdated directory could not be emptied
     level_is_due: bool = False  # as the controller, this node is about to raise the feature level
     draining: bool = False  # the node is shutting down gracefully
     storage_full: bool = False  # free disk space is below the reserve, so appends are refused
@@ -131,6 +136,8 @@ class State:
         self.ranges = RangeReader(self.store)
         self.activity = Activity(self.metrics, self.now_us)
         self.last_backup = LastBackup(self.store)
+        self.write_counts = WriteCounts(self.store)
+        self.commit_indexes = CommitIndexes(self.store)
 
     @property
     def cluster_map(self) -> ClusterMap:

@@ -4,6 +4,7 @@
     DATA-DIR/shard-0/data.mdb   the LMDB environment, see `layout`; lock.mdb beside it is LMDB's own
     DATA-DIR/shard-0/journal    the commits that LMDB does not have yet, see `journal`
     DATA-DIR/shard-0.defrag/    the new database during a defragmentation, see `defrag`; deleted at every start
+    DATA-DIR/shard-0.discarded  what the node has given up, see `discard_data`; deleted at every start
     DATA-DIR/shard-0.new        a new `shard-0` while it is created; or a file, see `mark_as_holding_instances`
 
 `shard-0` is renamed into place only once its database exists. A `shard-0` without a database has therefore lost it, and
@@ -109,6 +110,7 @@ class DataDirectory:
         lock = DataDirectoryLock(path, create=True)
         engine = None
         try:
+            shutil.rmtree(path / DISCARDED, ignore_errors=True)  # It may hold events that have been erased since.
             if not (path / SHARD).is_dir():
                 _create_shard(path)
             check_database(path / SHARD)
@@ -135,12 +137,18 @@ class DataDirectory:
             return sum((self.path / SHARD / name).stat().st_size for name in (DATA_FILE, JOURNAL_FILE))
         return 0
 
-    def discard_data(self) -> None:
-        """Rename the data, so that the next `open` finds the directory empty. Only `close` may follow."""
+    def discard_data(self) -> str:
+        """Set the data aside for the next `open` to delete, and return "", or why not. Only `close` may follow it."""
+        shard = self.path / SHARD
+        if shard.is_symlink():  # The new data would be on another disk.
+            return f"{shard} is a link"
+        try:
+            shard.rename(self.path / DISCARDED)
+        except OSError as error:
+            return f"{shard} cannot be renamed: {error.strerror}"
         with _creating(self.path):
-            shutil.rmtree(self.path / DISCARDED, ignore_errors=True)
-            (self.path / SHARD).rename(self.path / DISCARDED)
             sync_directory(self.path)
+        return ""
 
     def close(self) -> None:
         """Close the store and release the lock. Uncommitted writes are lost."""

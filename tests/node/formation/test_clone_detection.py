@@ -2,24 +2,14 @@
 
 import pytest
 from msgspec import structs
+from node_cores.reverts import copied
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello
 from rewind_node.formation.clone_detection import CLEAR_AGE_GAP_US, SOLE_MEMBER_DELAY_US, clear_clone_mark, is_older
 from rewind_node.network.peers import Incarnation
 from rewind_node.storage.base.errors import DataDirectoryInUseError
-from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
-
-
-def copied(engine):
-    """Return an engine with the rows that another has."""
-    copy = MemoryEngine()
-    for table in engine.tables():
-        copy.create_table(table)
-        copy.put(table, list(engine.scan(table, b"", b"\xff" * 600)))
-    copy.commit()
-    return copy
 
 
 def clone_of(cluster, host, name="clone"):

@@ -114,9 +114,19 @@ def test_nothing_is_truncated_while_the_leaders_committed_entries_match():
     assert store.farthest_index(0) == 4
 
 
-def test_a_replica_that_applied_a_conflicting_entry_must_be_replaced():
+def test_a_replica_that_applied_a_conflicting_entry_has_diverged():
     entries = chain(*[EntryKind.NOOP] * 4)
     store, begun = under_repair(entries, applied=2)
+
+    begun.received(2, [another(entries[1]).data])
+
+    assert (begun.is_stopped, begun.diverged) == (True, 2)
+    assert store.farthest_index(0) == 4
+
+
+def test_a_replica_with_a_conflicting_entry_that_has_lost_applied_ones_must_be_replaced():
+    entries = chain(*[EntryKind.NOOP] * 4)
+    store, begun = under_repair(entries, applied=6)
 
     begun.received(2, [another(entries[1]).data])
 

@@ -4,6 +4,7 @@
 """
 
 import os
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
@@ -180,3 +181,39 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
         eventually(lambda: first.process.poll() == 6, "the old version refuses the data")
     else:
         cluster.wait_serving()
+
+
+def test_a_machine_that_went_back_to_the_last_release_with_its_disk_is_sound_at_the_next_upgrade(
+    make_cluster, tmp_path
+):
+    old_python = os.environ["OLD_PYTHON"]
+    old, new = [old_python, "-P", "-m", "rewind_node"], [sys.executable, "-P", "-m", "rewind_node"]
+    program = list(old)
+    cluster = make_cluster(program=program).serve()
+    reverted, snapshot = cluster.nodes[0], tmp_path / "snapshot"
+    ids = [row["id"] for row in cluster.status()["nodes"]]
+    assert command("--servers", cluster.servers, "context", "create", "seats", "--ordered").code == 0
+    assert command("--servers", cluster.servers, "settings", "hold-level", "yes").code == 0
+
+    def restart_all(version):
+        program[:] = version
+        cluster.stop()
+        cluster.serve()
+        for _ in range(5):  # long enough for the nodes to witness each other's writes
+            writers.wait_for_more()
+
+    with Writers(cluster.servers, tmp_path, old=old_python) as writers:
+        reverted.stop()
+        shutil.copytree(reverted.directory, snapshot)
+        restart_all(new)
+        reverted.stop()
+        shutil.rmtree(reverted.directory)
+        snapshot.rename(reverted.directory)
+        writers.wait_for_more()  # The others have the longer logs then, as 0.7.0 needs for a reverted node.
+        restart_all(old)
+        restart_all(new)
+
+    assert command("--servers", cluster.servers, "--timeout", 60, "status", "--wait").code == 0
+    assert [row["id"] for row in cluster.status()["nodes"]] == ids
+    assert not any("gone back in time" in node.log_file.read_text() for node in cluster.nodes)
+    assert stored(cluster) == sorted(writers.acknowledged())

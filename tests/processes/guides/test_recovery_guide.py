@@ -1,16 +1,13 @@
 """The procedures of `docs/operate/recovery.md` on real nodes, with its commands run as they are written."""
 
-import os
 import re
 import shutil
 import subprocess
-import sys
-import textwrap
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.guides import DOCS, block, shell_environment
 from real_nodes.keyed_cluster import KeyedCluster, command
 
 import rewind
@@ -19,25 +16,21 @@ from rewind_node.tools.local.local_cluster import readiness_problem
 
 pytestmark = pytest.mark.processes
 
-GUIDE = (Path(__file__).parents[3] / "docs/operate/recovery.md").read_text(encoding="utf-8")
-
-
-def block(language, name):
-    (text,) = re.findall(rf'^ *```{language} title="{name}"\n(.*?)^ *```', GUIDE, re.MULTILINE | re.DOTALL)
-    return textwrap.dedent(text)
+GUIDE = "operate/recovery.md"
 
 
 def run(name, node=None, cluster=None, **words):
     """Run a block on a node, with values in place of its capitalized words, and return its output."""
-    commands = block("bash", name).replace("/var/lib/rewind", str(node.directory) if node else "")
+    commands = block(GUIDE, "bash", name).replace("/var/lib/rewind", str(node.directory) if node else "")
     if cluster is not None:
         credentials = f"--credentials {cluster.key}" if isinstance(cluster, KeyedCluster) else ""
         commands = commands.replace("a.example:7070 --credentials ~/cluster.key", f"{cluster.servers} {credentials}")
         commands = commands.replace("> ~/written-since.jsonl", "")
     for word, value in words.items():
         commands = re.sub(rf"\b{word}\b", value, commands)
-    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    return subprocess.check_output(["/bin/bash", "-e", "-c", commands], env=environment, text=True, timeout=WAIT_MAX_S)
+    return subprocess.check_output(
+        ["/bin/bash", "-e", "-c", commands], env=shell_environment(), text=True, timeout=WAIT_MAX_S
+    )
 
 
 def append(store, kind, count):
@@ -76,7 +69,7 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         cluster.serve()
         finished, users = run("finish", cluster=cluster), run("access", cluster=cluster)
 
-        assert re.search(".*".join(map(re.escape, block("text", "inspect").split("…"))), shown), shown
+        assert re.search(".*".join(map(re.escape, block(GUIDE, "text", "inspect").split("…"))), shown), shown
         assert "all is well" in finished
         assert ("may be valid again" in shown, "former" in users) == (True, True)
         with running, pytest.raises(rewind.ProtocolError, match="restart it"):
@@ -175,6 +168,6 @@ def test_the_guide_quotes_the_reason_for_which_a_node_waits(make_cluster):
     cluster.start()
 
     for quoted in ("is neither a seed nor named lost", "no seed has a voter's intact log of partition"):
-        assert quoted in GUIDE
+        assert quoted in (DOCS / GUIDE).read_text(encoding="utf-8")
         eventually(lambda: quoted in (readiness_problem(n2) or ""), f"/readyz says {quoted!r}")  # noqa: B023
         assert quoted in n2.log_file.read_text()

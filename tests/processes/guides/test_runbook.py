@@ -22,6 +22,7 @@ from chaos.faults.kinds import World
 from chaos.machines import Scratch, Shape, machines, missing_capabilities, start_nodes
 from chaos.nodes import DISK_EXIT_CODES, ChaosNode
 from chaos.workload_data import MARKER, new_event
+from real_nodes.guides import holds
 
 import rewind
 from rewind_node.tools.local import local_cluster
@@ -99,14 +100,6 @@ class Broken:
         with rewind.connect(self.world.cluster.servers.split(","), timeout=WAIT_MAX_S) as store:
             for number in range(count):
                 store.append(f"order-{number}", new_event(0))
-
-
-def holds(text: str, line: str) -> bool:
-    """Return whether a line of the runbook appears in a text, however that is wrapped."""
-    pattern = r".*?".join(re.escape(" ".join(piece.split())) for piece in line.split("…"))
-    pattern = re.sub(r"(\\ )+", r"\\s+", pattern)
-    joined = re.sub(r"[ \t]+", " ", text)
-    return re.search(pattern, joined) is not None or re.search(pattern, " ".join(joined.split())) is not None
 
 
 @contextmanager
@@ -243,4 +236,5 @@ def test_a_file_that_is_cut_short_and_a_node_without_its_data_match_the_runbook(
 def test_no_block_of_the_runbook_goes_untested() -> None:
     assert {name.partition(":")[0] for name in blocks()} == {
         *("cut", "power", "full", "crowd", "damage", "cut short", "wiped"),
+        "reverted",  # in `test_runbook_snapshots.py`
     }

@@ -16,6 +16,7 @@ from planted import (
     ordering,
     places,
     reads,
+    reverts,
     short_forms,
     tags,
 )
@@ -32,6 +33,7 @@ MODULES = (
     consumers,
     groups,
     identities,
+    reverts,
     places,
     marks,
     health,

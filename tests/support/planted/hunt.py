@@ -30,6 +30,7 @@ from simulator.findings import (
     NO_CATCH_UP,
     NO_SERVICE,
     OF_DISASTERS,
+    OF_REVERTS,
     OF_TAGS,
     TERMS_RISE,
     WRONG_ANSWER,
@@ -38,7 +39,7 @@ from simulator.plan import Plan
 from simulator.profiles import draw_plan, profile_of
 from simulator.run import run
 
-from planted import consensus, short_forms
+from planted import consensus, reverts, short_forms
 from planted.plans import disaster_plans, group_plans
 from planted.plans.focused_plans import FAMILIES, FAMILY_OF
 from planted.plans.made_plans import PLANS, SHOWN_BY
@@ -49,6 +50,7 @@ COUNTED = frozenset(
         *map(str, Kind),
         *ELASTIC,
         *OF_DISASTERS,
+        *OF_REVERTS,
         *OF_TAGS,
         DELETED_DATA_KEPT,
         LIVE_DATA_LOST,
@@ -63,7 +65,11 @@ COUNTED = frozenset(
 )
 
 SHOWN_BY_TEST = (
-    disaster_plans.SHOWN_BY_TEST | group_plans.SHOWN_BY_TEST | consensus.SHOWN_BY_TEST | short_forms.SHOWN_BY_TEST
+    disaster_plans.SHOWN_BY_TEST
+    | group_plans.SHOWN_BY_TEST
+    | consensus.SHOWN_BY_TEST
+    | short_forms.SHOWN_BY_TEST
+    | reverts.SHOWN_BY_TEST
 )
 VARIANTS = 30  # of a made plan, with other random choices: which of them shows a bug changes with the product
 FOCUSED_PLANS = 40
@@ -127,7 +133,7 @@ def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
     made = [f"{SHOWN_BY[plant.name]}, {variant}" for variant in variants]
     if plant.name in FAMILY_OF and lowest <= 1:
         made += [f"{FAMILY_OF[plant.name]}, {number}" for number in range(FOCUSED_PLANS)]
-    return hunt_on(plant, chain(made, islice(seeds_of(plant, lowest), seeds_max)))
+    return hunt_on(plant, chain(made, islice(seeds_of(plant, lowest), seeds_max if plant.profiles else 0)))
 
 
 def _hunt_with_test(plant: Plant, file: str, test: str) -> Catch:

@@ -132,6 +132,11 @@ class FaultyEngine(RememberingEngine):
         other.cut_power(now_us, torn=False)
         return other
 
+    def overwrite_with(self, snapshot: "FaultyEngine") -> None:
+        """Replace the contents of this disk, whose host is down."""
+        self._tables, self.flips = deepcopy(snapshot._tables), snapshot.flips[:]
+        self._writes += 1
+
     def plug_into(self, watch: Stopwatch) -> None:
         """Attach the disk to another host."""
         self._watch = watch

@@ -25,6 +25,12 @@ SURPRISE = "error without a reason"
 READS_STARVE = "reads are not served"
 WORK_AT_SLOW_NODE = "work stays at a slow node"
 WRONGLY_SLOW = "node is called slow without reason"
+# Of disks that go back in time.
+FALSE_ALARM = "sound node is marked"
+DISCARDED_TOO_SOON = "data discarded without a majority"
+NO_REJOIN = "reverted node does not rejoin"
+LAST_COPY_LOST = "last copy overwritten"
+OF_REVERTS = (FALSE_ALARM, DISCARDED_TOO_SOON, NO_REJOIN, LAST_COPY_LOST)
 # Of an elastic cluster.
 REPLICA_ID_TWICE = "replica ID used twice"
 WITHDRAWN_TOO_SOON = "replica withdrawn too soon"

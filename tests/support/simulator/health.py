@@ -2,6 +2,7 @@
 
 * All is well: if a node has said so for `DELAY_US`, there was a moment in that time at which each partition would have
   survived the loss of any one node with its disk.
+* All is well: no node says so for `DELAY_US` once a leader's log lacks an entry that was committed before.
 * Ready, with no delay: no earlier node of the same name still votes where this one is to take its place.
 * Ready for `DELAY_US`: each replica of the node that votes has the entries that were committed before that time, if
   its leader could reach it.
@@ -71,6 +72,8 @@ class Health:
         self._memberships: dict[int, tuple[int, Membership]] = {}  # the newest committed one and its index
         self._commits: dict[int, int] = {}
         self._targets: dict[tuple[int, ReplicaId], int] = {}  # the commit index when a replica was first seen behind
+        self._last_commits: dict[int, tuple[int, int, bytes]] = {}  # a committed entry's term, index and digest
+        self._lost: dict[int, Weakness] = {}
         self._next_polls_us: dict[Host, int] = {}
         self._weaknesses: set[Weakness] = set()  # in the last sample
         self._claims_us: dict[tuple[str, Host, Weakness], int] = {}  # since when a node has contradicted the truth
@@ -85,6 +88,7 @@ class Health:
         world = self._world
         groups = dict(self._groups())
         weaknesses = [Weakness(number, text) for number, group in groups.items() for text in self._weak(number, group)]
+        weaknesses += self._losses()
         claimants = {host for _, host, _ in self._claims_us}
         asks_all = not self._weaknesses.issuperset(weaknesses) or world.now_us % ASK_US == 0
         self._weaknesses = set(weaknesses)
@@ -166,6 +170,20 @@ class Health:
         if partition not in self._memberships:
             return None
         return Group(self._memberships[partition][1], self._commits[partition], replicas)
+
+    def _losses(self) -> list[Weakness]:
+        """Return the partitions in which a leader has ever committed a log that lacks an earlier committed entry."""
+        world = self._world
+        for partition in range(world.shape.partitions + 1):
+            leader = world.leader(partition)
+            raft = world.replica(leader, partition).raft if leader is not None else None
+            term, index, digest = self._last_commits.get(partition, (0, 0, b""))
+            if raft is None or raft.term < term or not raft.commit == raft.log.persisted == raft.log.last_index:
+                continue
+            self._last_commits[partition] = raft.term, raft.commit, raft.log.last_digest
+            if index and world.uncompacted.of(partition).history(raft.log.last_digest, index)[0].digest != digest:
+                self._lost.setdefault(partition, Weakness(partition, f"the committed entry {index} is lost"))
+        return list(self._lost.values())
 
     def _weak(self, partition: int, group: Group) -> Iterator[str]:
         """Yield the reasons why the loss of one node would stop a partition, none if it would not."""

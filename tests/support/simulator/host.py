@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 TURN_US = 50  # a turn's time on the processor
 POLL_GRAIN_US = 1000  # of waiting for a deadline, as in the shipped transport
 RESTART_US = (300_000, 2_000_000)  # a supervisor restarts a program that has exited
+DISCARDED = "discarded its outdated data"
 NOTHING_READY: set[object] = set()  # the simulated transport knows by itself
 
 
@@ -357,14 +358,20 @@ class Host(Machine):
             return
         self.busy_us = watch.now_us = watch.now_us + TURN_US + (self.read_us if node.state.outbox.bytes else 0)
         world.trace(self.number, len(transport.steps_us), len(self.engine.commits) - commits, self.busy_us - begun_us)
-        if over:
-            world.at(self.busy_us, self._end_at, self.starts, None)
-        elif self._crash_step is not None:
-            self._crash_within(self._crash_step, begun_us)
+        self._plan_end(node, begun_us, is_stopping=over)
         transport.dial(node.state.peers.dialled)
         self._plan_next(node)
         for listener in world.turn_listeners:
             listener(self)
+
+    def _plan_end(self, node: Node, begun_us: int, *, is_stopping: bool) -> None:
+        """Schedule the end of the process, if the turn that has run is its last."""
+        if is_stopping:
+            self.world.at(self.busy_us, self._end_at, self.starts, None)
+        elif node.peer_protocol.revert_detector.may_discard:
+            self.world.at(self.busy_us, self._discard, self.starts)
+        elif self._crash_step is not None:
+            self._crash_within(self._crash_step, begun_us)
 
     def _measure_us(self) -> int:
         return self.clock.monotonic_us(self.watch.now_us)
@@ -390,6 +397,15 @@ class Host(Machine):
         self.world.note("stopped", host=self.name)
         self._go_down(notice=True)
         self.stay_down(self._stopped_for_us)
+
+    def _discard(self, starts: int) -> None:
+        """Start again with an empty disk, as the shipped server does with an outdated one."""
+        if self.up and starts == self.starts:
+            NodeLog(self).info(DISCARDED)
+            self.world.lost_us[self.node_id] = self.world.now_us
+            self._go_down(notice=True)
+            self.wipe()
+            self.start()
 
     def _crash_within(self, crash: CrashStep, begun_us: int) -> None:
         """Crash at a step of the turn that has run: right before a message leaves, amid a commit, or at its end."""

@@ -17,7 +17,16 @@ from simulator.clients.tenants import draw_tenant_operations
 from simulator.deletions import plans as deletions
 from simulator.deletions.tags import plans as tags
 from simulator.disasters import plans as disasters
-from simulator.faults import during_joint_consensus, elastic, large_appends, outages, shared_machines, slowness
+from simulator.faults import (
+    during_joint_consensus,
+    elastic,
+    large_appends,
+    outages,
+    reverted_disks,
+    scattered_damage,
+    shared_machines,
+    slowness,
+)
 from simulator.faults.clock_faults import draw_clock_faults
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
@@ -156,6 +165,10 @@ def _shape_of(seed: int, profile: Profile) -> Shape:
         return slowness.slow_shape(shape)
     if seed in shared_machines.SEEDS:
         return shared_machines.shared_shape(random, shape)
+    if seed in reverted_disks.SEEDS:
+        return reverted_disks.reverted_shape(random, shape, seed)
+    if seed in scattered_damage.SEEDS:
+        return scattered_damage.scattered_shape(shape)
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
 
 
@@ -169,18 +182,26 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
             faults += [outages.draw_outage(random, shape) for _ in range(random.choice(OUTAGES))]
         return faults
     ordinary = [fault for fault in ordinary if fault.kind != "wipe"]
-    if shape.slow:
-        return slowness.draw_slow_faults(source(seed, "slowness"), shape, ordinary)
-    if shape.machines:
-        return shared_machines.draw_machine_faults(source(seed, "machines"), shape, ordinary)
     if shape.short:
-        return short_runs.draw_short_faults(source(seed, "short"), shape, short_runs.theme_of(seed), ordinary)
+        return _short_run_faults(seed, shape, ordinary)
     if not shape.small:
         return ordinary + elastic.draw_elastic_faults(source(seed, "elastic"), shape)
     faults = small_runs.draw_small_run_faults(source(seed, "miniature"), shape, ordinary)
     if seed >= during_joint_consensus.FIRST_SEED:
         faults += small_runs.draw_joint_consensus_faults(source(seed, "crossfires"), shape)
     return faults
+
+
+def _short_run_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
+    if shape.slow:
+        return slowness.draw_slow_faults(source(seed, "slowness"), shape, ordinary)
+    if shape.machines:
+        return shared_machines.draw_machine_faults(source(seed, "machines"), shape, ordinary)
+    if seed in reverted_disks.SEEDS:
+        return reverted_disks.draw_revert_faults(source(seed, "reverts"), shape, reverted_disks.kind_of(seed), ordinary)
+    if seed in scattered_damage.SEEDS:
+        return scattered_damage.draw_scattered_faults(source(seed, "damage"), shape, ordinary)
+    return short_runs.draw_short_faults(source(seed, "short"), shape, short_runs.theme_of(seed), ordinary)
 
 
 def _draw_shape(random: Random, profile: Profile) -> Shape:

@@ -30,6 +30,7 @@ from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
 from simulator.liveness import check_progress
 from simulator.plan import Plan
+from simulator.reverts import RevertChecker, check_last_copies
 from simulator.short_timeouts import frequent_deletions, shortened_timeouts
 from simulator.verdict import Verdict
 from simulator.world import World
@@ -79,7 +80,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     leaderships = Leaderships(world)
     without_tags = DeletionWorkload if plan.shape.profile == deletions.PROFILE else Workload
     workload = (TagWorkload if plan.shape.tags else without_tags)(world, plan, leaderships)
-    invariants, health = Invariants(world), Health(world)
+    invariants, health, reverts = Invariants(world), Health(world), RevertChecker(world)
     if plan.shape.elastic:
         world.turn_listeners += [invariants.after_turn, health.after_turn]
         world.at(0, health.watch)
@@ -99,7 +100,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     return Outcome(
         plan,
         workload.history,
-        (*invariants.findings, *health.findings, *findings),
+        (*invariants.findings, *health.findings, *reverts.findings, *findings),
         world.trace_hash(),
         _counts(world, plan, workload, leaderships),
         workload.records,
@@ -119,6 +120,8 @@ def _course(
         world.at(fault.at_us, apply, world, fault)
     last_us = max((operation.at_us for operation in plan.operations), default=0)
     world.run_until(max(plan.shape.duration_us, last_us))
+    if world.last_copies:
+        return list(check_last_copies(world))
     verdict = Verdict(world, plan, workload)
     if plan.shape.slow:
         verdict.findings += check_progress(world, plan, workload)

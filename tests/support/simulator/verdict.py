@@ -41,6 +41,7 @@ from simulator.findings import (
 from simulator.health import attention, is_ready
 from simulator.host import Host
 from simulator.plan import Plan
+from simulator.reverts import check_rejoining
 from simulator.world import World
 
 # The longest timeout, 8 s, three times for an append that is made again twice, and once more to open the contexts.
@@ -99,6 +100,7 @@ class Verdict:
         self._see_service()
         if plan.shape.short:
             self._workload.hurry_consumers()  # while the cluster settles, which saves simulated time
+        self.findings += check_rejoining(world)
         if plan.shape.elastic and not self._cut_pair:
             self._see_settling()
         self._see_catching_up()

@@ -56,6 +56,9 @@ class World:
         self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # called with nodes' log events
         self.old_disks: list[tuple[str, FaultyEngine, int]] = []  # taken out of hosts, with their nodes' names, levels
         self.lost_us: dict[str, int] = {}  # when their disks were taken away, by node ID
+        self.reverted: set[str] = set()  # the IDs of the nodes whose disks have gone back in time
+        # If a second history has begun: the holder of the first, with an index and its digest for each partition.
+        self.last_copies: dict[Host, dict[int, tuple[int, bytes]]] = {}
         self.turn_listeners: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.failed_turn_listeners: list[Callable[[Host], None]] = []  # called instead if an error ends the turn
         self.triggered: Counter[str] = Counter()  # faults that waited for a trigger and fired, by kind

@@ -51,7 +51,7 @@ from rewind_cluster.raft.messages import (
     unpack_envelope,
     unpack_inline,
 )
-from rewind_cluster.wire import PROTOCOL_VERSIONS
+from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX
 from rewind_node.core.replicas import Replicas
 from rewind_node.core.steady import SteadyReplicas
 from rewind_node.exits import RemovedNodeError, UsageError
@@ -61,6 +61,7 @@ from rewind_node.formation.joining import REMOVED, Joining, is_rolled_back, refu
 from rewind_node.formation.other_clusters import OtherClusters
 from rewind_node.formation.peer_discovery import members_at, seeds_to_share
 from rewind_node.formation.prepared_node import PreparedNode, refusal_by_member
+from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.reports import receive
 from rewind_node.network.frames import GENERATED_ROUTE_PREFIX, Frames
 from rewind_node.network.peers import (
@@ -74,6 +75,8 @@ from rewind_node.network.peers import (
     report_of,
     send_bulk,
 )
+from rewind_node.partition.repair import FETCH_ENTRIES, stored_entries
+from rewind_node.partition.replica import REPAIR_BYTES_MAX
 from rewind_node.placement.replica_lifecycle import ReplicaCreation
 from rewind_node.state import State
 
@@ -102,6 +105,7 @@ class PeerProtocol:
         self._creation = creation
         self._accept_bootstrap_record = accept_bootstrap_record
         self.clone_detector = CloneDetector(state, self)
+        self.revert_detector = RevertDetector(state, replicas.damaged.stop_all, self.clone_detector.exit_as_outdated)
         self.joining = Joining(state)
         self.prepared = PreparedNode(state)
         self.other_clusters = OtherClusters(state)
@@ -211,7 +215,8 @@ class PeerProtocol:
     def _hello_for(self, link: Link, rival: bytes = b"") -> PeerHello:
         """Return the hello for a link. `rival` echoes a challenge of `clone_detection`: another process's nonce."""
         expected = [member.name for member in members_at(self._state, link.address)]
-        hello: PeerHello = replace(self._introduce(PeerHello), rival=rival, expected=expected)
+        witnessed = self.revert_detector.witnessed_at(link.address) or None
+        hello: PeerHello = replace(self._introduce(PeerHello), rival=rival, expected=expected, witnessed=witnessed)
         return hello
 
     def _introduce(self, kind: type[Any]) -> Any:
@@ -300,11 +305,12 @@ class PeerProtocol:
             return
         if message.bootstrap_record is not None:
             self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
+        welcome = self.revert_detector.answer(message, self._introduce(PeerWelcome))
         self._learn_clocks(peer.id, message)
         # An empty node may still choose another cluster. If it joins this one, it sends a new hello.
         if not message.log_report and (message.cluster_id or not state.cluster_id or self._is_in_map(peer.id)):
             state.peers.admit(route, Incarnation(message.nonce, peer, message.member_us, state.now_us))
-        state.peers.reply(route, self._introduce(PeerWelcome))
+        state.peers.reply(route, welcome)
 
     def _refusal_for_lineage(self, peer: NodeInfo, message: PeerHello) -> PeerRefused | None:
         """Return why a node is refused because of a recovery or a restore, on either side."""
@@ -357,6 +363,7 @@ class PeerProtocol:
             state.peers.forget_removed_node(node_id)
             state.failure_detector.forget(node_id)
             state.link_speed.forget(node_id)
+            state.write_counts.forget(node_id)
 
     def _learn_bootstrap_record(self, packed: bytes, cluster_id: str) -> None:
         bootstrap_record = _check_bootstrap_record(packed, cluster_id)
@@ -398,6 +405,7 @@ class PeerProtocol:
             self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
         else:
             return
+        self.revert_detector.welcomed(message)
         self._learn_clocks(other.id, message)
         if message.cluster_id:
             self.other_clusters.met_own()
@@ -481,6 +489,8 @@ class PeerProtocol:
         state = self._state
         if message.cluster_id != state.cluster_id:
             self._check_cluster(message.cluster_id)
+        if self.revert_detector.awaits_witnesses:
+            return
         state.clock.observe(message.clock)
         # The sender may have promised to stamp no event at or below `resolved`. A next leader must keep that promise,
         # so this node makes its clock durable up to there.
@@ -532,6 +542,8 @@ class PeerProtocol:
             if self._state.peers.is_up(sender):
                 self._state.failure_detector.record_response(sender, self._state.now_us)
             receive(self._state, sender, report)
+            if incarnation is not None:
+                self.revert_detector.reported(incarnation.node, message)
         elif incarnation is not None:
             incarnation.reported_us = self._state.now_us
 
@@ -559,11 +571,13 @@ class PeerProtocol:
     def _fetch(self, route: bytes, message: FetchEntries, _frames: Iterator[bytes]) -> None:
         state = self._state
         self._check_cluster(message.cluster_id)
-        replica = state.replicas.get(message.partition)
-        if replica is None or not replica.serves_repair(message.first):
-            return
         sender = state.peers.incarnations.get(state.peers.routes[route])
         if sender and is_rolled_back(state, sender.node) and message.partition != CONTROL:
+            return
+        replica = state.replicas.get(message.partition)
+        if replica is None or not replica.serves_repair(message.first):
+            if message.leaderless:
+                self._send_stored_entries(route, message)
             return
         first = min(message.first, replica.raft.commit)
         entries: list[bytes] = []
@@ -574,6 +588,17 @@ class PeerProtocol:
             return
         answer = EntriesAre(state.cluster_id, message.partition, message.replica, first, replica.compacted)
         state.peers.reply(route, answer, *entries)
+
+    def _send_stored_entries(self, route: bytes, message: FetchEntries) -> None:
+        """Answer a fetch with what the disk holds, even under repair, because every replica may be corrupt."""
+        state, partition = self._state, message.partition
+        holder = state.replicas.get(partition) or state.repairs.get(partition)
+        if holder is None or (partition in state.repairs and state.repairs[partition].is_stopped):
+            return
+        last = min(message.last, message.first + FETCH_ENTRIES - 1, UINT_MAX - 1)
+        if entries := stored_entries(state.store, partition, message.first, last, REPAIR_BYTES_MAX):
+            answer = EntriesAre(state.cluster_id, partition, message.replica, message.first, holder.compacted, False)
+            state.peers.reply(route, answer, *entries)
 
     def resume_fetches(self) -> None:
         """Answer the fetches whose entries the disk has delivered."""

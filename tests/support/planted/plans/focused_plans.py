@@ -13,6 +13,7 @@ from simulator.deletions.tags import made_plans as tags
 from simulator.plan import Fault, Plan
 from simulator.profiles import draw_plan
 
+from planted import reverts
 from planted.two_leaders import two_leaders_plan
 
 DURATION_US = 8_000_000
@@ -51,6 +52,7 @@ FAMILIES: dict[str, Callable[[int], Plan]] = {
     "late single appends": _late_single_appends,
     "deposed leaders": _deposed_leaders,
     **tags.FAMILIES,
+    **reverts.FAMILIES,
 }
 FAMILY_OF = {
     "epoch rule dropped": "late requests",
@@ -76,4 +78,5 @@ FAMILY_OF = {
     "condition replaces the expected version": "versions, marks and repetitions",
     "split entry without the flag": "splits with tags",
     "condition sent to an old leader": "upgrades with tags",
+    **reverts.FAMILY_OF,
 }

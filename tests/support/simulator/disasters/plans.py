@@ -30,7 +30,7 @@ from dataclasses import replace
 from random import Random
 
 from simulator import short_runs
-from simulator.faults import shared_machines
+from simulator.faults import reverted_disks, scattered_damage, shared_machines
 from simulator.plan import Fault, Operation, Plan, Shape
 from simulator.randomness import source
 
@@ -133,6 +133,7 @@ def _short_seed(random: Random) -> int:
     An outage would take longer than a generation lasts, and shared machines need a number of nodes of their own.
     """
     seeds = iter(lambda: random.randrange(short_runs.FIRST_SEED, FIRST_SEED), None)
+    seeds = (seed for seed in seeds if seed not in reverted_disks.SEEDS and seed not in scattered_damage.SEEDS)
     return next(seed for seed in seeds if short_runs.theme_of(seed) != "outage" and seed not in shared_machines.SEEDS)
 
 

@@ -69,6 +69,17 @@ def may_lose_together(world: World, hosts: list[Host]) -> bool:
     return True
 
 
+def is_majority_without(world: World, hosts: list[Host]) -> bool:
+    """Return whether the other hosts hold a majority of each partition, by the membership that one of them has."""
+    others = [host for host in world.hosts if host not in hosts]
+    for partition in range(world.shape.partitions + 1):
+        whole = {_replica_id(host, partition) for host in others}
+        known = [each for host in others for each in _stored(host, partition)[:1]]
+        if not any(all(2 * len(whole & voters) > len(voters) for voters in each.voter_sets) for each in known):
+            return False
+    return True
+
+
 def may_miss(world: World, host: Host, partition: int) -> bool:
     """Return whether a host's replica of a partition may be missing."""
     if not all(has_majority(world, partition, each, without=host) for each in memberships(world, partition)):

@@ -1,0 +1,221 @@
+"""Detection of a data directory that has gone back in time, and the decision to discard it.
+
+A node on a reverted snapshot has forgotten votes and acknowledgements. With a node that lags, it could elect a leader
+that lacks acknowledged events. Only its *witnesses* can know that; see `rewind_node.state.write_counts`. The rules:
+
+- Each hello and each welcome carries the count that its sender has witnessed of the receiver. A node sends Raft
+  messages only after a welcome, so no witness ever gets the vote of an outdated node.
+- After a start, a node ignores Raft messages until all members have welcomed it, or an election timeout has passed.
+  Otherwise two reverted nodes could elect each other just before the third connects.
+- An outdated node marks its directory, and stops all its replicas. It stays up, so that the status can say why. One at
+  another address than the witnessed one is a copy, and exits.
+- It discards its data and joins as a new node once every partition has had a majority in sync without it for a while.
+- It waits for an operator instead if it has *taken part* since it went back, because no witness was reachable. Events
+  may be lost then. Its welcome says so to the witness, which keeps its whole logs, even the entries that it does not
+  know to be committed.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from rewind_cluster import feature_levels
+from rewind_cluster.clock import microseconds
+from rewind_cluster.control_records import NodeState
+from rewind_cluster.names import CONTROL
+from rewind_cluster.protocol.nodes import NodeInfo
+from rewind_cluster.protocol.peer_messages import PeerHello, PeerStatus, PeerWelcome, WitnessedCount
+from rewind_cluster.raft.options import FOREVER_US, US_PER_MS
+from rewind_cluster.raft.quorum import majority
+from rewind_node.formation.peer_discovery import members_at
+from rewind_node.state import State
+from rewind_node.state.commit_indexes import StoredCommit
+from rewind_node.state.in_sync import FRESH_US
+from rewind_node.state.write_counts import Outdated
+
+# A member that has accepted the connection is waited for so many election timeouts, because it may be slow or distant.
+HANDSHAKE_TIMEOUTS = 5
+OUTDATED = "outdated"  # the state in an outdated node's reports
+
+
+class RevertDetector:
+    """A node's part as a witness, and its own check against the others.
+
+    `stop_replicas` takes all replicas out of service, and `exit_as_copy` ends the process with a reason.
+    """
+
+    def __init__(
+        self, state: State, stop_replicas: Callable[[], None], exit_as_copy: Callable[[str], NoReturn]
+    ) -> None:
+        self.awaits_witnesses = False  # Raft messages are ignored meanwhile.
+        self.may_discard = False  # Whoever runs the node may now start it again with an empty directory.
+        self._state = state
+        self._counts = state.write_counts
+        self._stop_replicas = stop_replicas
+        self._exit_as_copy = exit_as_copy
+        self._timeout_us = state.options.election_timeout_ms * US_PER_MS
+        self._first_turn_us = FOREVER_US  # The wait begins then, because loading the replicas may take long.
+        self._answered: set[str] = set()  # the members that have welcomed this process
+        self._reverted: set[str] = set()  # the members that have taken part without what this node has witnessed
+        self._logs: dict[int, tuple[int, int, bytes]] = {}  # each replica's term, vote and last digest, as counted
+        self._has_counted = False
+        self._covered_since_us = FOREVER_US
+        self._run = 0
+        self.begin_run()
+
+    def loaded(self) -> None:
+        """Begin to wait for the witnesses, after a start has loaded the replicas."""
+        self._logs = self._current_logs()
+        self.awaits_witnesses = bool(self._unanswered())
+
+    def _unanswered(self) -> set[str]:
+        return self._state.cluster_map.nodes.keys() - self._answered - {self._state.me.id}
+
+    def maintain(self) -> None:
+        """End the wait for witnesses, and decide about an outdated directory. Call it before `count` in a turn."""
+        self._counts.durable = self._counts.history.newest
+        if self.awaits_witnesses:
+            self._first_turn_us = min(self._first_turn_us, self._state.now_us)
+            timeouts = HANDSHAKE_TIMEOUTS if self._is_shaking_hands() else 1
+            self.awaits_witnesses = self._state.now_us - self._first_turn_us < timeouts * self._timeout_us
+        if self._counts.outdated is not None:
+            self._decide_discard(self._counts.outdated)
+
+    def _is_shaking_hands(self) -> bool:
+        unanswered = self._unanswered()
+        return any(
+            member.id in unanswered
+            for link in self._state.peers.links.values()
+            if link.up and link.node is None and not link.foreign_cluster
+            for member in members_at(self._state, link.address)
+        )
+
+    # This node's own count.
+
+    def begin_run(self) -> None:
+        """Give further counts a new run ID. The clock differs even if the machine's memory was put back."""
+        self._run = xxh3_64_intdigest(b"%b %d" % (self._state.nonce, self._state.now_us))
+
+    def count(self) -> bool:
+        """Count this second's writes, and store the commit indexes. Return whether the turn must commit."""
+        state = self._state
+        if state.map is None or len(state.map.nodes) == 1 or state.storage_exhausted:
+            return False
+        state.commit_indexes.advance(
+            StoredCommit(partition, replica.raft.replica, replica.durable_commit)
+            for partition, replica in state.replicas.items()
+        )
+        logs = self._current_logs()
+        if logs.items() <= self._logs.items():
+            return False
+        self._logs |= logs
+        self._has_counted = True
+        time_us = max(state.wall_us, microseconds(state.clock.latest))
+        self._counts.put_history(self._counts.history.advanced(self._run, time_us))
+        return True
+
+    def _current_logs(self) -> dict[int, tuple[int, int, bytes]]:
+        replicas = self._state.replicas.items()
+        return {number: (each.raft.term, each.raft.vote, each.raft.log.last_digest) for number, each in replicas}
+
+    # As a witness.
+
+    def reported(self, sender: NodeInfo, report: PeerStatus) -> None:
+        """Store a member's count. A program that has none may have gone back and caught up, so the row is dropped."""
+        state = self._state
+        if report.writes is None:
+            self._counts.forget(sender.id)
+        elif report.state != OUTDATED and not state.storage_exhausted:
+            self._counts.witness(WitnessedCount(state.cluster_id, sender.id, sender.peer_address, report.writes))
+
+    def witnessed_at(self, address: str) -> list[WitnessedCount]:
+        """Return the counts for a hello, whose receiver is not known yet."""
+        return [row for row in self._counts.witnessed.values() if row.peer_address == address]
+
+    def answer(self, hello: PeerHello, welcome: PeerWelcome) -> PeerWelcome:
+        """Check this node against a hello, and return the welcome with the result and the sender's count."""
+        is_lacking = self._check(hello.node, hello.witnessed)
+        mark, row = self._counts.outdated, self._counts.witnessed.get(hello.node.id)
+        may_have_lost = is_lacking and mark is not None and mark.has_taken_part
+        answer: PeerWelcome = replace(welcome, witnessed=[row] if row else None, may_have_lost=may_have_lost)  # type: ignore[type-var]
+        return answer
+
+    def welcomed(self, welcome: PeerWelcome) -> None:
+        """Check this node against a welcome, before the link is used."""
+        state, node = self._state, welcome.node
+        if state.map is None:
+            return
+        self._check(node, welcome.witnessed)
+        if welcome.may_have_lost and node.id not in self._reverted:
+            self._reverted.add(node.id)
+            for replica in state.replicas.values():
+                replica.raft.log.protect(replica.raft.log.persisted)
+        if node.id in state.map.nodes:
+            self._answered.add(node.id)
+        if not self._unanswered():
+            self.awaits_witnesses = False
+            if self._counts.history.adopts:
+                self._counts.put_history(replace(self._counts.history, adopts=False))
+
+    # Being outdated.
+
+    def _check(self, witness: NodeInfo, rows: Sequence[WitnessedCount] | None) -> bool:
+        """Return whether this directory lacks a witnessed count, and mark it if so."""
+        state, history = self._state, self._counts.history
+        row = next(
+            (row for row in rows or () if (row.cluster_id, row.node_id) == (state.cluster_id, state.me.id)), None
+        )
+        if row is None or history.contains(row.writes):
+            return False
+        if history.adopts:
+            self._counts.put_history(replace(history, floor=row.writes))
+            return False
+        if self._counts.outdated is None:
+            self._become_outdated(witness, row)
+        return True
+
+    def _become_outdated(self, witness: NodeInfo, row: WitnessedCount) -> None:
+        state = self._state
+        self.count()
+        history = self._counts.history
+        # A witness that this process has met before has seen it go back with its memory, or a copy run in its place.
+        is_first_contact = witness.id not in self._answered
+        has_taken_part = history.newest.time_us > row.writes.time_us or (is_first_contact and self._has_counted)
+        state.log.error("the data directory has gone back in time", witness=witness.name, has_taken_part=has_taken_part)
+        if is_first_contact and row.peer_address != state.me.peer_address:
+            self._exit_as_copy(
+                f"the data directory is an outdated copy: {witness.name!r} has seen later writes of this node at "
+                f"{row.peer_address}; to move a node, stop it, copy its directory then, and start only the copy; "
+                "otherwise start with an empty directory, or if most nodes are outdated, see rewind-node recover"
+            )
+        mark = Outdated(state.cluster_id, witness.name, has_taken_part, history.time_before(row.writes))
+        self._counts.mark_outdated(mark)
+        state.store.commit()
+        self._stop_replicas()
+
+    def _decide_discard(self, mark: Outdated) -> None:
+        """Allow the discard once the others have done without this node for longer than a stale report could claim."""
+        state = self._state
+        is_wanted = state.cluster_map.state(state.me.id) is not NodeState.LEAVING and not state.draining
+        is_possible = state.cluster_map.level >= feature_levels.PLACES and not state.discard_failure
+        if mark.has_taken_part or not is_wanted or not is_possible or not self._is_covered():
+            self._covered_since_us = FOREVER_US
+        else:
+            self._covered_since_us = min(self._covered_since_us, state.now_us)
+        self.may_discard = state.now_us - self._covered_since_us >= FRESH_US + 2 * self._timeout_us
+
+    def _is_covered(self) -> bool:
+        """Return whether each partition has a leader that reports a majority of other voters as in sync."""
+        state = self._state
+        reports = state.peers.current_reports(state.now_us, FRESH_US)
+        sound = {node for node, report in reports.items() if report.status.state != OUTDATED}
+        covered = {
+            row.partition
+            for report in reports.values()
+            for row in report.status.replicas
+            if row.role == "leader" and row.voters and not row.changing
+            if len(sound.intersection(row.voters, row.in_sync or ())) >= majority(len(row.voters))
+        }
+        return covered.issuperset([CONTROL, *state.cluster_map.partitions])

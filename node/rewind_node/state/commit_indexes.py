@@ -1,0 +1,48 @@
+"""The stored commit indexes of a node's replicas, and the marks of those that have diverged.
+
+Raft itself need not store a commit index. But after another node has gone back in time, a leader may lack committed
+entries, and only a replica that knows them as committed can refuse to truncate them. The applied index does not
+suffice: it is up to ten seconds old after a crash, and a repair resets it.
+
+A row names its replica and its cluster, so it is void for a later replica, and after a recovery.
+"""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from rewind_node.storage.log.node_records import put_record, read_record
+from rewind_node.storage.log.store import Store
+
+COMMITS_KEY = "commit-indexes"
+
+
+class StoredCommit(msgspec.Struct, frozen=True, array_like=True):
+    """A replica's log is committed up to `index`. `diverged`: the entry at which its leader's log differs, or 0."""
+
+    partition: int
+    replica: int
+    index: int = 0
+    diverged: int = 0
+
+
+class CommitIndexes:
+    """The rows of one cluster."""
+
+    def __init__(self, store: Store, cluster_id: str = "") -> None:
+        self._store = store
+        self._cluster_id = cluster_id
+        stored_id, rows = read_record(store, COMMITS_KEY, tuple[str, list[StoredCommit]]) or ("", [])
+        self._rows = {row.partition: row for row in rows if stored_id == cluster_id}
+
+    def of(self, partition: int, replica: int) -> StoredCommit:
+        """Return a replica's row."""
+        row = self._rows.get(partition)
+        return row if row is not None and row.replica == replica else StoredCommit(partition, replica)
+
+    def advance(self, rows: Iterable[StoredCommit]) -> None:
+        """Store the rows that have a higher index or a mark; the caller commits."""
+        newer = [row for row in rows if row.diverged or row.index > self.of(row.partition, row.replica).index]
+        if newer:
+            self._rows |= {row.partition: row for row in newer}
+            put_record(self._store, COMMITS_KEY, (self._cluster_id, list(self._rows.values())))

@@ -1,0 +1,116 @@
+"""Write counts, by which other nodes can tell a node that its data directory has gone back in time.
+
+A node counts the seconds in which it has written entries, terms or votes. It reports a count once that is durable, and
+each other node, a *witness*, stores the highest. A directory that lacks a witnessed count is *outdated*. Active
+Directory notices a reverted controller in the same way, by update sequence numbers and invocation IDs.
+
+A reverted node would reach the lost numbers again. So each count belongs to a *run*, which gets a random ID at each
+start, and whenever a connection drops, because a snapshot may include the machine's memory.
+"""
+
+import msgspec
+from msgspec.structs import replace
+
+from rewind_cluster.protocol.peer_messages import WitnessedCount, WriteCount
+from rewind_node.storage.log.node_records import delete_records, put_record, read_record, read_records
+from rewind_node.storage.log.store import Store
+
+HISTORY_KEY = "write-counts"
+WITNESSED_PREFIX = "witnessed:"
+OUTDATED_KEY = "outdated"
+RUNS_MAX = 100  # They are written each second, as 2.5 KB. Only a witness that has missed as many runs is of no use.
+
+
+class History(msgspec.Struct, frozen=True, array_like=True):
+    """The last count of each run, the oldest first. All counts up to that of `floor` are taken to be its own too.
+
+    While `adopts` is set, the node raises `floor` to whatever a witness says, because it does not know its own past.
+    """
+
+    floor: WriteCount = WriteCount()
+    runs: tuple[WriteCount, ...] = ()
+    adopts: bool = False
+
+    @property
+    def newest(self) -> WriteCount:
+        """The highest count."""
+        return self.runs[-1] if self.runs and self.runs[-1].count > self.floor.count else self.floor
+
+    def contains(self, witnessed: WriteCount) -> bool:
+        """Return whether the directory has all that was written up to a count."""
+        return witnessed.count <= self.floor.count or any(
+            each.run == witnessed.run and each.count >= witnessed.count for each in self.runs
+        )
+
+    def advanced(self, run: int, time_us: int) -> "History":
+        """Return the history with one more count."""
+        count = WriteCount(run, self.newest.count + 1, max(time_us, self.newest.time_us + 1))
+        runs = (*(each for each in self.runs if each.run != run), count)
+        if len(runs) > RUNS_MAX:
+            return History(max(self.floor, runs[0], key=lambda each: each.count), runs[1:], self.adopts)
+        return replace(self, runs=runs)
+
+    def time_before(self, witnessed: WriteCount) -> int:
+        """Return the time of the last count before a lost one, or 0. The snapshot is not older than that."""
+        return max(each.time_us for each in (WriteCount(), self.floor, *self.runs) if each.time_us <= witnessed.time_us)
+
+
+class Outdated(msgspec.Struct, frozen=True, array_like=True):
+    """The mark of an outdated directory. `has_taken_part`: it has voted or stored entries since it went back."""
+
+    cluster_id: str
+    witness: str  # the name of the node that has shown it
+    has_taken_part: bool
+    snapshot_us: int
+
+
+class WriteCounts:
+    """This node's history, and the counts that it has witnessed in its cluster. The caller commits all changes."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.history = read_record(store, HISTORY_KEY, History, if_corrupt=History(adopts=True)) or History()
+        self.durable = self.history.newest  # Only this may be reported.
+        self.witnessed: dict[str, WitnessedCount] = {}  # by node ID
+        self.outdated: Outdated | None = None
+
+    def enter_cluster(self, cluster_id: str) -> None:
+        """Load the rows of a cluster. Those of an earlier one are void, because a recovery accepts outdated logs."""
+        rows = read_records(self._store, WITNESSED_PREFIX, WitnessedCount)
+        self.witnessed = {row.node_id: row for row in rows if row.cluster_id == cluster_id}
+        mark = read_record(self._store, OUTDATED_KEY, Outdated)
+        self.outdated = mark if mark is not None and mark.cluster_id == cluster_id else None
+
+    def put_history(self, history: History) -> None:
+        """Replace this node's history."""
+        self.history = history
+        put_record(self._store, HISTORY_KEY, history)
+
+    def mark_outdated(self, mark: Outdated) -> None:
+        """Record that this directory is outdated."""
+        self.outdated = mark
+        put_record(self._store, OUTDATED_KEY, mark)
+
+    def witness(self, row: WitnessedCount) -> None:
+        """Record another node's count if it is higher than the last, or its address has changed."""
+        before = self.witnessed.get(row.node_id)
+        if before is None or (row != before and row.writes.count >= before.writes.count):
+            self.witnessed[row.node_id] = row
+            put_record(self._store, WITNESSED_PREFIX + row.node_id, row)
+
+    def forget(self, node_id: str) -> None:
+        """Forget another node's count."""
+        if self.witnessed.pop(node_id, None) is not None:
+            delete_records(self._store, WITNESSED_PREFIX + node_id)
+
+
+def forget_witnessing(store: Store) -> None:
+    """Delete the witnessed counts and the mark, which a program before 0.8.0 has not kept up to date."""
+    delete_records(store, WITNESSED_PREFIX)
+    delete_records(store, OUTDATED_KEY)
+
+
+def accept_as_current(store: Store) -> None:
+    """Let a directory pass for the newest, whatever the witnesses have seen so far; the caller commits."""
+    delete_records(store, OUTDATED_KEY)
+    put_record(store, HISTORY_KEY, replace(WriteCounts(store).history, adopts=True))

@@ -1,0 +1,268 @@
+"""A node whose directory has gone back in time takes no part, and rejoins only if the others can do without it."""
+
+import pytest
+from msgspec.structs import replace
+from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, put_back, write
+from node_storage.corruption import flip
+
+from rewind_node.formation import revert_detection
+from rewind_node.formation.other_clusters import SEEDS_KEY
+from rewind_node.health import reports
+from rewind_node.health.status import status
+from rewind_node.state.write_counts import HISTORY_KEY, accept_as_current
+from rewind_node.storage.base.errors import DataDirectoryInUseError
+from rewind_node.storage.log.store import Store
+
+DISCARD_MS = 8000  # longer than the wait before a discard
+
+
+def go_back(cluster, *hosts, restart=False):
+    """Put hosts back to before an event that all have witnessed. They are left down."""
+    cluster.turns(WITNESSED_MS)
+    snapshots = {host: copied(host.engine) for host in hosts}
+    for host in hosts if restart else ():
+        host.crash(), host.start()
+    write(cluster, "later")
+    cluster.turns(WITNESSED_MS)
+    for host, snapshot in snapshots.items():
+        put_back(host, snapshot)
+
+
+def mark(host):
+    return host.state.write_counts.outdated
+
+
+def may_discard(host):
+    return host.core.peer_protocol.revert_detector.may_discard
+
+
+def becomes_well(cluster):
+    return cluster.until(lambda: cluster.now_us % 250_000 == 0 and status(cluster.hosts[0].state)["well"])
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["same run", "later run"])
+def test_one_reverted_node_stops_its_replicas_and_then_may_discard_them(cluster, restart):
+    witness, reverted, _ = cluster.hosts
+    go_back(cluster, reverted, restart=restart)
+
+    reverted.start()
+    cluster.turns(1500)
+    early, shown = may_discard(reverted), status(witness.state)
+    cluster.until(lambda: may_discard(reverted))
+
+    assert not early
+    assert not reverted.state.replicas
+    assert shown["attention"][0].startswith("node n2: its data directory has gone back in time, as n")
+    assert [row["state"] for row in shown["nodes"]] == ["up", "outdated", "up"]
+    assert cluster.client().read("order-1") == ["later"]
+
+
+def test_two_reverted_nodes_neither_elect_each_other_nor_discard_their_data(cluster):
+    witness, *reverted = cluster.hosts
+    go_back(cluster, *reverted)
+
+    for host in reverted:
+        host.start()
+    cluster.turns(DISCARD_MS)
+
+    assert [cluster.leader(partition) for partition in range(3)] == [None] * 3
+    assert [(mark(host).has_taken_part, may_discard(host)) for host in reverted] == [(False, False)] * 2
+    assert f"rewind-node recover --cluster {witness.state.cluster_id} --snapshot-time 19" in str(status(witness.state))
+
+
+def test_a_starting_node_waits_for_a_witness_that_is_slow_to_answer(cluster):
+    witness, *reverted = cluster.hosts
+    go_back(cluster, *reverted)
+
+    witness.paused = True  # Its connections come up, but it answers no hello.
+    for host in reverted:
+        host.start()
+    cluster.turns(3500)
+    witness.paused = False
+    cluster.turns(100)
+
+    assert [mark(host).has_taken_part for host in reverted] == [False, False]
+
+
+def test_two_nodes_start_without_the_third(cluster):
+    for host in cluster.hosts:
+        host.crash()
+
+    for host in cluster.hosts[:2]:
+        host.start()
+
+    write(cluster, "taken")
+
+
+def test_a_witness_that_cannot_be_dialled_is_heard_by_its_hello(cluster):
+    witness, reverted, other = cluster.hosts
+    go_back(cluster, reverted)
+    other.crash()
+    cluster.lose(witness.peer_address)
+
+    reverted.start()
+
+    assert cluster.until(lambda: mark(reverted), 200).witness == "n1"
+
+
+def test_the_mark_outlasts_a_restart_without_any_witness(cluster):
+    reverted = cluster.hosts[1]
+    go_back(cluster, reverted)
+    reverted.start()
+    cluster.until(lambda: mark(reverted))
+
+    for host in cluster.hosts:
+        host.crash()
+    reverted.start()
+    cluster.turns(2)
+
+    assert not reverted.state.replicas
+
+
+def test_an_outdated_copy_at_another_address_exits_while_its_original_is_down(cluster):
+    original = cluster.hosts[1]
+    go_back(cluster, original)
+    copy = cluster.add_host("n2")
+    copy.node_id, copy.engine = original.node_id, original.engine
+
+    copy.start()
+
+    with pytest.raises(DataDirectoryInUseError, match=f"an outdated copy: .* at {original.peer_address}"):
+        cluster.turns(100)
+    with pytest.raises(DataDirectoryInUseError, match="--original"):
+        copy.start()
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["same process", "restarted"])
+def test_a_node_that_has_outrun_the_witnessed_count_is_outdated_and_waits_for_an_operator(cluster, restart):
+    holder, reverted, _ = cluster.hosts
+    begin_second_history(cluster)
+    for number in range(5):
+        write(cluster, f"catching up {number}")
+        cluster.turns(1000)
+    if restart:
+        reverted.crash(), reverted.start()
+
+    holder.start()
+    cluster.turns(DISCARD_MS)
+
+    witnessed = holder.state.write_counts.witnessed[reverted.node_id].writes
+    assert reverted.state.write_counts.history.newest.count > witnessed.count
+    assert (mark(reverted).has_taken_part, may_discard(reverted)) == (True, False)
+    assert "it has taken part since, so acknowledged events may be lost" in str(status(holder.state)["attention"])
+
+
+def test_a_node_that_goes_back_with_its_memory_begins_another_run(cluster):
+    witness, reverted, other = cluster.hosts
+    write(cluster, "early")
+    cluster.turns(WITNESSED_MS)
+    counts, detector = reverted.state.write_counts, reverted.core.peer_protocol.revert_detector
+    history, run = counts.history, detector._run
+    write(cluster, "lost")
+    cluster.turns(WITNESSED_MS)
+
+    witness.crash()
+    counts.history, detector._run = history, run
+    for number in range(4):
+        write(cluster, f"catching up {number}")
+        cluster.turns(1000)
+    witness.start()
+
+    assert cluster.until(lambda: mark(reverted), 200).witness == "n1"
+    assert mark(other) is None
+
+
+def test_an_idle_node_writes_nothing(cluster):
+    write(cluster, "last")
+    cluster.turns(12_000)  # until the checkpoints are written
+    before = [host.state.metrics.commits for host in cluster.hosts]
+
+    cluster.turns(3000)
+
+    assert [host.state.metrics.commits for host in cluster.hosts] == before
+
+
+# No false alarm.
+
+
+def test_a_count_is_reported_only_once_it_is_durable(cluster):
+    host = cluster.hosts[1]
+    write(cluster, "counted")
+
+    assert host.core.peer_protocol.revert_detector.count()
+    reported = reports.report(host.state).writes
+    host.crash(), host.start()
+
+    assert host.state.write_counts.history.contains(reported)
+
+
+def test_a_corrupt_history_counts_as_unknown(cluster):
+    host = cluster.hosts[1]
+    cluster.turns(WITNESSED_MS)
+    host.crash()
+    flip(host, "node", HISTORY_KEY.encode())
+
+    host.start()
+    becomes_well(cluster)
+    go_back(cluster, host)
+    host.start()
+
+    assert cluster.until(lambda: mark(host), 200), "it is protected again"
+
+
+def test_an_original_adopts_what_a_witness_that_returns_later_has_seen(cluster):
+    late, original, other = cluster.hosts
+    go_back(cluster, original)
+    late.crash(), other.crash()
+    accept_as_current(Store(original.engine))
+    original.engine.commit()
+    original.start()
+    original.crash()
+
+    for host in original, other, late:
+        host.start()
+        cluster.turns(100)
+
+    assert mark(original) is None
+
+
+def run_as_older_program(monkeypatch, *hosts):
+    """Let hosts neither report nor witness write counts, as 0.7.0 does."""
+    detector, report = revert_detection.RevertDetector, reports.report
+    for name, result in {"_check": False, "count": False, "reported": None}.items():
+
+        def skipped(self, *arguments, method=getattr(detector, name), result=result):  # noqa: B008
+            return result if self._state.me.name in [host.name for host in hosts] else method(self, *arguments)
+
+        monkeypatch.setattr(detector, name, skipped)
+
+    def without_count(state):
+        full = report(state)
+        return replace(full, writes=None) if state.me.name in [host.name for host in hosts] else full
+
+    monkeypatch.setattr(reports, "report", without_count)
+
+
+@pytest.mark.parametrize("rolled_back", [1, 3], ids=["alone", "with its witnesses"])
+def test_a_node_that_has_caught_up_under_an_older_program_is_sound_at_the_next_upgrade(
+    cluster, monkeypatch, rolled_back
+):
+    reverted = cluster.hosts[0]
+    go_back(cluster, reverted)
+    older = cluster.hosts[:rolled_back]
+    for host in cluster.hosts:
+        host.crash()
+
+    with monkeypatch.context() as patch:
+        run_as_older_program(patch, *older)
+        for host in cluster.hosts:
+            host.start()
+        becomes_well(cluster)
+    for host in older:
+        Store(host.engine).put_node_value(SEEDS_KEY, ",".join(cluster.seeds).encode())
+        host.engine.commit()
+        host.crash()
+    for host in older:
+        host.start()
+
+    assert becomes_well(cluster)

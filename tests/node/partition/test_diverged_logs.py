@@ -1,0 +1,144 @@
+"""A log that is intact and committed is never overwritten, whatever a leader has in its place."""
+
+import pytest
+from node_cores.reverts import WITNESSED_MS, begin_second_history, digests, write
+from node_storage.corruption import flip
+
+from rewind_cluster.protocol.client_messages import Code, GetVersion
+from rewind_node.formation.log_report import read_log_report
+from rewind_node.formation.revert_detection import RevertDetector
+from rewind_node.health.status import status
+from rewind_node.state.write_counts import accept_as_current
+from rewind_node.storage.log.prepared import Prepared, Recovery
+from rewind_node.storage.log.store import Store
+
+
+@pytest.fixture
+def no_witnesses(monkeypatch):
+    """Leave a revert unnoticed, as one of the last two seconds before a crash is."""
+    monkeypatch.setattr(RevertDetector, "reported", lambda *_: None)
+
+
+def diverged(cluster, host, partition):
+    return cluster.until(lambda: (repair := host.state.repairs.get(partition)) and repair.diverged)
+
+
+@pytest.mark.usefixtures("no_witnesses")
+def test_a_holder_that_crashed_before_its_checkpoint_keeps_its_log_and_says_so(cluster):
+    holder, _, other = cluster.hosts
+    partition = cluster.partition_of("order-1")
+    begin_second_history(cluster)
+    before, applied = digests(holder, partition), Store(holder.engine).known_state(partition).applied
+
+    holder.start()
+    index = diverged(cluster, holder, partition)
+    cluster.turns(3000)
+
+    assert applied < index
+    assert digests(holder, partition) == before
+    assert digests(other, partition)[: index - 1] == before[: index - 1]
+    line = status(other.state)["attention"][0]
+    assert line.startswith("node n1: its log has diverged from the leader's in ")
+    assert f"partition {partition} at entry {index}" in line
+    assert "acknowledged events may exist only here" in line
+
+
+@pytest.mark.usefixtures("no_witnesses")
+def test_a_diverged_replica_stays_stopped_after_a_restart_also_as_the_original(cluster):
+    holder = cluster.hosts[0]
+    partition = cluster.partition_of("order-1")
+    begin_second_history(cluster)
+    holder.start()
+    index = diverged(cluster, holder, partition)
+    for host in cluster.hosts:
+        host.crash()
+    accept_as_current(Store(holder.engine))
+
+    holder.start()
+    client = cluster.client()
+    client.hello(holder)
+    answer, _ = client.ask(
+        holder, GetVersion, partition=partition, context=1, stream="order-1", fresh=False, at_least=0
+    )
+
+    assert answer.code == Code.DAMAGED
+    assert holder.state.repairs[partition].diverged == index
+
+
+@pytest.mark.usefixtures("no_witnesses")
+@pytest.mark.parametrize("before_end", [4, 3, 2], ids=["a common entry", "the first that differs", "a later one"])
+def test_a_repair_does_not_overwrite_a_log_that_has_also_diverged(cluster, before_end):
+    holder = cluster.hosts[0]
+    partition = cluster.partition_of("order-1")
+    begin_second_history(cluster, stream="{order-1}-too")
+    intact = digests(holder, partition)
+    damaged = len(intact) - before_end
+    flip(holder, f"log:{partition}", damaged.to_bytes(8))
+
+    holder.start()
+    cluster.until(lambda: partition in holder.state.replicas or partition in holder.state.repairs)
+    if partition in holder.state.replicas:
+        holder.state.replicas[partition].quarantine("a read has found it")
+    diverged(cluster, holder, partition)
+
+    assert Store(holder.engine).last_index(partition) == len(intact)
+    assert intact[-2] in Store(holder.engine).entry(partition, len(intact))
+
+
+def test_a_witness_keeps_even_the_entries_that_it_does_not_know_as_committed(cluster):
+    holder = cluster.hosts[0]
+    stream = next(f"s{n}" for n in range(99) if cluster.partition_of(f"s{n}") != cluster.partition_of("order-1"))
+    partition = cluster.partition_of(stream)
+    begin_second_history(cluster, stream=stream)
+    before = digests(holder, partition)
+
+    holder.start()
+    known = holder.state.replicas[partition].raft.log.protected
+    index = diverged(cluster, holder, partition)
+
+    assert known < index
+    assert digests(holder, partition) == before
+
+
+@pytest.mark.usefixtures("no_witnesses")
+def test_a_node_whose_partition_0_has_diverged_stops_all_its_replicas(cluster):
+    holder = cluster.hosts[0]
+    control = holder.state.control
+    control.conflict = control.applied
+    control.quarantine("a leader's log differs")
+
+    diverged(cluster, holder, 0)
+    cluster.turns(2)
+    running = dict(holder.state.replicas)
+    holder.crash(), holder.start()
+    cluster.turns(2)
+
+    assert running == holder.state.replicas == {}
+    assert all(repair.is_stopped for repair in holder.state.repairs.values())
+
+
+def test_a_conflict_in_a_corrupt_log_is_repaired(cluster):
+    write(cluster, "a"), write(cluster, "b")
+    cluster.turns(WITNESSED_MS)
+    partition = cluster.partition_of("order-1")
+    host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
+    flip(host, f"log:{partition}", (3).to_bytes(8))
+    replica = host.state.replicas[partition]
+    replica.conflict = 4
+    replica.quarantine("a leader's log differs")
+
+    cluster.until(lambda: host.state.replicas.get(partition) not in (None, replica))
+
+    assert digests(host, partition) == digests(cluster.leader(partition), partition)
+
+
+@pytest.mark.usefixtures("no_witnesses")
+def test_a_recovery_counts_the_stored_commit_index_as_applied(cluster):
+    holder = cluster.hosts[0]
+    partition = cluster.partition_of("order-1")
+    begin_second_history(cluster)
+    store = Store(holder.engine)
+
+    report = read_log_report(store, Prepared(cluster.hosts[2].state.cluster_id, recovery=Recovery()))
+
+    assert report.logs[partition].applied == store.last_index(partition) > store.known_state(partition).applied

@@ -74,7 +74,11 @@ def append_entries(log: RaftLog, history: MembershipHistory, entries: Sequence[E
 
 def _unknown(log: RaftLog, entries: Sequence[Entry]) -> Sequence[Entry]:
     """Return the entries from the first one that the log lacks or contradicts."""
-    known = next((at for at, entry in enumerate(entries) if log.term_at(entry.index) != entry.term), len(entries))
+    known = 0
+    for entry in entries:
+        if log.term_at(entry.index) != entry.term:
+            break
+        known += 1
     # The last digest covers all entries before it.
     if known and _differs(log, entries[known - 1].index, entries[known - 1].digest):
         index = next(entry.index for entry in entries if _differs(log, entry.index, entry.digest))

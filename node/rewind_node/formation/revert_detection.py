@@ -5,7 +5,7 @@ that lacks acknowledged events. Only its *witnesses* can know that; see `rewind_
 
 - Each hello and each welcome carries the count that its sender has witnessed of the receiver. A node sends Raft
   messages only after a welcome, so no witness ever gets the vote of an outdated node.
-- After a start, a node ignores Raft messages until all members have welcomed it, or an election timeout has passed.
+- After a start, a node holds Raft messages back until all members have welcomed it, or for an election timeout.
   Otherwise two reverted nodes could elect each other just before the third connects.
 - An outdated node marks its directory, and stops all its replicas. It stays up, so that the status can say why. One at
   another address than the witnessed one is a copy, and exits.
@@ -49,7 +49,7 @@ class RevertDetector:
     def __init__(
         self, state: State, stop_replicas: Callable[[], None], exit_as_copy: Callable[[str], NoReturn]
     ) -> None:
-        self.awaits_witnesses = False  # Raft messages are ignored meanwhile.
+        self.awaits_witnesses = False  # Raft messages are held back meanwhile.
         self.may_discard = False  # Whoever runs the node may now start it again with an empty directory.
         self._state = state
         self._counts = state.write_counts

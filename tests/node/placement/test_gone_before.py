@@ -224,7 +224,7 @@ def a_member_is_corrupt(script):
     (key,) = (key for key, value in host.engine.scan(table, b"", layout.NUMBERS_END) if b"secret-a" in value)
     flip(host, table, key)
     with script.monkeypatch.context() as patch:
-        patch.setattr(Repair, "received", lambda *_: None)
+        patch.setattr(Repair, "received", lambda *_, **__: None)
         script.erase("secret-a")
         script.until(lambda: host.state.repairs)
 

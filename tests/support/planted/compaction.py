@@ -85,7 +85,7 @@ IN_MODEL = (
         "name: each.first_version for name, each in deletions.items() if each.index <= self.segments.compacted",
         "name: each.first_version for name, each in deletions.items()",
     ),
-    _plant("repair from a less compacted log", Repair.received, "if compacted < self._state.compacted:", "if False:"),
+    _plant("repair from a less compacted log", Repair.received, "if compacted < self.compacted:", "if False:"),
     _plant(
         "receiver does not trim a gap",
         acceptance._missing_part,

@@ -1,7 +1,7 @@
 """Bugs of consensus: elections, replication, counting, memberships, and the steady state."""
 
-from planted.plant import Change, Plant
-from rewind_cluster.raft.acceptance import _unknown, accept
+from planted.plant import Change, Plant, Returns
+from rewind_cluster.raft.acceptance import _differs, _unknown, accept
 from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
@@ -56,6 +56,7 @@ PLANTS = (
                 + if entry.index > log.last_index:
                 """,
             ),
+            Returns(_differs, value=False),  # The digests would show it.
         ),
     ),
     Plant(

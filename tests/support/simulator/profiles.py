@@ -139,7 +139,8 @@ def _draw_plan(seed: int, shape: Shape | None = None) -> Plan:
         drawn += draw_tenant_operations(source(seed, "tenants"), shape)
     if shape.elastic and source(seed, "one order").random() < ORDER_CHANCE:
         drawn += draw_order_operations(source(seed, "ordered readers"), shape)
-        faults += draw_clock_faults(source(seed, "clock faults"), shape)
+        if seed not in reverted_disks.SEEDS:  # They crash and cut at any time, which would take the witnesses away.
+            faults += draw_clock_faults(source(seed, "clock faults"), shape)
     faults.sort(key=lambda fault: fault.at_us)
     operations += [Operation(number, *each) for number, each in enumerate(drawn, len(operations) + 1)]
     operations.sort(key=lambda operation: operation.at_us)

@@ -84,6 +84,7 @@ HEADER_BYTES_MAX = 2 * 1024 * 1024  # the largest header has a bootstrap record 
 # Up to this many bytes of entries travel inside the header. Copying more would cost more than their own frames do.
 INLINE_BYTES_MAX = HEADER_BYTES_MAX // 4
 REFUSALS_LOGGED_MAX = 256  # logged refusals are remembered, so that a node that dials each second is logged once
+HELD_BATCHES_MAX = 16  # They have only probes, heartbeats and votes, and Raft repeats those that are dropped.
 NAME_GRACE_US = 6_000_000  # the time that peers need to detect that the name's former holder has vanished
 
 
@@ -101,6 +102,7 @@ class PeerProtocol:
         self._state = state
         self._replicas = replicas
         self._waiting_fetches: dict[tuple[bytes, int], FetchEntries] = {}  # by route and partition
+        self._held_batches: deque[tuple[bytes, object, Frames]] = deque(maxlen=HELD_BATCHES_MAX)
         self._steady = steady
         self._creation = creation
         self._accept_bootstrap_record = accept_bootstrap_record
@@ -417,6 +419,7 @@ class PeerProtocol:
             self._replicas.node_connected(other.id)
         self._check_own_name(other)
         self.clone_detector.answered(link, message)
+        self.release_batches()
 
     def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
         """Return whether this empty node joins a cluster: its bootstrap record names the node, or the seeds agree."""
@@ -490,6 +493,7 @@ class PeerProtocol:
         if message.cluster_id != state.cluster_id:
             self._check_cluster(message.cluster_id)
         if self.revert_detector.awaits_witnesses:
+            self._held_batches.append((route, message, list(frames)))
             return
         state.clock.observe(message.clock)
         # The sender may have promised to stamp no event at or below `resolved`. A next leader must keep that promise,
@@ -504,6 +508,13 @@ class PeerProtocol:
             self._step(sender, map(unpack_envelope, message.envelopes, repeat(frames)))
         elif others := self._steady.step(sender, message.envelopes):
             self._step(sender, map(unpack_inline, others))
+
+    def release_batches(self) -> None:
+        """Handle the Raft batches that have arrived while this node waited for its witnesses, once that is over."""
+        while self._held_batches and not self.revert_detector.awaits_witnesses:
+            route, message, frames = self._held_batches.popleft()
+            if route in self._state.peers.routes:
+                self.received(route, [PEER_CODEC.encode(message), *frames])
 
     def _step(self, sender: str, envelopes: Iterable[Envelope]) -> None:
         state = self._state

@@ -20,6 +20,16 @@ from rewind_node.state.write_counts import History
 
 DETECTION, DIVERGED = "node/formation/test_revert_detection.py", "node/partition/test_diverged_logs.py"
 NO_WITNESS = Returns(RevertDetector.reported)
+NO_DIVERGENCE = (
+    Returns(RaftLog.protect),
+    Change(
+        Repair._verify,
+        """
+        - if self.conflict and not self._last_corrupt and not self.repaired:
+        + if False:
+        """,
+    ),
+)
 
 
 def _plant(name: str, what: str, why: str, promise: int, *changes: Change | Returns) -> Plant:
@@ -74,8 +84,7 @@ PLANTS = (
         "a conflict with an intact, committed log is taken for corruption",
         "the last copy of acknowledged events is overwritten",
         1,
-        Returns(Repair.stop),
-        Returns(RaftLog.protect),
+        *NO_DIVERGENCE,
     ),
     _plant(
         "only applied entries protected",
@@ -90,7 +99,7 @@ PLANTS = (
         "the status says that all is well although acknowledged events are lost",
         1,
         NO_WITNESS,
-        Returns(RaftLog.protect),
+        *NO_DIVERGENCE,
     ),
     _plant(
         "corrupt replica serves no repair",

@@ -162,7 +162,7 @@ def _make_node(
         level=feature_levels.PROGRAM,
     )
     source = random.SystemRandom()
-    return Node(
+    node = Node(
         me,
         Plan(tuple(options.seeds), options.partitions, options.replication_factor, options.bootstrap),
         directory.store,
@@ -177,6 +177,8 @@ def _make_node(
         keyring=keyring,
         version=VERSION,
     )
+    directory.store.commit()  # Loading may have found terms, for which no later start should search again.
+    return node
 
 
 def _node_id(store: Store) -> str:

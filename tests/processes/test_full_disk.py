@@ -11,14 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from chaos.commands import run
 from real_nodes.append_load import append_load
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.keyed_cluster import command
+from real_nodes.program import flags_of
 from real_nodes.recorded import Record, RecordedStore
 
 import rewind
 from rewind import NewEvent
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN
+from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import LocalNode, readiness_problem
 
 pytestmark = pytest.mark.processes
@@ -205,3 +208,34 @@ def draft_bytes(node: LocalNode) -> int:
     with suppress(FileNotFoundError):
         return (node.directory / "shard-0.defrag" / "data.mdb").stat().st_size
     return 0
+
+
+@pytest.mark.xdist_group("mounts")
+def test_a_node_on_a_full_copy_on_write_file_system_says_so_and_starts_once_there_is_room(tmp_path, start_program):
+    """Even a change of existing blocks needs space there, so a write through a memory map would raise SIGBUS."""
+    image, disk = tmp_path / "image", tmp_path / "disk"
+    disk.mkdir()
+    flags = flags_of(free_port_base(1), disk / "data")
+    run("truncate", "-s", "128M", str(image))
+    run("mkfs.btrfs", "-q", str(image))
+    run("mount", "-o", "loop", str(image), str(disk))
+    try:
+        first = start_program(*flags)
+        first.wait_until(None)
+        assert first.terminate() == 0
+        for number, size in enumerate((65536, 4096, 4096)):  # A sync frees what was only reserved.
+            run("sync", "-f", str(disk))
+            with suppress(OSError), (disk / f"filler-{number}").open("wb", buffering=0) as filler:
+                while filler.write(bytes(size)):
+                    pass
+
+        on_full_disk = start_program(*flags)
+
+        assert (on_full_disk.wait(), "is full" in on_full_disk.output) == (7, True)
+        for filler in disk.glob("filler-*"):
+            filler.unlink()
+        run("sync", "-f", str(disk))
+        with start_program(*flags) as with_room:
+            with_room.wait_until(None)
+    finally:
+        run("umount", "--lazy", str(disk))

@@ -14,7 +14,8 @@ index agree on everything up to it (Raft paper, section 5.3), so that is enough 
 """
 
 from bisect import bisect_right
-from typing import Protocol
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, Protocol
 
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
@@ -42,6 +43,19 @@ class LogStore(Protocol):
         """Return the first of `entries`, perhaps none, without waiting for the disk. It fetches the rest meanwhile."""
 
 
+class KnownTerms(NamedTuple):
+    """The terms that a log once had, each with its first index, and the digest of the entry before the last of these.
+
+    That digest covers all earlier entries, so one read shows whether the log still begins with these terms.
+    """
+
+    starts: Sequence[tuple[int, int]] = ()
+    digest: bytes = NO_DIGEST
+
+
+NO_TERMS = KnownTerms()
+
+
 class RaftLog:
     """The log of one replica. `persisted` is the last index known durable, `first_cached` the first one in memory.
 
@@ -49,7 +63,7 @@ class RaftLog:
     `horizon` is the highest horizon of the entries that this process has appended.
     """
 
-    def __init__(self, store: LogStore, cache_bytes_max: int = CACHE_BYTES_MAX) -> None:
+    def __init__(self, store: LogStore, cache_bytes_max: int = CACHE_BYTES_MAX, known: KnownTerms = NO_TERMS) -> None:
         self._store = store
         self._cache: dict[int, Entry] = {}  # The key is the entry's first index.
         self.horizon = 0
@@ -63,7 +77,8 @@ class RaftLog:
         self.last_index = self.persisted = self._last_taken = store.last_index()
         self.first_cached = self.last_index + 1
         # These lists are parallel: each term that occurs in the log, and its first index.
-        self._terms, self._term_starts = self._find_term_starts()
+        starts = self._find_term_starts(known)
+        self._terms, self._term_starts = [term for term, _ in starts], [index for _, index in starts]
         self.last_term = self._terms[-1] if self._terms else 0
         self.last_digest, self.last_timestamp = self._chain_state(self.last_index)
 
@@ -80,6 +95,12 @@ class RaftLog:
     def term_starts(self) -> list[tuple[int, int]]:
         """Return each term of the log with the index of its first entry, in order."""
         return list(zip(self._terms, self._term_starts, strict=True))
+
+    def known_terms(self) -> KnownTerms:
+        """Return what spares a later load the search for this log's terms, or raise `DamagedError`."""
+        if not self._terms:
+            return NO_TERMS
+        return KnownTerms(self.term_starts(), self.entry(self._term_starts[-1]).previous_digest)
 
     def last_index_of_terms_to(self, term: int, index: int) -> int:
         """Return the last index up to `index` whose term is at most `term`; 0 if there is none."""
@@ -252,21 +273,32 @@ class RaftLog:
         entry = self.entry(index)
         return entry.digest, entry.last_timestamp
 
-    def _find_term_starts(self) -> tuple[list[int], list[int]]:
-        """Return the stored log's terms and the first index of each, found by binary search."""
-        terms: list[int] = []
-        starts: list[int] = []
-        last_term = self._load(self.last_index).term if self.last_index else 0
-        start = 1
-        while start <= self.last_index:
-            term = self._load(start).term
-            terms.append(term)
-            starts.append(start)
-            if term == last_term:
-                break
-            rest = range(start, self.last_index + 1)
-            start += bisect_right(rest, term, key=lambda index: self._load(index).term)
-        return terms, starts
+    def _find_term_starts(self, known: KnownTerms) -> list[tuple[int, int]]:
+        """Return the stored log's terms with the first index of each. Only those after the known ones are searched."""
+        if not self.last_index:
+            return []
+        starts = list(known.starts) if self._begins_with(known) else [(self._load(1).term, 1)]
+        return [*starts, *self._search_terms(starts[-1], (self._load(self.last_index).term, self.last_index))]
+
+    def _begins_with(self, known: KnownTerms) -> bool:
+        if not known.starts or not 1 <= known.starts[-1][1] <= self.last_index:
+            return False
+        entry = self._load(known.starts[-1][1])
+        return (entry.term, entry.first_index) == known.starts[-1] and entry.previous_digest == known.digest
+
+    def _search_terms(self, low: tuple[int, int], high: tuple[int, int]) -> Iterator[tuple[int, int]]:
+        """Yield the terms that begin after one entry and up to another, by bisection. Each is a term and an index."""
+        if low[0] > high[0]:
+            raise DamagedError(f"entry {high[1]} of term {high[0]} cannot follow entry {low[1]} of term {low[0]}")
+        if low[0] == high[0]:
+            return
+        if low[1] + 1 == high[1]:
+            yield high
+            return
+        index = (low[1] + high[1]) // 2
+        middle = self._load(index).term, index
+        yield from self._search_terms(low, middle)
+        yield from self._search_terms(middle, high)
 
     def _load(self, index: int) -> Entry:
         entry = Entry.decode(self._store.entry(index))

@@ -27,7 +27,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.group_records import unpack_operation
 from rewind_cluster.lineage import TERMS_REPORTED_MAX, LogEnd, LogReport, OldNode
 from rewind_cluster.names import CONTEXTS_MAX, CONTROL
-from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.log import KnownTerms, RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.records import RecordKind, iterate_body
 from rewind_cluster.wire import UINT_MAX
@@ -38,6 +38,7 @@ from rewind_node.partition.repair import LogCheck
 from rewind_node.storage.base import layout
 from rewind_node.storage.log.prepared import Prepared, Recovery, stored_bootstrap_record
 from rewind_node.storage.log.store import LogStore, ReplicaState, Store
+from rewind_node.storage.log.stored_terms import StoredTerms
 
 SLICE_BYTES = 4 * 1024 * 1024  # This many bytes of entries are in memory at once.
 # These tables show which context numbers are taken. A deleted context's number stays taken, because its final
@@ -144,7 +145,7 @@ def _read_log(store: Store, partition: int, intact_index: int | None, *, is_rest
     state = _replica_state(store, partition)
     if intact_index is None and state is not None:
         with suppress(DamagedError):
-            log = RaftLog(store.log_store(partition))
+            log = RaftLog(store.log_store(partition), known=KnownTerms(*StoredTerms(store.engine, partition).read()))
             is_voter = is_restored or state.replica in Membership.unpack(state.membership).voters
             if state.applied <= log.last_index:
                 # A backup holds only committed entries, so all of a restored log is reported as applied.

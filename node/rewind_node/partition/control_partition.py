@@ -53,6 +53,7 @@ class ControlPartition(Replica, Leader):
         log = self.raft.log
         index = 0
         while index < self.applied:
+            self.store.fetch_log(CONTROL, index + 1)
             for entry in log.slice(index + 1, self.applied, 4 * 1024 * 1024):
                 apply_to_map(self.map, entry)
                 index = entry.index

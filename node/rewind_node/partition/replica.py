@@ -25,7 +25,7 @@ from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
-from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.log import KnownTerms, RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
 from rewind_cluster.raft.messages import NOBODY, Envelope, ReplicaId
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
@@ -36,6 +36,7 @@ from rewind_node.network.clients import Outbox
 from rewind_node.partition.read_queue import PendingRead, ReadQueue
 from rewind_node.storage.base.layout import ERASED_FIELDS, LEVEL_5_RECORDS, TAGGED_ENTRIES
 from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.stored_terms import StoredTerms
 
 # A follower without readers applies entries in batches of this many, because with cold caches one entry costs as much
 # as ten.
@@ -112,9 +113,9 @@ class Replica(ABC):
     # With these in its dictionary too, a subclass would have over 30 attributes. That slows all lookups in CPython.
     __slots__ = (
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_new_round",
-        "_has_transferred", "_must_commit", "_stored_applied", "applied", "apply_bytes_max", "awaiting_sync",
-        "compacted", "confirmed_round", "damage", "freed_bytes", "last_transfer", "leader", "led_term", "logged_bytes",
-        "node", "partition", "raft", "reads", "senders", "state_changed", "store",
+        "_has_transferred", "_must_commit", "_stored_applied", "_stored_last_term", "_stored_terms", "applied",
+        "apply_bytes_max", "awaiting_sync", "compacted", "confirmed_round", "damage", "freed_bytes", "last_transfer",
+        "leader", "led_term", "logged_bytes", "node", "partition", "raft", "reads", "senders", "state_changed", "store",
     )  # fmt: skip
 
     def __init__(self, partition: int, node: NodeServices) -> None:
@@ -122,10 +123,13 @@ class Replica(ABC):
         self.node = node
         self.store = node.store
         state = self.store.known_state(partition)
+        self._stored_terms = StoredTerms(self.store.engine, partition)
+        known = KnownTerms(*self._stored_terms.read())
+        log = RaftLog(self.store.log_store(partition), known=known)
         self.raft = SteadyRaft(
             partition=partition,
             replica=ReplicaId(state.replica),
-            log=RaftLog(self.store.log_store(partition)),
+            log=log,
             hard_state=HardState(state.term, ReplicaId(state.vote)),
             commit=state.applied,
             membership=Membership.unpack(state.membership),
@@ -155,6 +159,8 @@ class Replica(ABC):
         self._must_commit = False  # `awaiting_sync` contains writes that must be made durable
         self.state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
+        self._stored_last_term = log.last_term  # Logs that end in the same term have the same terms.
+        self._stored_terms.write(*log.known_terms())  # Another version, or a repair, may have changed the log.
         self.logged_bytes = 0  # counted since this replica was loaded
         self.compacted = state.compacted  # The deletions before this index have been compacted out of the log.
         self.freed_bytes = 0  # Compaction has removed this much from the log since this replica was loaded.
@@ -401,6 +407,9 @@ class Replica(ABC):
                     self.store.truncate(self.partition, output.truncate_from)
                 if output.entries:
                     self.logged_bytes += self.store.append_entries(self.partition, output.entries)
+            if self._stored_last_term != self.raft.log.last_term:
+                self._stored_terms.write(*self.raft.log.known_terms())
+                self._stored_last_term = self.raft.log.last_term
         except DamagedError as error:
             self.quarantine(str(error))
             self._drop_unsynced()

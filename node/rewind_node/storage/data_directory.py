@@ -1,13 +1,14 @@
 """A node's data directory: its lock and its format version.
 
     DATA-DIR/lock               held by the one process that uses the directory; names its PID
-    DATA-DIR/shard-0/data.mdb   the LMDB environment, see `layout`; lock.mdb beside it is LMDB's own
+    DATA-DIR/shard-0/data.mdb   the LMDB environment, see `layout`
+    DATA-DIR/shard-0/lock.mdb   locked too, because versions before 0.8.0 rely on it
     DATA-DIR/shard-0/journal    the commits that LMDB does not have yet, see `journal`
     DATA-DIR/shard-0.defrag/    the new database during a defragmentation, see `defrag`; deleted at every start
     DATA-DIR/shard-0.new        a new `shard-0` while it is created; or a file, see `mark_as_holding_instances`
 
-`shard-0` is renamed into place only once its database exists. A `shard-0` without a database has therefore lost it, and
-is never treated as new, because the node would forget its votes. It may be a symbolic link or a mount point.
+`shard-0` is renamed into place only once its database is durable. A `shard-0` without a database has therefore lost it,
+and is never treated as new, because the node would forget its votes. It may be a symbolic link or a mount point.
 
 The row `format` of table `node` names the layout of everything else. That row and its table are the same in every
 version, so that an older program detects newer data before it reads anything else. New data has the oldest supported
@@ -18,7 +19,7 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import structlog
@@ -29,9 +30,9 @@ from rewind_node.storage.base.errors import RESTORE, DataDirectoryInUseError, St
 from rewind_node.storage.base.layout import ERASED_FIELDS, FORMAT_KEY, NODE, WHOLE_ENTRIES, format_row, unseal
 from rewind_node.storage.base.tables import Tables, TablesReader
 from rewind_node.storage.engine.defrag import delete_drafts
-from rewind_node.storage.engine.journal import JOURNAL_FILE, sync_directory
+from rewind_node.storage.engine.journal import FILE_MODE, JOURNAL_FILE, sync_directory
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LmdbReader
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LOCK_FILE, LmdbReader
 from rewind_node.storage.log.store import Store
 
 FORMAT_VERSION = ERASED_FIELDS  # The newest format that this program reads.
@@ -54,35 +55,63 @@ class DataDirectoryLock:
 
     def __init__(self, path: Path, *, create: bool) -> None:
         """Take the lock or raise `DataDirectoryInUseError`. Without `create` nothing in the directory is changed."""
+        self._path = path
         self._create = create
-        self._descriptor: int | None = None
+        self._descriptors: dict[str, int] = {}  # by the name of the locked file
+        self._lock_directory()
+        self.lock_shard()
+
+    def _lock_directory(self) -> None:
         try:
-            self._descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT if create else os.O_RDONLY, 0o600)
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            descriptor = self._open(self._path / LOCK, os.O_RDWR | os.O_CREAT if self._create else os.O_RDONLY)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except FileNotFoundError:
-            return  # Nobody can hold the lock: no node ever ran here, or the data was copied without the lock file.
+            return  # No node ever ran here, or the data was copied without the lock file.
         except BlockingIOError:
-            raise self._in_use(path) from None
+            pid = os.pread(descriptor, PID_BYTES_MAX, 0).decode(errors="replace")
+            self.release()
+            raise DataDirectoryInUseError(
+                f"the data directory {self._path} is in use by process {pid or 'unknown'}; "
+                "stop it, or choose another directory"
+            ) from None
         except OSError as error:
-            raise StorageFailedError(f"the data directory {path} cannot be locked: {error.strerror}") from error
-        if create:
+            self.release()
+            raise StorageFailedError(f"the data directory {self._path} cannot be locked: {error.strerror}") from error
+        if self._create:
             with suppress(OSError):  # The node must start even if the disk is too full for the PID.
-                os.ftruncate(self._descriptor, 0)
-                os.pwrite(self._descriptor, str(os.getpid()).encode(), 0)
+                os.ftruncate(descriptor, 0)
+                os.pwrite(descriptor, str(os.getpid()).encode(), 0)
+
+    def lock_shard(self) -> None:
+        """Lock the folder of the database, if it exists. Another data directory may link to the same one.
+
+        LMDB takes no lock here. Before 0.8.0 it locked the first byte of its lock file, so that is locked too.
+        """
+        shard = self._path / SHARD
+        flags = os.O_RDWR | os.O_CREAT if self._create else os.O_RDWR
+        if LOCK_FILE in self._descriptors:  # A defragmentation has deleted it.
+            os.close(self._descriptors.pop(LOCK_FILE))
+        try:
+            fcntl.flock(self._open(shard, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.lockf(self._open(shard / LOCK_FILE, flags), fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
+        except BlockingIOError:
+            self.release()
+            raise DataDirectoryInUseError(
+                f"the database in {shard.resolve()} is in use by another process, perhaps through a link from another "
+                "data directory; stop it, or choose another directory"
+            ) from None
+        except OSError:
+            return  # The folder is missing, the disk is full, or its file system locks no folders.
 
     def release(self) -> None:
         """Release the lock."""
-        if self._descriptor is not None:
-            os.close(self._descriptor)
-            self._descriptor = None
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
 
-    def _in_use(self, path: Path) -> DataDirectoryInUseError:
-        assert self._descriptor is not None
-        pid = os.pread(self._descriptor, PID_BYTES_MAX, 0).decode(errors="replace")
-        self.release()
-        return DataDirectoryInUseError(
-            f"the data directory {path} is in use by process {pid or 'unknown'}; stop it, or choose another directory"
-        )
+    def _open(self, path: Path, flags: int) -> int:
+        if path.name not in self._descriptors:
+            self._descriptors[path.name] = os.open(path, flags, FILE_MODE)
+        return self._descriptors[path.name]
 
 
 class DataDirectory:
@@ -96,6 +125,7 @@ class DataDirectory:
         self.reserve = DiskReserve(self._shard_descriptor, engine.reusable_bytes)
         self._lock = lock
         self.engine = engine
+        engine.after_switch = lock.lock_shard
 
     @classmethod
     def open(cls, path: Path) -> "DataDirectory":
@@ -111,6 +141,7 @@ class DataDirectory:
         try:
             if not (path / SHARD).is_dir():
                 _create_shard(path)
+                lock.lock_shard()
             check_database(path / SHARD)
             delete_drafts(path / SHARD)
             engine = LmdbEngine.open(path / SHARD)
@@ -200,7 +231,7 @@ def check_database(shard: Path) -> None:
     reader = LmdbReader.open(shard)
     try:
         if not reader.tables():
-            return  # The first start was interrupted before it wrote anything.
+            return  # The first start of an older version was interrupted before it wrote anything.
         check_format(read_format(reader))
         if reader.journal_state() is None:
             raise StorageFailedError(f"{shard / DATA_FILE} does not say which journal continues it; {RESTORE}")
@@ -236,7 +267,8 @@ def _create_shard(path: Path) -> None:
         shutil.rmtree(draft, ignore_errors=True)
         draft.unlink(missing_ok=True)  # The options were refused if an instance still has data here.
         draft.mkdir(mode=DIRECTORY_MODE)
-        LmdbEngine.open(draft).close()
+        with closing(LmdbEngine.open(draft)) as engine:
+            init_or_check_format(engine)  # LMDB syncs a new file only with its first commit.
         draft.rename(path / SHARD)
         sync_directory(path)
 

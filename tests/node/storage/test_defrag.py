@@ -424,3 +424,23 @@ def test_a_linked_file_is_not_reported_as_defragmented(directory, tmp_path, name
 
     with pytest.raises(DefragmentationError, match="link the whole folder"):
         directory.store.engine.defragment()
+
+
+def test_the_new_files_map_grows_with_it_and_before_a_large_write(
+    directory: DataDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(defrag, "MAP_ROOM_BYTES", 512 << 10)
+    monkeypatch.setattr(defrag, "UNMAP_BYTES", 1 << 30)
+    engine = directory.store.engine
+    engine.append("c", [(key(n), bytes(3000)) for n in range(1000, 2000)])
+    engine.commit()
+    run = engine.defragment()
+    while not run.work():
+        pass
+
+    engine.put("a", [(key(n), bytes(2100)) for n in range(1000, 2000)])
+    engine.commit()
+    expected = contents(engine)
+    run.switch("node", NOTE)
+
+    assert contents(engine) == expected

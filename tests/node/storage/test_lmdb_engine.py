@@ -7,15 +7,18 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from mmap import PAGESIZE
 from pathlib import Path
 
 import lmdb
+import psutil
 import pytest
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.base.errors import AppendOrderError, StorageError, StorageFailedError, StorageFullError
+from rewind_node.storage.engine import lmdb_map
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader, as_storage_error
 
@@ -130,14 +133,39 @@ def test_any_size_of_transaction_fits_any_filling_of_the_map(open_engine: Open) 
     assert content(open_engine(TINY_MAP_BYTES)) == rows(0, written)
 
 
-def test_a_commit_leaves_the_map_at_most_half_full(open_engine: Open) -> None:
+def test_a_commit_leaves_a_quarter_of_the_map_free_and_no_more_than_half(open_engine: Open, tmp_path: Path) -> None:
     engine = open_engine(1 << 20)
     engine.create_table("t")
-    engine.put("t", rows(0, 3000))  # some 700 KB
 
+    for first in range(0, 30_000, 500):
+        engine.append("t", rows(first, 500))
+        engine.commit()
+
+        file_bytes = (tmp_path / "data.mdb").stat().st_size
+        assert 4 / 3 * file_bytes <= map_bytes(engine) <= max(1 << 20, 2 * file_bytes + PAGESIZE)
+
+
+def test_a_large_map_is_released_in_slices_before_it_is_replaced(
+    open_engine: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resident_bytes() -> int:
+        return sum(each.rss for each in psutil.Process().memory_maps() if each.path == str(tmp_path / "data.mdb"))
+
+    monkeypatch.setattr(lmdb_map, "SLICE_BYTES", 4 << 20)
+    engine, written, resident = open_engine(32 << 20), 5500, []
+    engine.create_table("t")
+    engine.append("t", rows(0, written, 4000))
     engine.commit()
+    assert len(content(engine)) == written
 
-    assert map_bytes(engine) >= 2 << 20
+    while map_bytes(engine) == 32 << 20:
+        resident.append(resident_bytes())
+        engine.append("t", rows(written, 50, 4000))
+        engine.commit()
+        written += 50
+
+    assert max(before - after for before, after in pairwise([*resident, 0])) < max(resident) / 2
+    assert content(engine) == rows(0, written, 4000)
 
 
 def test_a_grown_file_opens_with_a_smaller_map_and_room_to_write(open_engine: Open) -> None:
@@ -367,3 +395,27 @@ kept.commit()
 @pytest.mark.slow
 def test_a_collection_in_another_thread_does_not_crash_a_process_that_left_an_engine_open(tmp_path):
     assert subprocess.run([sys.executable, "-c", ABANDONING], cwd=tmp_path, check=False).returncode == 0
+
+
+LIMITED = """
+import pathlib, resource, sys
+import psutil
+from rewind_node.storage.data_directory import DataDirectory
+limit = psutil.Process().memory_info().vms + int(sys.argv[1])
+resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
+run = DataDirectory.open(pathlib.Path("data")).engine.defragment()
+while not run.work():
+    pass
+run.switch("node", [])
+"""
+
+
+@pytest.mark.slow
+def test_a_small_store_is_defragmented_in_1_gb_of_address_space_and_too_little_is_named(tmp_path):
+    enough, too_little = (
+        subprocess.run([sys.executable, "-c", LIMITED, str(size)], cwd=tmp_path, capture_output=True, check=False)
+        for size in (1 << 30, 100 << 20)
+    )
+
+    assert (enough.returncode, enough.stderr) == (0, b"")
+    assert b"raise the limit (ulimit -v" in too_little.stderr

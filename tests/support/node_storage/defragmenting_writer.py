@@ -1,13 +1,11 @@
-"""`python defragmenting_writer.py DISK [STEP]`: a store that is defragmented without pause, beside writes.
+"""`python defragmenting_writer.py DISK`: a store that is defragmented without pause, beside writes.
 
 Commit number N has entry N, a vote in term N and a mark of N. The program prints N when the commit has returned, which
-is when a node would acknowledge all three. With STEP, it cuts the disk's power at that step of its first switch.
+is when a node would acknowledge all three.
 """
 
 import os
 import sys
-from collections.abc import Callable
-from itertools import count
 from pathlib import Path
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
@@ -51,29 +49,8 @@ def commit_next(store: Store) -> int:
     return number
 
 
-def cut_power_at(disk: Path, step: int) -> None:
-    """Cut the power and exit, after so many more calls that delete, rename or sync a file."""
-    from chaos.disks import LoopDisk  # noqa: PLC0415 - Only the power cuts need it on the path.
-
-    steps, fsync = count(1), os.fsync
-
-    def counted(function: Callable[..., None], *, is_sync: bool) -> Callable[..., None]:
-        def call(*arguments: object, **options: object) -> None:
-            function(*arguments, **options)
-            if next(steps) == step:
-                if not is_sync:  # Syncing any file makes ext4 store all changes of names, but no other file's data.
-                    fsync(os.open(disk / f"other-{step}", os.O_CREAT | os.O_WRONLY))
-                LoopDisk(disk, disk).cut_power()
-                os._exit(0)
-
-        return call
-
-    for name in ("unlink", "rename", "fsync", "fdatasync"):
-        setattr(os, name, counted(getattr(os, name), is_sync="sync" in name))
-
-
-def main(disk: Path, step: int) -> None:
-    """Write and defragment until the process is killed or the power is cut."""
+def main(disk: Path) -> None:
+    """Write and defragment until the process is killed."""
     defrag.SLICE_BYTES, defrag.COMMIT_BYTES, defrag.SYNC_BYTES = 128 << 10, 256 << 10, 512 << 10
     defrag.UNMAP_BYTES = 256 << 10
     store = DataDirectory.open(disk / "data").store
@@ -84,11 +61,8 @@ def main(disk: Path, step: int) -> None:
         run = store.engine.defragment()
         while not run.work():
             number = commit_next(store)
-        if step:
-            cut_power_at(disk, step)
-            step = 0
         run.switch(layout.NODE, [(SWITCHED.encode(), layout.seal(SWITCHED.encode(), number.to_bytes(4)))])
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]) if sys.argv[2:] else 0)
+    main(Path(sys.argv[1]))

@@ -1,6 +1,7 @@
 """Bugs of what must be durable before it is relied upon: entries, votes, terms, commits that fail."""
 
 from planted.plant import Change, Plant
+from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.raft import Raft
 from rewind_node.loop import turn
 from rewind_node.partition.replica import Replica
@@ -70,6 +71,23 @@ PLANTS = (
                 - vote=raft.vote,
                 + term=raft.log.last_term,
                 + vote=0,
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "stored terms incomplete",
+        "only the first and the last term of a log are stored",
+        "after a restart a replica has the wrong term for the entries between them, and takes its log for damaged",
+        0,
+        ("crashes", "elections"),
+        (
+            Change(
+                RaftLog.known_terms,
+                """
+                - return KnownTerms(self.term_starts(), self.entry(self._term_starts[-1]).previous_digest)
+                + starts = self.term_starts()
+                + return KnownTerms(starts[:1] + starts[1:][-1:], self.entry(self._term_starts[-1]).previous_digest)
                 """,
             ),
         ),

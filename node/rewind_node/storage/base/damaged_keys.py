@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.layout import INDEX_TABLES, U16, has_valid_checksum, log_table, partition_range
-from rewind_node.storage.base.tables import TABLE_END, KeyRange, Pair, Tables
+from rewind_node.storage.base.tables import TABLE_END, KeyRange, Pair, ReadAhead, Tables
 
 KeyCheck = Callable[[bytes, bytes], bool]  # Returns whether a value belongs to a key.
 KeyGuess = Callable[[Pair], Iterable[bytes]]  # Yields the keys that a corrupt row may have been written with.
@@ -113,7 +113,7 @@ def scan_verified(engine: Tables, table: str, partition: int) -> Iterator[Pair]:
     start, stop = partition_range(partition)
     check_adjacent_rows(engine, table, start)
     key = start
-    for key, value in engine.scan(table, start, stop):
+    for key, value in ReadAhead(engine, table).scan(start, stop):
         yield key, value
     check_adjacent_rows(engine, table, key + b"\0")
 

@@ -45,6 +45,7 @@ AHEAD_ITEMS_MAX = 256  # This limits the processor time of a look-ahead whose it
 AWAIT_ROWS_S = 0.25  # An owner waits for further rows so long at most. The cache may never hold all of them at once.
 
 Lookup = tuple[str, bytes, int, bool]  # the arguments of `Pages.missing`
+Rows = tuple[str, bytes, int]  # a table, a key, and the number of rows from it on
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -98,6 +99,9 @@ class Pages:
 
     def request(self, pages: range) -> None:
         """Start to read pages into memory, and return at once."""
+
+    def fetch(self, rows: Iterable[Rows]) -> None:
+        """Wait until some rows are in memory, with their reads overlapping. It is for work that blocks anyway."""
 
 
 class _Request(msgspec.Struct, gc=False):

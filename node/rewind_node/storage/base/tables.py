@@ -28,6 +28,7 @@ TABLE_END = b"\xff" * (KEY_BYTES_MAX + 1)  # This sorts after every key, even a 
 Pair = tuple[bytes, bytes]  # A key and its value.
 KeyRange = tuple[bytes, bytes]  # The first key, and the key after the last.
 TableRange = tuple[str, bytes, bytes]  # A table, and a `KeyRange` in it.
+READ_AHEAD_ROWS = 2048  # With a page for each row, these are 8 MiB, which even a small page cache can hold.
 
 
 class TablesReader(Protocol):
@@ -141,6 +142,24 @@ class Tables(TablesReader, Protocol):
 
         The rows in `omitted` are not read, and are gone after the switch. Nothing may be written there meanwhile.
         """
+
+
+class ReadAhead:
+    """Blocking scans of consecutive ranges of one table, as at a start, whose rows are fetched many at a time."""
+
+    def __init__(self, reader: TablesReader, table: str) -> None:
+        self._reader = reader
+        self._table = table
+        self._rows = 0
+
+    def scan(self, start: bytes, stop: bytes) -> Iterator[Pair]:
+        """Yield the pairs with `start <= key < stop` in ascending order."""
+        cache = self._reader.cache
+        for pair in self._reader.scan(self._table, start, stop):
+            if not self._rows % READ_AHEAD_ROWS and not cache.is_attempt:
+                cache.pages.fetch([(self._table, pair[0], 1 + READ_AHEAD_ROWS)])
+            self._rows += 1
+            yield pair
 
 
 def are_cached(engine: Tables, owner: Hashable, ranges: Sequence[TableRange], count: int) -> bool:

@@ -49,6 +49,8 @@ ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because 
 COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
 SYNC_BYTES = 4 << 20  # A sync of much more would stall the node, and delay its journal's syncs too.
 UNMAP_BYTES = 64 << 20  # Unmapping takes 20 ms per GB that was read, which must not add up until the switch.
+MAP_ROOM_BYTES = 256 << 20  # The new file's map ends so far behind its pages, and grows when half of that is used.
+PAGE_BYTES_PER_BYTE = 4  # Rows take at most so many times their size, in pages that are partly filled.
 SPARE_PERCENT = 10  # The new file may need this much more than the live pages, because writes are repeated in it.
 RESERVES_KEPT = 2  # The file system keeps this many disk reserves free, so that the copy never stops appends.
 
@@ -89,17 +91,24 @@ class _Draft(LmdbWriter):
 
     def apply(self, change: Change) -> int:
         """Make a change, and return the number of rows that it affects."""
+        if change[0] in ("put", "append") and (size := PAGE_BYTES_PER_BYTE * _cost(change[2])) > MAP_ROOM_BYTES // 8:
+            self.commit(sync=False, next_bytes=size)
         count: int = getattr(self, f"_{change[0]}")(*change[1:])
         return count
 
-    def commit(self, *, sync: bool, unmap: bool = False) -> None:
-        """Write the transaction's pages to the file, and begin the next. `unmap` releases the pages that were read."""
+    def commit(self, *, sync: bool, unmap: bool = False, next_bytes: int = 0) -> None:
+        """Write the transaction's pages to the file, and begin the next, with room for a change of `next_bytes`.
+
+        `unmap` releases the pages that were read.
+        """
         self._cursors.clear()
         self._transaction.commit()
         if sync:
             self._environment.sync(True)
-        if unmap:  # LMDB maps the file anew, even if the size is the same.
-            self._environment.set_mapsize(self._environment.info()["map_size"])
+        info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
+        map_bytes = (info["last_pgno"] + next_bytes // page_bytes) * page_bytes + MAP_ROOM_BYTES
+        if unmap or map_bytes - info["map_size"] > MAP_ROOM_BYTES // 2:
+            self._environment.set_mapsize(map_bytes)  # LMDB maps the file anew, even if the size is the same.
         self._begin()
 
     def finish(self) -> None:
@@ -125,8 +134,8 @@ class FileDefragmentation:
     `opened` is the status of the file that the engine has open. `replace_file` gets the path of the finished file.
     `size_bytes` is the size of the new file.
 
-    `live_bytes` is the size of the old file's pages in use, and `map_bytes` that of the new file's memory map. A
-    *slice* is the work of one call of `work`. The rows in `omitted` are neither read nor copied.
+    `live_bytes` is the size of the old file's pages in use. A *slice* is the work of one call of `work`. The rows in
+    `omitted` are neither read nor copied.
     """
 
     def __init__(
@@ -136,7 +145,6 @@ class FileDefragmentation:
         opened: os.stat_result,
         *,
         live_bytes: int,
-        map_bytes: int,
         replace_file: Callable[[Path], None],
         omitted: Sequence[TableRange],
     ) -> None:
@@ -159,7 +167,7 @@ class FileDefragmentation:
             check_room(shard, live_bytes + live_bytes * SPARE_PERCENT // 100)
             self._path = _create_draft_folder(shard)
             # Without `meminit`, heap memory with deleted events would leak into the unused parts of pages.
-            options = {"map_size": map_bytes, "mode": FILE_MODE, "sync": False, "meminit": True}
+            options = {"map_size": MAP_ROOM_BYTES, "mode": FILE_MODE, "sync": False, "meminit": True}
             self._draft = _Draft(open_environment(self._path, **options))
 
     @property

@@ -9,16 +9,20 @@ and `changed_keys` tells which of its rows are out of date.
 
 import os
 import resource
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from threading import Thread
 from time import monotonic
 from typing import Any
 
 from rewind_cluster.fast import NATIVE
-from rewind_node.storage.base.page_cache import Pages
+from rewind_node.storage.base.page_cache import EXTENT_BYTES, Pages, Rows
 from rewind_node.storage.engine.lmdb_reader import CLOSING_THREAD
+
+# A round of `fetch` gets one level of a tree, or some of its leaves. It must end even if pages are evicted meanwhile.
+FETCH_ROUNDS_MAX = 32
 
 
 class FilePages(Pages):
@@ -96,6 +100,22 @@ class FilePages(Pages):
             os.posix_fadvise(self._descriptor, pages.start * size, len(pages) * size, os.POSIX_FADV_WILLNEED)
         except OSError:
             return  # The request then times out.
+
+    def fetch(self, rows: Iterable[Rows]) -> None:
+        """Wait until some rows are in memory, with their reads overlapping. It is for work that blocks anyway."""
+        wanted, extent_pages = list(rows), max(1, EXTENT_BYTES // self.page_bytes)
+        for _ in range(FETCH_ROUNDS_MAX):
+            found = [(each, pages) for each in wanted if (pages := self.missing_ahead(*each))]
+            if not found:
+                return
+            assert self._descriptor is not None
+            wanted, missing = [each for each, _ in found], sorted({page for _, pages in found for page in pages})
+            extents = [list(pages) for _, pages in groupby(missing, lambda page: page // extent_pages)]
+            for pages in extents:
+                self.request(range(pages[0], pages[-1] + 1))
+            with suppress(OSError):  # The read of the row itself will meet the error again.
+                for pages in reversed(extents):  # The last come last, so the others seldom need a wait of their own.
+                    os.pread(self._descriptor, 1, pages[-1] * self.page_bytes)
 
     def _unmap_in_background(self) -> None:
         """Drop the map in a thread, because that takes time for each page that was read."""

@@ -10,8 +10,8 @@ Rules, each with what it prevents (docs/internals/storage.md, "Rules for LMDB"):
   SIGBUS.
 * LMDB reports an out-of-order append by a count, not by an exception, so the engine checks the count.
 * A full memory map aborts the whole transaction. So the changes since the last commit are remembered (by reference, the
-  batches are not copied), the map is doubled, and the transaction is replayed. The map is also doubled when LMDB's
-  commit leaves it more than half full, so that this is rare.
+  batches are not copied), the map is doubled, and the transaction is replayed. The map also grows when LMDB's
+  commit leaves it three quarters full, so that this is rare.
 * LMDB stores a transaction's freed pages as one list. If that list needs several pages, LMDB searches for contiguous
   free ones, which can take a second after a large deletion. So the engine commits before the list outgrows one page.
 * After a failed commit the next one may succeed although data is gone. So a failed engine stays failed.
@@ -20,6 +20,7 @@ Everything happens on one thread. There are no long read transactions, because o
 """
 
 import contextlib
+import mmap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -41,6 +42,7 @@ from rewind_node.storage.engine.journal import (
     Journal,
     sync_directory,
 )
+from rewind_node.storage.engine.lmdb_map import release_in_slices
 from rewind_node.storage.engine.lmdb_pages import NO_PAGE, NUMBER, PAGE_HEADER_BYTES, TABLE_ROOT
 from rewind_node.storage.engine.lmdb_reader import (
     DATA_FILE,
@@ -54,17 +56,14 @@ from rewind_node.storage.engine.lmdb_reader import (
 )
 from rewind_node.storage.engine.lmdb_writer import Change, LmdbWriter, pack_changes
 
-MAP_BYTES = 1 << 30  # This costs only address space. A node with less data than half of it never remaps.
+MAP_BYTES = 256 << 20  # The smallest memory map. It has room for the largest commits, and costs only address space.
+MAP_GROWTH = 2  # A new map is so many times the data. A defragmentation has two such maps and a native one at its end.
+MAP_FULL = 3 / 4  # From this share on, the map is released in slices, and then replaced.
 # LMDB commits when deletions have freed more pages. One page of its free list holds 509, and other changes free some.
 FREED_PAGES_MAX = 256
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
 VALUES_WRITTEN = ("append_again", "put")  # The kinds of change that can hold many or large values.
 OWN_PAGES = 3  # Pages that belong to no table of the store: LMDB's two meta pages, and that of the journal's table.
-DRAFT_MAP_GROWTH = 4  # The map of a defragmentation is this many times the engine's, because it cannot grow.
-
-# The garbage collector runs in any thread, so it must never get an engine that is open. Only the engine's own thread
-# can release LMDB's write lock, and that thread crashes at its next lock if the file was unmapped without that.
-_open_engines: set["LmdbEngine"] = set()
 
 
 class LmdbEngine(LmdbWriter):
@@ -72,11 +71,11 @@ class LmdbEngine(LmdbWriter):
 
     def __init__(self, environment: lmdb.Environment) -> None:
         self.file_commits = 0  # This counts LMDB's own commits. Only they make its file grow.
+        self.after_switch: Callable[[], None] = lambda: None  # A defragmentation calls it once the new file is open.
         self._journal_bytes = 0
         self._pages = FilePages(self._committed_root)
         self.cache = PageCache(self._pages)
         self._attach(environment)
-        _open_engines.add(self)
 
     def _attach(self, environment: lmdb.Environment) -> None:
         """Start to use an environment, at first and after each defragmentation."""
@@ -84,6 +83,7 @@ class LmdbEngine(LmdbWriter):
         # The changes since the last commit, for the journal and for a replay if the map is full.
         self._changes: list[Change] = []
         self._map_bytes = environment.info()["map_size"]
+        self._releasing: Iterator[bool] | None = None  # It has the map's address, so it must not outlast the map.
         self._page_bytes = environment.stat()["psize"]
         self.page_value_bytes: int = self._page_bytes - PAGE_HEADER_BYTES
         self._reusable_bytes: int | None = None  # As of LMDB's last commit, and computed on demand.
@@ -228,13 +228,11 @@ class LmdbEngine(LmdbWriter):
         """Begin to copy all rows but `omitted` into a new file, or raise `DefragmentationError`."""
         assert self._defragmentation is None or not self._defragmentation.is_running
         live_bytes = max(0, (self._environment.info()["last_pgno"] + 1) * self._page_bytes - self._free_page_bytes())
-        map_bytes = DRAFT_MAP_GROWTH * max(self._map_bytes, MAP_BYTES)
         self._defragmentation = FileDefragmentation(
             self,
             self._path,
             self._opened,
             live_bytes=live_bytes,
-            map_bytes=map_bytes,
             replace_file=self._replace_file,
             omitted=omitted,
         )
@@ -251,7 +249,7 @@ class LmdbEngine(LmdbWriter):
         self._failed = True  # until the new file is open
         try:
             (self._path / JOURNAL_FILE).unlink(missing_ok=True)
-            (self._path / LOCK_FILE).unlink(missing_ok=True)  # The old environment still uses it while it closes.
+            (self._path / LOCK_FILE).unlink(missing_ok=True)  # By it, the binding would take the new file for the old.
             sync_directory(self._path)
             new_file.rename(self._path / DATA_FILE)
         except OSError as error:
@@ -260,7 +258,8 @@ class LmdbEngine(LmdbWriter):
             ) from error
         sync_directory(self._path)
         old_environment = self._environment
-        self._attach(_open_for_writing(self._path, self._map_bytes))
+        self._attach(_open_for_writing(self._path, MAP_BYTES))
+        self.after_switch()
         close_in_background(old_environment)
         if self._journal_bytes:
             self.keep_journal(self._journal_bytes)
@@ -275,7 +274,6 @@ class LmdbEngine(LmdbWriter):
                 self._flush_journal()
         self._pages.close()
         super().close()
-        _open_engines.discard(self)
 
     def _write(self, name: str, *arguments: Any) -> int:
         """Make one change by calling `LmdbWriter`'s method `_<name>`, and remember it if it changed something."""
@@ -406,16 +404,19 @@ class LmdbEngine(LmdbWriter):
         self._abort()
 
     def _begin_with_room(self) -> None:
-        """Begin the next transaction, after making sure that the map is at most half full."""
+        """Begin the next transaction, after a step towards a larger map if this one is nearly full."""
         try:
             used_bytes = (self._environment.info()["last_pgno"] + 1) * self._page_bytes
-            if 2 * used_bytes > self._map_bytes:
-                self._set_map_bytes(2 * max(used_bytes, self._map_bytes))
+            if used_bytes > MAP_FULL * self._map_bytes:
+                self._releasing = self._releasing or release_in_slices(self._path / DATA_FILE, self._map_bytes)
+                if not next(self._releasing, False):
+                    self._set_map_bytes(_map_bytes_for(used_bytes))
             self._begin()
         except lmdb.Error as error:
             raise self._failure(error) from error
 
     def _set_map_bytes(self, map_bytes: int) -> None:
+        self._releasing = None
         self._environment.set_mapsize(map_bytes)
         self._map_bytes = map_bytes
 
@@ -438,5 +439,12 @@ class LmdbEngine(LmdbWriter):
         return 1
 
 
+def _map_bytes_for(used_bytes: int) -> int:
+    """Return the size of a new map. The further page lets `lmdb_map` tell it from the native module's."""
+    return MAP_GROWTH * used_bytes + mmap.PAGESIZE
+
+
 def _open_for_writing(path: Path, map_bytes: int) -> lmdb.Environment:
+    with contextlib.suppress(OSError):  # The file is new, or LMDB will say what is wrong with it.
+        map_bytes = max(map_bytes, _map_bytes_for((path / DATA_FILE).stat().st_size))
     return open_environment(path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=True, writemap=False)

@@ -1,11 +1,10 @@
 """Reading LMDB: one transaction, a cached cursor per table, and the translation of LMDB's errors into ours.
 
-`LmdbEngine` builds on this class. Used alone, it opens a data file without changing it or taking a lock. It then does
+`LmdbEngine` builds on this class. Used alone, it opens a data file without changing it. It then does
 not see the commits that only the journal has; `offline_reader` adds those.
 """
 
 import errno
-import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -22,12 +21,12 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import NATIVE
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.storage.base.disk_reserve import DiskReserve
-from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError, disk_failure
+from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError
 from rewind_node.storage.base.layout import seal, unseal
 from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.base.tables import TABLE_END, Pair
 from rewind_node.storage.engine.changed_keys import ChangedKeys
-from rewind_node.storage.engine.journal import FILE_MODE, JournalState
+from rewind_node.storage.engine.journal import JournalState
 from rewind_node.storage.engine.lmdb_pages import holds_all_pages
 
 TABLES_MAX = PARTITIONS_MAX + 17  # One log per partition and for partition 0, and up to 16 shared tables.
@@ -44,7 +43,6 @@ CORRUPTION_ERRORS = (
 )
 DATA_FILE = "data.mdb"
 LOCK_FILE = "lock.mdb"
-LOCK_BYTES = 8192  # LMDB needs this much for its default number of readers.
 # The binding also includes LMDB 1.0. With its larger page header, each piece of an entry (see `log_pieces`) would take
 # two pages.
 LMDB_MAJOR = 0
@@ -91,7 +89,7 @@ class LmdbReader:
     @classmethod
     def open(cls, path: Path) -> "LmdbReader":
         """Open the environment in directory `path` for reading only. No other process may write to it meanwhile."""
-        return cls(open_environment(path, readonly=True, lock=False, create=False))
+        return cls(open_environment(path, readonly=True, create=False))
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
@@ -324,17 +322,19 @@ def pack_journal_state(state: JournalState) -> bytes:
 
 
 def open_environment(path: Path, **options: object) -> lmdb.Environment:
-    """Open the LMDB environment in directory `path`, or raise `StorageFailedError` saying what to do."""
+    """Open the LMDB environment in directory `path`, or raise `StorageFailedError` saying what to do.
+
+    The caller must hold the `DataDirectoryLock`. LMDB's own lock is off, because LMDB writes it through a memory map,
+    which raises SIGBUS on a full copy-on-write file system.
+    """
     file = path / DATA_FILE
     if file.exists() and not file.stat().st_size:
         raise StorageFailedError(f"{file} is empty; {RESTORE}")
     if not file.exists():
         options["lib_version"] = LMDB_MAJOR  # An existing file records its own version.
-    if options.get("lock", True):
-        _wait_until_closed()
-        _allocate_lock_file(path)
+    _wait_until_closed()
     try:
-        environment = lmdb.open(str(path), max_dbs=TABLES_MAX, **options)  # type: ignore[arg-type] # each caller's are literal
+        environment = lmdb.open(str(path), max_dbs=TABLES_MAX, lock=False, **options)  # type: ignore[arg-type] # each caller's are literal
     except lmdb.InvalidError as error:
         raise StorageFailedError(f"{file} is not a database; {RESTORE}") from error
     except lmdb.Error as error:
@@ -354,20 +354,6 @@ def _wait_until_closed() -> None:
     for thread in threading.enumerate():
         if thread.name == CLOSING_THREAD:
             thread.join()
-
-
-def _allocate_lock_file(path: Path) -> None:
-    """Give the lock file its disk blocks. LMDB would map it with holes, which on a full disk raises SIGBUS."""
-    try:
-        descriptor = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, FILE_MODE)
-        try:
-            if os.fstat(descriptor).st_blocks * 512 < LOCK_BYTES:  # A full XFS may refuse even blocks that exist.
-                os.posix_fallocate(descriptor, 0, LOCK_BYTES)
-        finally:
-            os.close(descriptor)
-    except OSError as error:
-        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # Some file systems cannot allocate in advance.
-            raise disk_failure(error, path) from error
 
 
 def _check_length(environment: lmdb.Environment, path: Path) -> None:
@@ -390,6 +376,11 @@ def as_storage_error(error: lmdb.Error, path: Path) -> DamagedError | StorageFai
     code = getattr(error, "code", 0)  # Only errors from LMDB itself have a code.
     if code in FULL_CODES or (code == errno.EIO and DiskReserve(path).free_bytes() < FULL_BYTES):
         return StorageFullError(f"the disk of {path} is full: {error}; free some space and start again")
+    if code == errno.ENOMEM:
+        return StorageFailedError(
+            f"the database in {path} lacks memory or address space: {error}; "
+            "raise the limit (ulimit -v, LimitAS) to eight times the store's size plus 2 GB"
+        )
     return StorageFailedError(
         f"storage in {path} failed: {error}; check the disk and the permissions, then start again"
     )

@@ -14,7 +14,7 @@ from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
-from rewind_node.storage.base.tables import Pair, Tables
+from rewind_node.storage.base.tables import Pair, ReadAhead, Tables
 from rewind_node.storage.index.segments import Segment
 
 _SUMMARY = Struct(">QII")  # The applied index, the segment count, and the XOR of their rows' checksums.
@@ -39,13 +39,13 @@ class Catalogue:
         self._load()
 
     def _load(self) -> None:
-        summary = (0, 0, 0)
-        for key, value in self._engine.scan(layout.SEGMENTS, *layout.partition_range(self._partition)):
+        summary, filters = (0, 0, 0), ReadAhead(self._engine, layout.FILTERS)
+        for key, value in ReadAhead(self._engine, layout.SEGMENTS).scan(*layout.partition_range(self._partition)):
             if key == self._key:
                 summary = self._unpack_summary(value)
                 continue
             _, context, number = layout.segment_of_key(layout.SEGMENTS, key)
-            self.segments.setdefault(context, []).append(Segment.load(self._engine, key, value))
+            self.segments.setdefault(context, []).append(Segment.load(filters, key, value))
             self.last_number = max(self.last_number, number)
             self._add_to_summary(key, value)
         if summary != (self._applied, self._count, self._checksum):
@@ -111,6 +111,8 @@ class Catalogue:
     def orphans(self) -> Iterator[bytes]:
         """Yield the keys of segments that have stored data but are not live. Costs one seek per segment."""
         live = {segment.key for segments in self.segments.values() for segment in segments}
+        # Each seek ends at the first row of the next segment, and may pass the last row of this one.
+        self._engine.cache.pages.fetch((layout.STREAMS, layout.prefix_end(key), 1) for key in live)
         for table in (layout.STREAMS, layout.FILTERS):
             start, stop = layout.partition_range(self._partition)
             while (pair := next(self._engine.scan(table, start, stop), None)) is not None:

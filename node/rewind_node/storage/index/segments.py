@@ -17,7 +17,7 @@ from struct import Struct
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.page_cache import WAITING
-from rewind_node.storage.base.tables import Pair, Tables
+from rewind_node.storage.base.tables import Pair, ReadAhead, Tables
 from rewind_node.storage.index.stream_blocks import (
     LOWEST_STREAM,
     ROW,
@@ -62,14 +62,14 @@ class Segment:
         return layout.seal(self.key, _SEGMENT.pack(self.row_count, self.through) + dropped)
 
     @classmethod
-    def load(cls, engine: Tables, key: bytes, value: bytes) -> "Segment":
+    def load(cls, filters: ReadAhead, key: bytes, value: bytes) -> "Segment":
         """Return the segment that a row of table `segments` describes, or raise `DamagedError`."""
         payload = layout.unseal(layout.SEGMENTS, key, value)
         if len(key) != layout.SEGMENT_KEY.size or len(payload) - _SEGMENT.size not in (0, layout.U64.size):
             raise DamagedError(f"the row {key.hex()} of table {layout.SEGMENTS} describes no segment")
         row_count, through = _SEGMENT.unpack_from(payload)
         dropped = int.from_bytes(payload[_SEGMENT.size :])
-        pieces = engine.scan(layout.FILTERS, key, layout.prefix_end(key))
+        pieces = filters.scan(key, layout.prefix_end(key))
         return cls(key, row_count, through, StreamFilter.unpack(key, row_count + dropped, pieces), dropped)
 
 

@@ -60,12 +60,14 @@ from rewind_node.storage.log.log_pieces import (
     reassemble,
     size_of,
 )
+from rewind_node.storage.log.stored_terms import StoredTerms
 
 __all__ = ["GroupRow", "LogStore", "MarkRow", "PositionRow", "ReplicaState", "SessionRun", "Store", "StreamRow"]
 
 
 REORDERED_ROWS = 512  # Log rows that are sorted at once. A page holds about 150 at most.
 SAMPLE_BYTES = 16 * 1024  # A sequential read that waits for the disk requests one entry in so many bytes of the log.
+REPLAY_AHEAD_ROWS = 16 * 1024  # About as many small entries as a replay reads at once.
 AHEAD_CACHED_BYTES_MAX = 2 * 1024 * 1024  # A look-ahead copies the entries that are cached, so it ends after this much.
 
 
@@ -220,6 +222,10 @@ class Store:
     def read_ahead(self, partition: int, index: int, count: int) -> None:
         """After a `NotCachedError`, request about `count` entries after a cached one, without their further pieces."""
         self.engine.cache.read_ahead(layout.log_table(partition), U64.pack(index), 1 + count)
+
+    def fetch_log(self, partition: int, first: int) -> None:
+        """Wait until many entries from `first` on are in memory, before a blocking read of them all."""
+        self.engine.cache.pages.fetch([(layout.log_table(partition), U64.pack(first), REPLAY_AHEAD_ROWS)])
 
     def record_lookups(self, partition: int, rows: Iterable[StreamRow], bytes_max: int) -> Iterator[Lookup]:
         """Yield the lookups that read the records of index rows, until those amount to `bytes_max`."""
@@ -538,6 +544,7 @@ class Store:
             self.engine.delete(layout.RAFT, [U16.pack(partition)])
             mark_rows.forget_count(self.engine, partition)
             put_covered(self.engine, partition, 0)
+            StoredTerms(self.engine, partition).write((), b"")
             dropping.put_drop_marker(self.engine, partition, dropping.DELETING)
         if marker == dropping.DELETED:
             return True

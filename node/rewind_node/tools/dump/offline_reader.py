@@ -16,7 +16,7 @@ from rewind_node.storage.engine.journal import NO_JOURNAL, read_journal
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LmdbReader, open_environment
 from rewind_node.storage.engine.lmdb_writer import LmdbWriter
 
-MAP_BYTES = 1 << 30  # Address space beyond the file's size, so that the journal's changes always fit.
+MAP_BYTES = 256 << 20  # Address space beyond the file's size, so that the journal's changes always fit.
 
 
 def open_offline(path: Path) -> LmdbReader:
@@ -36,7 +36,7 @@ def open_offline(path: Path) -> LmdbReader:
             "could write; nothing would be changed: copy the data directory, and read the copy"
         )
     map_bytes = (path / DATA_FILE).stat().st_size + MAP_BYTES
-    environment = open_environment(path, map_size=map_bytes, lock=False, create=False)
+    environment = open_environment(path, map_size=map_bytes, create=False)
     try:
         return _JournalReader(environment, payloads)
     except DamagedError as error:

@@ -24,11 +24,13 @@ from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.log import KnownTerms, RaftLog
 from rewind_cluster.records import count_events
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.storage.base.layout import ERASED_FIELDS, TAGGED_ENTRIES
 from rewind_node.storage.log.prepared import Restore, read_prepared
 from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.stored_terms import StoredTerms
 from rewind_node.tools.restore.splitting import Splitter, is_unfinished_snapshot
 from rewind_node.tools.restore.state import Progress, commit_progress, last_timestamp, read_progress
 
@@ -151,8 +153,13 @@ class RestoredLogs:
         self._commit_if_due(size)
 
     def finish(self) -> None:
-        """Write all indexes, so that a node has nothing to apply when it starts. The caller commits."""
-        for log in self._logs.values():
+        """Write all indexes and terms, so that a node has nothing to apply or search when it starts.
+
+        The caller commits.
+        """
+        for partition, log in self._logs.items():
+            terms = StoredTerms(self._store.engine, partition)
+            terms.write(*RaftLog(self._store.log_store(partition), known=KnownTerms(*terms.read())).known_terms())
             if log.index is None:
                 self._put_state(CONTROL, self._store.last_index(CONTROL))
             elif log.rows:

@@ -10,8 +10,8 @@ import os
 import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import ExitStack, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -111,7 +111,8 @@ def main(
         for kind, place, number in product(kinds, places, range(rounds)):
             for subject in subjects[:: -1 if number % 2 else 1]:
                 say(f"{kind}: {subject.title}, {place}")
-                figures = _run(subject, images[subject, kind], *places[place], (seconds, streams[kind], kind))
+                with _fresh_copy(images[subject, kind]) as image:
+                    figures = _run(subject, image, *places[place], (seconds, streams[kind], kind))
                 found[kind][f"{subject.title}, {place}"].append(figures)
         sizes = ", ".join(f"{count:,} streams of {kind}" for kind, count in streams.items())
         measured = conditions(f"{sizes}, {memory_mb} MB of memory for each server", f"Before the run: {load.summary}")
@@ -135,6 +136,18 @@ def _filled_image(subject: Rewind | Postgresql, data: Path, streams: int, kind: 
         finally:
             unfinished.unlink(missing_ok=True)
     return image
+
+
+@contextmanager
+def _fresh_copy(image: Path) -> Iterator[Path]:
+    """Yield a copy of an image, so that no run has the events and the elections of earlier ones."""
+    check_disk_space(image.parent, image.stat().st_blocks * 512 // NODES, "lower --memory-mb or --factor")
+    with TemporaryDirectory(dir=image.parent) as folder:
+        copy = Path(folder) / image.name
+        subprocess.run(["cp", "--sparse=auto", "--reflink=auto", image, copy], check=True)  # noqa: S607 - root's PATH
+        with copy.open("rb") as written:
+            os.fdatasync(written)  # Otherwise the run would share the disk with these writes.
+        yield copy
 
 
 def _run(

@@ -1,6 +1,6 @@
 """LMDB's memory map, released in slices before a larger one replaces it.
 
-LMDB unmaps the old map in the calling thread, which takes about 20 ms for each GB that was read through it. For a large
+LMDB unmaps the old map in the calling thread, which takes 20 to 60 ms for each GB that was read through it. For a large
 store that would cost an election. Most of that time goes into the page tables, which `madvise` can empty beforehand.
 The pages stay in the page cache, and a read maps them again.
 """
@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-SLICE_BYTES = 256 << 20  # This takes up to 5 ms. The map's last quarter lasts for all slices at 64 MiB a commit.
+SLICE_BYTES = 64 << 20  # This takes some milliseconds. The map's last quarter lasts for all slices at 16 MiB a commit.
 MAPS = Path("/proc/self/maps")  # See proc_pid_maps(5). Neither LMDB nor its binding tells a map's address.
 
 

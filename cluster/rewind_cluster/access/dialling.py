@@ -24,7 +24,10 @@ from rewind_cluster.access.keys import KeyPair
 PAUSE_S = 1.0  # The pause after a failed handshake, because each costs the node up to a millisecond.
 RETRY_S = 0.2  # The pause after no reply at all, as from a proxy whose node is starting.
 PROBE_TIMEOUT_S = 2.0  # The timeout of each step of a probe.
-SLOW_S = 2.5  # A handshake that fails later than this was not refused: the other end timed out.
+SLOW_S = 2.5  # A handshake that fails later than this after the dial may not have been refused, but have timed out.
+# A port with another key just closes the connection, as does a node that stops. So all credentials must fail this many
+# times in a row, each time after a probe that the port has answered.
+REFUSALS_MIN = 3
 QUIET_S = 0.4  # A handshake that takes longer than this continues, but the port is probed meanwhile.
 # The start of a greeting, up to its major version. Its padding contains line ends, because servers of HTTP and similar
 # protocols wait for one before they answer.
@@ -82,12 +85,15 @@ class ConnectionAttempts:
         self._probe_result: list[Port] | None = None
         self._probe_deadline_s = 0.0
         self._untried: list[Mechanism] = []
+        self._refusals = 0
+        self._dialled_s = 0.0  # A busy owner hears of a connection late, so a handshake is timed from the dial.
         self._connected_s: float | None = None
         # Like `_probe_result`, but for the probe that runs during a slow handshake.
         self._parallel_probe_result: list[Port] | None = None
 
     def prepare(self, dealer: "zmq.Socket[bytes]") -> None:
         """Make a socket ready for the next attempt, before it connects."""
+        self._dialled_s = time.monotonic()
         if self.mechanism not in self._mechanisms():
             self.mechanism = self._mechanisms()[0]
         if self.mechanism is not None:
@@ -111,7 +117,7 @@ class ConnectionAttempts:
     def succeeded(self) -> None:
         """Record that the handshake has succeeded."""
         self.handshake_failure = self._port = self._connected_s = None
-        self._untried = []
+        self._untried, self._refusals = [], 0
 
     def failed(self, *, denied: bool) -> None:
         """Record that a handshake has failed and its socket is closed. `denied`: the port rejected the key.
@@ -119,16 +125,23 @@ class ConnectionAttempts:
         The port is probed first if its kind is unknown, or if the handshake timed out, which says nothing about the
         credentials. Otherwise the next credentials are tried, and after the last ones there is a pause.
         """
-        was_slow = self._connected_s is not None and time.monotonic() - self._connected_s >= SLOW_S
+        was_slow = time.monotonic() - self._dialled_s >= SLOW_S
         self._connected_s = None
         if denied:
             self._pause(HandshakeFailure.UNKNOWN_KEY)
         elif self._port is None or was_slow:
+            self._refusals = 0
             self._schedule_probe(0)
         elif self._untried:
             self.mechanism = self._untried.pop(0)
+        elif self._port is not Port.ENCRYPTED:
+            self._pause(None)
         else:
-            self._pause(HandshakeFailure.OTHER_KEY if self._port is Port.ENCRYPTED else None)
+            self._refusals += 1
+            if self._refusals >= REFUSALS_MIN:
+                self._pause(HandshakeFailure.OTHER_KEY)
+            else:
+                self._schedule_probe(0)
 
     def is_due(self) -> bool:
         """Process the probe's result, if any, and return whether the next attempt is due."""
@@ -141,7 +154,7 @@ class ConnectionAttempts:
         # The current mechanism sorts first. If the port has replied, only those that fit it are kept.
         mechanisms = sorted(self._mechanisms(), key=lambda mechanism: mechanism != self.mechanism)
         if self._port is Port.SILENT:
-            self.handshake_failure = None
+            self.handshake_failure, self._refusals = None, 0
         else:
             mechanisms = [
                 mechanism

@@ -9,6 +9,7 @@ import sys
 from importlib import import_module
 
 from rewind_cluster.util.extras import missing_extra
+from rewind_cluster.util.hangups import ignoring_hangups
 from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
@@ -28,8 +29,9 @@ def main() -> None:
         sys.stderr.write(f"rewind-node: {text}\n")
         sys.exit(UsageError.code)
     gc.set_threshold(GC_ALLOCATIONS)
-    _import_structlog_alone()
-    import_module("rewind_node.cli").main()
+    with ignoring_hangups():
+        _import_structlog_alone()
+        import_module("rewind_node.cli").main()
 
 
 def _import_structlog_alone() -> None:

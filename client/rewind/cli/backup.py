@@ -6,13 +6,14 @@ A *chain* is a full backup with its increments, and a *recovery point* is a time
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
 from pathlib import Path
 
 import click
 
 from rewind.cli.options import Options, pass_options
+from rewind.cli.terminal import as_service
 from rewind.errors import InvalidArgument, RewindError
 from rewind.formats.times import parse_time
 from rewind_cluster.backups.errors import BackupError
@@ -165,7 +166,7 @@ def run(
     the next run without --full resumes an interrupted full backup.
     """
     keys = _keys_for_writing(options, key_file, no_encryption=no_encryption)
-    with _opened(url) as repository:
+    with nullcontext() if every_us is None else as_service(), _opened(url) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
 
         _warn_if_in_data_directory(url)

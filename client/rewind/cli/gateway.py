@@ -15,7 +15,7 @@ import click
 
 from rewind.cli.bench import ExtraMissingError
 from rewind.cli.options import Options, context_option
-from rewind.cli.terminal import log_to_stderr
+from rewind.cli.terminal import as_service, log_to_stderr
 from rewind.errors import RewindError
 from rewind.urls import PORT_MAX
 from rewind_cluster.access.tls import Certificate, read_certificate
@@ -82,7 +82,7 @@ def gateway(
             f"--listen {listen} is open to other machines: give --credentials, --http-cert and --http-key; "
             "or --insecure, if a proxy or the network protects the gateway"
         )
-    with log_to_stderr():
+    with as_service(), log_to_stderr():
         certificate = _certificate(http_cert, http_key)
         listening = _listen(family, address, listen)
         host, port = listening.getsockname()[:2]

@@ -20,7 +20,7 @@ from rewind.blocking.store import Store
 from rewind.calls.group_admin import PARKED_PAGE
 from rewind.cli.options import Options, context_option, pass_options, print_json, types_option
 from rewind.cli.output import escape_text, event_fields, format_time, result_console, result_table
-from rewind.cli.terminal import log_to_stderr
+from rewind.cli.terminal import as_service, log_to_stderr
 from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind.formats.start_positions import AFTER_FORMS, parse_after
@@ -342,7 +342,7 @@ def push(
         raise click.UsageError(str(error)) from None
     spare = 0 if at_once else AT_ONCE
     settings = pushing.PushOptions(max_attempts, at_once or AT_ONCE, base64, silence_s=timeout, spare=spare)
-    with log_to_stderr(), options.store() as store, _stop_signals() as stopping:
+    with as_service(), log_to_stderr(), options.store() as store, _stop_signals() as stopping:
         join = partial(
             store.group,
             name,

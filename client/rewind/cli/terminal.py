@@ -11,16 +11,19 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, BinaryIO, TextIO
 
+import click
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
 from rewind_cluster.access.keys import without_secrets
+from rewind_cluster.util.hangups import ignoring_hangups
+from rewind_cluster.util.log_writer import output_as_log, without_blocking
 from rewind_cluster.util.terminal import escape_json, escape_lines, escape_text
 
 
@@ -29,6 +32,7 @@ class _EscapingStream(io.TextIOBase):
 
     def __init__(self, target: TextIO) -> None:
         self.target = target
+        self.at_end = ExitStack()  # `escaped_output` closes it, after the command's last error message.
         self.isatty = target.isatty  # type: ignore[method-assign]
         self.fileno = target.fileno  # type: ignore[method-assign]
 
@@ -49,7 +53,8 @@ def escaped_output() -> Iterator[None]:
     with (
         Path(os.devnull).open("w", encoding="utf-8") as nowhere,  # for a stream that was closed at the start
         redirect_stdout(_EscapingStream(sys.stdout or nowhere)),
-        redirect_stderr(_EscapingStream(sys.stderr or nowhere)),
+        redirect_stderr(_EscapingStream(sys.stderr or nowhere)) as errors,
+        errors.at_end,
     ):
         yield
 
@@ -64,6 +69,14 @@ def json_writer() -> Callable[[bytes], object]:
     if output.isatty():
         return lambda text: output.buffer.write(escape_json(text.decode()).encode())
     return output.buffer.write
+
+
+def binary_output() -> BinaryIO:
+    """Return standard output for a file that is no text, or raise `click.UsageError` if it would be lost there."""
+    output = _unescaped(sys.stdout)
+    if not sys.__stdout__ or output.isatty():
+        raise click.UsageError("- means standard output, which is closed or a terminal: redirect it, or name a file")
+    return output.buffer
 
 
 def print_name(name: str) -> None:
@@ -105,6 +118,22 @@ class _LineFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         return escape_text(without_secrets(super().format(record)))
+
+
+@contextmanager
+def as_service() -> Iterator[None]:
+    """Keep a long-running command going through a hook's SIGHUP, and while nobody reads what it writes.
+
+    Lines that cannot be written are dropped and counted. Standard error stays so until the command has ended.
+    """
+    output, errors = sys.stdout, sys.stderr
+    with ExitStack() as stack:
+        stack.enter_context(ignoring_hangups())
+        if isinstance(output, _EscapingStream) and isinstance(errors, _EscapingStream):
+            errors.target = errors.at_end.enter_context(without_blocking(errors.target))
+            stack.callback(setattr, output, "target", output.target)
+            output.target = stack.enter_context(output_as_log(output.target))
+        yield
 
 
 @contextmanager

@@ -68,8 +68,8 @@ async def serve(listening: socket.socket, channel: socket.socket, options: HttpO
 
 def main() -> None:
     """Run as a node's child; the arguments are the numbers of two inherited sockets, and the options in JSON."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
     logging.disable(logging.CRITICAL)
     with standard_error_taken_over():
         try:

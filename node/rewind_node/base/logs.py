@@ -12,8 +12,9 @@ from typing import Any, TextIO, cast
 
 import structlog
 
+from rewind_cluster.util.log_writer import LogWriter
 from rewind_cluster.util.terminal import escape_json, escape_lines, escape_text
-from rewind_node.base.log_writer import LogWriter, wrap_plain_lines
+from rewind_node.base.log_writer import wrap_plain_lines
 
 AUDIT_QUIET_US = 60_000_000  # an identical line is written at most once in this interval
 AUDIT_LINES_MAX = 600  # per event and interval, even if a caller uses many addresses

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import structlog
 
+from rewind_cluster.util.log_writer import WAITING_BYTES_MAX, LogWriter, stream_to
 from rewind_node.base import logs
-from rewind_node.base.log_writer import WAITING_BYTES_MAX, LogWriter, stream_to
 
 WAIT_MAX_S = 30.0
 LINE = b"x" * 99 + b"\n"
@@ -69,7 +69,7 @@ def test_what_a_full_disk_does_not_take_is_counted_before_the_next_line(pipe: Pi
     writer.write(b"space again\n")
 
     assert pipe.read_lines(2) == [
-        b"rewind-node: 3 log lines dropped: standard error was blocked or not writable\n",
+        b"3 log lines dropped: standard error was blocked or not writable\n",
         b"space again\n",
     ]
     assert writer.lost == 3
@@ -89,7 +89,7 @@ def test_a_reader_that_stops_costs_lines_and_no_time_and_learns_how_many(pipe: P
         while heard[-1] != b"read again\n":
             heard.append(reader.readline())
 
-    missing = [int(number) for line in heard for number in re.findall(rb": (\d+) log lines dropped", line)]
+    missing = [int(number) for line in heard for number in re.findall(rb"(\d+) log lines dropped", line)]
     assert 0 < sum(missing) == writer.lost
     assert heard.count(LINE) + sum(missing) == count
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from planted.plant import Change, Plant, planted
 
 from rewind.core.receiving.receive_buffer import ReceiveBuffer
-from rewind_node.base.log_writer import LogWriter
+from rewind_cluster.util.log_writer import LogWriter
 from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.core.node import Node
 from rewind_node.health.attention import attention

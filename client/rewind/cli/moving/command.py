@@ -4,7 +4,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from rewind.cli.moving.sources.sqlite import SQLite
 from rewind.cli.moving.survey import RefusalError
 from rewind.cli.options import Options, print_json
 from rewind.cli.sql.extra import EXTRA_MODULES
+from rewind.cli.terminal import as_service
 from rewind.cli.transfer.importer import Importer
 from rewind.errors import ContextNotFound, InvalidArgument
 from rewind.events import Context
@@ -37,12 +38,14 @@ async def import_table(options: Options, names: Sequence[str], plan: Plan, rate:
     """Run the import, and return the exit code."""
     task = asyncio.current_task()
     assert task is not None
-    with closing(_open_source(names, plan)) as source:
+    with ExitStack() as service, closing(_open_source(names, plan)) as source:
+        if plan.follow:
+            service.enter_context(as_service())
         async with options.async_store() as store:
             importer = Importer(store, rate, lambda *_: None, in_order=in_order)  # The proof names the conflicts.
             try:
                 with _on_signal(task.cancel):
-                    return await _run(options, source, plan, store, importer, in_order=in_order)
+                    return await _run(options, source, plan, store, importer, in_order=in_order, service=service)
             except RefusalError as error:
                 for fault in error.faults:
                     _warn(fault)
@@ -90,7 +93,14 @@ def _check_options(formats: set[Format], sources: int, plan: Plan) -> None:
 
 
 async def _run(
-    options: Options, source: Source, plan: Plan, store: AsyncStore, importer: Importer, *, in_order: bool
+    options: Options,
+    source: Source,
+    plan: Plan,
+    store: AsyncStore,
+    importer: Importer,
+    *,
+    in_order: bool,
+    service: ExitStack,
 ) -> int:
     context = await _check_context(store, options.target.context)
     selection = await source.run(partial(select, source, plan, context.name))
@@ -117,6 +127,7 @@ async def _run(
         await move.compare()
         await move.set_marks()
         await _warn_of_groups(store, groups)
+        service.close()  # The last line is the result, which must wait for its reader.
         report("verified")
     return 0
 

@@ -7,10 +7,11 @@ the backup has every event.
 import os
 import re
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext, redirect_stdout
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -31,6 +32,7 @@ from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTROL, PARTITIONS_MAX, shown
 from rewind_cluster.util.formatting import shown_time
+from rewind_cluster.util.log_writer import output_as_log
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError
 from rewind_node.storage.base.errors import UnknownFormatError
@@ -94,6 +96,8 @@ def run_restore(node: NodeOptions, arguments: Arguments) -> None:
     output = Output(as_json=arguments.as_json, follows=arguments.follow)
     check_owner(node.data_dir)
     with (
+        output_as_log(sys.stdout) if arguments.follow else nullcontext(sys.stdout) as stdout,
+        redirect_stdout(stdout),
         _exit_codes(),
         _exit_on(signal.SIGTERM, 0 if arguments.follow else TERMINATED),
         _exit_on(signal.SIGINT, INTERRUPTED),

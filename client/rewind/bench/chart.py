@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
@@ -19,6 +19,7 @@ from rewind.bench.timeline import Point
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+STANDARD_OUTPUT = Path("-")
 SUFFIXES = (".png", ".svg")
 WIDTH_INCHES, ROW_INCHES = 11.0, 4.0
 DPI = 120
@@ -38,8 +39,8 @@ def check_path(path: Path) -> None:
         raise BenchError(f"the chart {path} has no directory to be written to; create {path.absolute().parent}")
 
 
-def draw(found: Findings, path: Path, steps: Sequence[Step] = ()) -> None:
-    """Write the chart. With `steps`, `found` has the figures of one of them, and the timeline of all."""
+def draw(found: Findings, target: Path | BinaryIO, steps: Sequence[Step] = ()) -> None:
+    """Write the chart, to a stream as SVG. With `steps`, `found` has the figures of one, and the timeline of all."""
     rows = 2 if found.timeline else 1
     figure = Figure(figsize=(WIDTH_INCHES, rows * ROW_INCHES), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
@@ -59,7 +60,7 @@ def draw(found: Findings, path: Path, steps: Sequence[Step] = ()) -> None:
     figure.suptitle(f"rewind bench {found.workload}{shown}")
     settings = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
     figure.supxlabel(settings, fontsize="small", color="#666666", wrap=True)
-    figure.savefig(path)
+    figure.savefig(target, format=None if isinstance(target, Path) else "svg")
 
 
 def _bars(found: Findings) -> dict[str, list[float]]:

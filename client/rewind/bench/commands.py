@@ -38,6 +38,7 @@ from rewind.bench.tasks import HISTORY, Shell
 from rewind.bench.workloads import Bench
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console
+from rewind.cli.terminal import binary_output
 from rewind_cluster.names import APPEND_EVENTS_MAX, DATA_BYTES_MAX
 
 EXIT_FAILED = 1  # An event is missing, or no rate held.
@@ -72,7 +73,13 @@ def _warm_up(text: str) -> Decorator:
     return _option("--warm-up", click.FloatRange(0, SECONDS_MAX), 2.0, text, metavar="S")
 
 
-CHART = _option("--chart", click.Path(dir_okay=False, path_type=Path), None, "Draw a chart: FILE.png or FILE.svg.")
+CHART_HELP = "Draw a chart: FILE.png, FILE.svg, or - for SVG on standard output."
+CHART = _option(
+    "--chart",
+    click.Path(dir_okay=False, path_type=Path),
+    None,
+    CHART_HELP,
+)
 CLIENTS = _option("--clients", click.IntRange(1, CLIENTS_MAX), 2, "Client processes.")
 CONNECTIONS = _option(
     "--connections", click.IntRange(1), None, "Connections in all, divided among the processes.  [default: one each]"
@@ -309,10 +316,16 @@ def _carry_out(
     default_context: str = CONTEXT,
 ) -> int:
     """Sample the machine's load, run the workload, and print the findings. `drawn`: the chart's file, if any."""
+    output = None
     if drawn is not None:
         from rewind.bench import chart  # noqa: PLC0415 - matplotlib takes a second to import
 
-        chart.check_path(drawn)
+        if drawn != chart.STANDARD_OUTPUT:
+            chart.check_path(drawn)
+        elif options.as_json:
+            raise click.UsageError("the chart and --json cannot both go to standard output: name a file")
+        else:
+            output = binary_output()
     servers = options.servers or ",".join(options.target.addresses)
     with workloads.opened(
         Target(servers, options.context, options.timeout_s, options.credentials, default_context), runs, _say
@@ -330,12 +343,13 @@ def _carry_out(
     if options.as_json:
         print_json(report.as_json(found) | (report.steps_as_json(steps) if steps else {}))
     else:
-        report.show(found, result_console())
+        console = result_console(stderr=output is not None)
+        report.show(found, console)
         if steps:
-            report.show_steps(steps, result_console())
+            report.show_steps(steps, console)
     if drawn is not None:
-        chart.draw(found, drawn, steps)
-        _say(f"the chart is in {drawn}")
+        chart.draw(found, output or drawn, steps)
+        _say(f"the chart is in {'standard output' if output else drawn}")
     if bench.stopped_by:
         raise bench.stopped_by
     is_clean = found.is_clean and all(step.found.is_clean for step in steps)

@@ -22,9 +22,9 @@ from rewind_cluster.util.terminal import escape_text as escape_text  # noqa: PLC
 UNWRAPPED_WIDTH = 10_000  # wider than any line
 
 
-def result_console() -> Console:
+def result_console(*, stderr: bool = False) -> Console:
     """Return the console for results. It does not wrap lines in a file or a pipe, so that they can be searched."""
-    console = EscapingConsole()
+    console = EscapingConsole(stderr=stderr)
     if not console.is_terminal:
         console.width = UNWRAPPED_WIDTH
     return console

@@ -4,6 +4,7 @@ It holds only each node's status and metrics, in which nodes put no key, token o
 the archive and on the screen, and makes the exit code 1. Each request has a time limit, and all run at once.
 """
 
+import io
 import json
 import os
 import platform
@@ -12,6 +13,7 @@ import threading
 import zipfile
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -20,14 +22,16 @@ from http.client import HTTPConnection, HTTPException
 from importlib.metadata import version
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 
 from rewind.advice import message_for
+from rewind.cli.access import STANDARD_OUTPUT
 from rewind.cli.cluster_operator import ClusterOperator, Status
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text
+from rewind.cli.terminal import binary_output
 from rewind.errors import RewindError
 from rewind.urls import Target
 from rewind_cluster.access.keys import without_secrets
@@ -35,6 +39,7 @@ from rewind_cluster.access.keys import without_secrets
 NODES_AT_ONCE = 128  # each takes a thread; with a hundred silent nodes, the command still waits for them only once
 METRICS_BYTES_MAX = 16 * 1024 * 1024  # a hundred times the metrics of a node with a few hundred groups
 FILE_MODE = 0o600
+PROCESS_METRIC = "rewind_process_open_fds"
 EXIT_INCOMPLETE = 1
 LOCAL_ADDRESS = re.compile(r"(127\.[\d.]+|localhost|\[::1\]):\d+")
 
@@ -50,36 +55,52 @@ class _Node:
 
 
 @click.command("support-bundle")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))  # A `Path` makes the same of `-` and `./-`.
 @pass_options
-def support_bundle(options: Options, file: Path) -> int:
+def support_bundle(options: Options, file: str) -> int:
     """Write what a bug report needs into a new ZIP file. Needs no quorum.
 
     FILE gets the settings, and each node's version, status, metrics and recent changes. It has the names and addresses
     of nodes and the names of contexts, groups and users, but no key, token or event. If a node does not answer, the
-    file is written with the rest, and the exit code is 1.
+    file is written with the rest, and the exit code is 1. With - as FILE, the archive goes to standard output.
     """
+    if file == STANDARD_OUTPUT and options.as_json:
+        raise click.UsageError("the archive and --json cannot both go to standard output: name a file")
+    with _created(file) as opened, zipfile.ZipFile(opened, "w", zipfile.ZIP_DEFLATED) as archive:
+        status, nodes, missing = _collect(options.target)
+        for name, text in _files(status, nodes, missing):
+            archive.writestr(name, text)
+    answered = [node.row["name"] for node in nodes if node.status is not None]
+    if options.as_json:
+        print_json({"file": str(Path(file)), "answered": answered, "missing": missing})
+    else:
+        share = f"{len(answered)} of {len(nodes)} nodes" if nodes else "no node"
+        written = "the archive" if file == STANDARD_OUTPUT else file
+        click.echo(escape_text(f"wrote {written}, with the status of {share}"), err=file == STANDARD_OUTPUT)
+    for line in missing:
+        click.echo(escape_text(f"rewind: {line}"), err=True)
+    return EXIT_INCOMPLETE if missing else 0
+
+
+@contextmanager
+def _created(file: str) -> Iterator[BinaryIO]:
+    """Yield a new file, which is deleted if the block fails, or a buffer that is meant for standard output."""
+    if file == STANDARD_OUTPUT:
+        output, buffer = binary_output(), io.BytesIO()  # `zipfile` would seek in an output that is being appended to.
+        yield buffer
+        output.write(buffer.getvalue())
+        output.flush()
+        return
     try:
         opened = open(file, "xb", opener=partial(os.open, mode=FILE_MODE))  # noqa: SIM115 - it is closed below
     except FileExistsError:
         raise click.UsageError(f"{file} exists: name a new file") from None
     try:
-        with opened, zipfile.ZipFile(opened, "w", zipfile.ZIP_DEFLATED) as archive:
-            status, nodes, missing = _collect(options.target)
-            for name, text in _files(status, nodes, missing):
-                archive.writestr(name, without_secrets(text))
+        with opened:
+            yield opened
     except BaseException:
-        file.unlink(missing_ok=True)
+        Path(file).unlink(missing_ok=True)
         raise
-    answered = [node.row["name"] for node in nodes if node.status is not None]
-    if options.as_json:
-        print_json({"file": str(file), "answered": answered, "missing": missing})
-    else:
-        share = f"{len(answered)} of {len(nodes)} nodes" if nodes else "no node"
-        click.echo(escape_text(f"wrote {file}, with the status of {share}"))
-    for line in missing:
-        click.echo(escape_text(f"rewind: {line}"), err=True)
-    return EXIT_INCOMPLETE if missing else 0
 
 
 def _collect(target: Target) -> tuple[Status, list[_Node], list[str]]:
@@ -88,16 +109,16 @@ def _collect(target: Target) -> tuple[Status, list[_Node], list[str]]:
         try:
             status = operator.health()
         except RewindError as error:
-            return {}, [], [f"no status: {message_for('cli', error)}"]
+            return {}, [], [without_secrets(f"no status: {message_for('cli', error)}")]
         nodes = list(pool.map(partial(_ask, operator, target), status["nodes"]))
-    return status, nodes, [f"{node.row['name']}: {line}" for node in nodes for line in node.missing]
+    return status, nodes, [f"{node.row['name']}: {without_secrets(line)}" for node in nodes for line in node.missing]
 
 
 def _ask(operator: ClusterOperator, target: Target, row: Mapping[str, Any]) -> _Node:
     """Ask a node for its status and metrics.
 
-    HTTP is the second choice for the metrics, because it may need a token. It helps with a node before 0.7.0, and with
-    one whose loop hangs.
+    HTTP is the second choice for the metrics, because it may need a token. It helps with a node before 0.8.0, whose
+    status lacks some or all, and with one whose loop hangs.
     """
     node = _Node(row)
     try:
@@ -106,13 +127,14 @@ def _ask(operator: ClusterOperator, target: Target, row: Mapping[str, Any]) -> _
         node.missing.append(f"no status: {message_for('cli', error)}")
     if node.status is not None and (metrics := node.status.pop("metrics", None)):
         node.metrics = "".join(_metric_lines(metrics))
-        return node
+        if PROCESS_METRIC in metrics["gauges"]:
+            return node
     try:
         node.metrics = _scrape(row, target.timeout_us / 1e6)
     except (OSError, HTTPException, ValueError) as error:
         reason = str(error) or "no answer in time"
-        hint = "; without HTTP, only a node of 0.7.0 or later gives them, to an administrator" if node.status else ""
-        node.missing.append(f"no metrics over HTTP: {reason}{hint}")
+        hint = "; without HTTP, only a node of 0.8.0 or later gives all, to an administrator" if node.status else ""
+        node.missing.append(f"no metrics{' of its process' if node.metrics else ''} over HTTP: {reason}{hint}")
     return node
 
 

@@ -6,7 +6,9 @@ A key is 32 bytes, written as 64 hexadecimal digits. No error and no `repr` repe
 import os
 import re
 import stat
+import string
 import tomllib
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
@@ -21,6 +23,7 @@ from rewind_cluster.errors import InvalidArgumentError
 KEY_BYTES = 32
 KEY = re.compile(r"[0-9a-f]{64}\Z")
 LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # Matches a secret in hexadecimal or in base64.
+NAME_LOWER_CASE_MIN = 0.75  # In base64, 41 % are lower-case letters. One secret in 100,000 has this share.
 INCOMPLETE = "it is not a complete cluster key: copy the cluster's key file again"
 SECRETS_MAX = 2  # A cluster key file has the secret in use and, during a rotation, the next or previous one.
 FILE_BYTES_MAX = 64 * 1024  # Twice the size of a client's file with a hundred long addresses.
@@ -86,7 +89,12 @@ def is_key(value: object) -> bool:
 
 def without_secrets(text: str) -> str:
     """Redact possible secrets from a text for an error, because users may pass a secret instead of its path."""
-    return LIKE_A_SECRET.sub("…", text)
+    return LIKE_A_SECRET.sub(lambda found: found[0] if _is_name(found[0]) else "…", text)
+
+
+def _is_name(run: str) -> bool:
+    """Return whether a run of letters and digits is made of words, as a class's name is. A random one is not."""
+    return bool(run.strip(string.hexdigits)) and sum(map(str.islower, run)) >= NAME_LOWER_CASE_MIN * len(run)
 
 
 def cluster_keys_in(table: dict[str, Any], refusal: str = INCOMPLETE) -> tuple[ClusterKey, ...]:
@@ -135,3 +143,14 @@ def write_secret_file(path: Path, text: str) -> None:
     except OSError:
         path.unlink()
         raise
+    sync_name(path)
+
+
+def sync_name(path: Path) -> None:
+    """Make a new or renamed file's name outlast a power cut, where its folder can be opened and synced."""
+    with suppress(OSError):
+        descriptor = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from rewind_cluster import fast
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import ActivityReport
+from rewind_node.base.process_metrics import process_metrics
 
 PREFIX = "rewind_"
 
@@ -178,9 +179,11 @@ class Metrics:
     )
     log_lines_lost: int = _counter("log_lines_lost_total", "Lines of this node's log that were dropped.")
 
-    def snapshot(self) -> dict[str, dict[str, Any]]:
-        """Return all metrics for the admin process: counters, gauges and histograms, each by name."""
+    def snapshot(self, *, with_process: bool = False) -> dict[str, dict[str, Any]]:
+        """Return all metrics: counters, gauges and histograms, each by name. The admin process adds the process's."""
         snapshot: dict[str, dict[str, Any]] = {"counters": {}, "gauges": {}, "histograms": {}}
+        if with_process:
+            snapshot |= process_metrics()
         for attribute, definition in _ATTRIBUTES:
             value = getattr(self, attribute)
             if value is None:

@@ -24,6 +24,7 @@ from rewind_cluster.access.keys import (
     is_exposed,
     new_secret,
     read_secret_file,
+    sync_name,
     without_secrets,
     write_secret_file,
 )
@@ -184,6 +185,7 @@ def _replace(path: Path, text: str) -> None:
         os.chown(new, before.st_uid, before.st_gid)
         new.chmod(stat.S_IMODE(before.st_mode))
         new.replace(path)
+        sync_name(path)
     finally:
         new.unlink(missing_ok=True)
 

@@ -1,5 +1,6 @@
 """`rewind support-bundle` on real nodes with keys, and on a cluster that is unwell."""
 
+import io
 import json
 import re
 import socket
@@ -7,6 +8,7 @@ import stat
 import threading
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -15,8 +17,11 @@ from real_nodes.keyed_cluster import KeyedCluster, command
 
 import rewind
 from rewind.cli import support_bundle
+from rewind.cli.program import run
 
 pytestmark = pytest.mark.processes
+
+LONG_NAMES = "InvoiceNotificationsForEuropeanCustomersV2", "0123456789abcdef" * 3
 
 
 def files_in(path: Path) -> dict[str, str]:
@@ -35,7 +40,8 @@ def test_a_bundle_has_each_node_and_no_secret_and_names_those_that_do_not_answer
         reader, token = cluster.user("reader", "--read", "default"), cluster.admin("token", "add", "prometheus")
         cluster.admin("append", "patient-7", "--type", "Diagnosed", "--data", '"measles"')
         with rewind.connect(cluster.url, credentials=cluster.key, timeout=60) as store:
-            store.reset_group("mailer", after=None)
+            for group in ("mailer", *LONG_NAMES):
+                store.reset_group(group, after=None)
         cluster.wait_map_known()
 
         cluster.admin("support-bundle", tmp_path / "well.zip")
@@ -57,8 +63,11 @@ def test_a_bundle_has_each_node_and_no_secret_and_names_those_that_do_not_answer
         assert (status["node"], "history" in status) == (row["name"], True)
         assert (row["version"], row["native"]) == (summary["client"]["version"], status["native"])
         assert samples(metrics)["rewind_store_commit_seconds_bucket", "+Inf"] > 0
+        of_process = {key for key in served if key[0].startswith("rewind_process_")}
+        assert ("rewind_process_open_fds",) in of_process <= samples(metrics).keys()
         assert {("rewind_partition_events_total", "1"), ("rewind_partition_events_total", "2")} <= served.keys()
     assert 'rewind_group_lag_seconds{group="default/mailer"}' in "".join(files_in(tmp_path / "http.zip").values())
+    assert all(name in str(files_in(tmp_path / "http.zip")) for name in LONG_NAMES)
     secrets = re.findall(r"\w{40,}", cluster.key.read_text() + reader.read_text() + token)
     assert len(secrets) >= 3
     assert not [each for each in (*secrets, "patient-7", "Diagnosed", "measles") if each in str(files)]
@@ -84,6 +93,28 @@ def test_without_any_answer_the_bundle_says_so_and_an_existing_file_is_kept(tmp_
     assert (first.code, address in line, line in first.err) == (1, True, True)
     assert (second.code, "exists: name a new file" in second.err) == (2, True)
     assert (nowhere.code, "No such file or directory" in nowhere.err) == (1, True)
+
+
+def test_a_dash_means_standard_output_which_gets_nothing_else(tmp_path, monkeypatch, capsysbinary):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(support_bundle, "_collect", lambda _: ({}, [], ["no status"]))
+
+    assert run(["support-bundle", "-"]) == 1
+
+    output, errors = capsysbinary.readouterr()
+    assert (output[:2], list(files_in(io.BytesIO(output))), b"wrote" in output) == (b"PK", ["summary.json"], False)
+    assert (b"wrote the archive" in errors, list(tmp_path.iterdir())) == (True, [])
+    assert run(["--json", "support-bundle", "-"]) == 2
+    assert (run(["support-bundle", "./-"]), [path.name for path in tmp_path.iterdir()]) == (1, ["-"])
+
+
+def test_the_metrics_of_an_older_node_are_kept_and_those_of_its_process_are_named_as_missing():
+    metrics = {"counters": {"rewind_cuts_total": 3}, "gauges": {}, "histograms": {}}
+    operator = SimpleNamespace(status_with_metrics=lambda _: {"metrics": metrics})
+
+    node = support_bundle._ask(operator, SimpleNamespace(timeout_us=1), {"id": "1"})
+
+    assert (node.metrics, "no metrics of its process" in node.missing[0]) == ("rewind_cuts_total 3\n", True)
 
 
 def test_an_interrupted_command_leaves_no_file(tmp_path, monkeypatch):

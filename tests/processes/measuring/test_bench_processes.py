@@ -11,6 +11,7 @@ from typing import Any
 
 import psutil
 import pytest
+from real_nodes import keyed_cluster
 from real_nodes.cluster import RealCluster, eventually
 
 import rewind
@@ -72,6 +73,15 @@ def test_append_counts_exactly_what_the_cluster_then_holds(bench: Run, served: R
     assert {f"disk of {node.name}, bytes per byte of events" for node in served.nodes} <= set(found["figures"])
     assert found["latency_ms"]["append"]["p50"] > 0
     assert chart.read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_chart_on_standard_output_leaves_the_report_to_standard_error(served: RealCluster, context: str) -> None:
+    flags = "--events", 10, "--runs", 1, "--warm-up", 0, "--chart", "-"
+
+    result = keyed_cluster.command("--servers", served.servers, "--context", context, "bench", "append", *flags)
+
+    assert (result.out[:5], result.out[-7:]) == ("<?xml", "</svg>\n")
+    assert "processor time of n1" in result.err
 
 
 def test_commands_on_several_connections_append_to_the_filled_streams(

@@ -364,7 +364,7 @@ class ClientProtocol:
     def _get_status(self, client: Client, message: GetStatus, _frames: Frames) -> None:
         document = dict(status_for(client.user, status(self._state)))
         if message.with_metrics and sees_everything(client.user):  # They name the groups of all contexts.
-            document["metrics"] = self._state.metrics.snapshot()
+            document["metrics"] = self._state.metrics.snapshot(with_process=True)
         self._state.outbox.send(client, StatusIs(message.request, document))
 
     def _fail(self, client: Client, request: int, code: Code, text: str, partition: int | None = None) -> None:

@@ -155,7 +155,7 @@ def test_a_recovery_can_be_repeated_until_it_is_reported_and_then_holds(trial):
 
 
 def test_a_key_file_is_durable_once_it_is_reported_as_made_or_rotated(trial):
-    for options in ((), ("--rotate",)):
+    for options in ((), ("--add",)):
         succeed("key", trial.disk.path / "cluster.key", *options, program=execute)
 
         *_, end = trial.cuts()

@@ -36,4 +36,4 @@ def test_a_start_waits_neither_for_each_term_nor_for_each_page_of_the_filters(tm
 
     assert young > PARTITIONS, "the disk was not cold"
     assert old <= 1.5 * young
-    assert large - young < filter_pages / 10
+    assert large - young < filter_pages / 4

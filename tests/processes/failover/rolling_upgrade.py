@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 from real_nodes.cluster import eventually
@@ -18,7 +18,7 @@ from rewind_cluster import feature_levels
 
 pytestmark = pytest.mark.processes
 
-PLACED = b'{"name":"Ada","cents":990}'
+PLACED, ERASED = b'{"name":"Ada","cents":990}', b'{"cents":990}'
 NEW_NODE = """
 from rewind_node import cli
 from rewind_node.placement import controller
@@ -100,22 +100,13 @@ def check_seats(cluster):
 
 
 def erase_name(cluster):
-    """Erase a field of a new event, in a context of its own. Return the data that is left, also after a refusal."""
+    """Erase a field of a new event, in a context of its own. Return the data that is left."""
     with rewind.connect(cluster.servers, timeout=60) as admin:
         store = admin.with_context(admin.create_context("people").name)
         version = store.append("person", rewind.NewEvent("Placed", PLACED)).version
         store.truncate_stream("person", version)  # The old version must read the deletions that the new one stores.
-        with suppress(rewind.InvalidArgument):
-            store.erase_fields("person", [version], ["name"])
+        store.erase_fields("person", [version], ["name"])
         return next(store.read("person", after=None)).data
-
-
-def check_refused(old, repository, directory):
-    """Check that the old version refuses a backup with erased fields, and what the new one restores from it."""
-    restore = ["restore", repository, "--data-dir"]
-    assert subprocess.run([*old, *restore, directory / "by old"], check=False).returncode == 6
-    subprocess.run([sys.executable, "-P", "-m", "rewind_node", *restore, directory / "by new"], check=True)
-    assert subprocess.run([*old, "dump", directory / "by new"], check=False).returncode == 6
 
 
 def restored(cluster, repository):
@@ -153,16 +144,16 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
         writers.wait_for_more()
         before_backup = writers.acknowledged()
         old_command("backup", "run", repository)
-        assert erase_name(cluster) == restart(first, new) == PLACED
+        assert erase_name(cluster) == restart(first, new) == ERASED
         third.process.kill()  # The new version must also replay the journal that a crash leaves.
         third.process.wait()
         for node, version in ((third, new), (second, new), (first, old), (first, new)):
-            assert restart(node, version) == PLACED
+            assert restart(node, version) == ERASED
         assert cluster.status()["level"] == old_level
         old_command("settings", "hold-level", "no")
         eventually(lambda: cluster.status()["level"] == feature_levels.PROGRAM, "the level has risen")
         writers.wait_for_more()
-        assert erase_name(cluster) == restart(cluster.leader(1), new) == b'{"cents":990}'
+        assert erase_name(cluster) == restart(cluster.leader(1), new) == ERASED
         old_command("backup", "run", tmp_path / "by old client")
 
     assert stored(cluster) == stored(cluster, old_python) == sorted(writers.acknowledged())
@@ -172,7 +163,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     check_seats(from_old_backup)
     assert command("--servers", cluster.servers, "--timeout", 60, "backup", "run", repository).code == 0
     assert stored(restored(make_cluster(nodes=1, name="from continued backup"), repository)) == stored(cluster)
-    check_refused(old, tmp_path / "by old client", tmp_path)
+    assert stored(restored(make_cluster(nodes=1, name="from old client"), tmp_path / "by old client"))
 
     first.stop()
     program[:] = old

@@ -1,12 +1,10 @@
 """Whole clusters under seeded faults, in which nearly every append uses a bulk connection."""
 
 import pytest
-from simulator.network import Network
 from simulator.profiles import draw_plan
 from simulator.run import run
 
 from rewind_node.network import peers
-from rewind_node.network.frames import BULK_SUFFIX
 from rewind_node.network.peers import BulkLink, Link, Peers
 
 SMALL_BYTES = 300  # an append of one event
@@ -17,19 +15,14 @@ def test_every_promise_holds_while_entries_and_heartbeats_take_different_ways(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened: list[BulkLink] = []
-    open_bulk, listen = Peers.open_bulk, Network.listen
+    open_bulk = Peers.open_bulk
 
     def open_counted(peers: Peers, link: Link) -> BulkLink:
         opened.append(open_bulk(peers, link))
         return opened[-1]
 
-    def listen_twice(network: Network, host: object, address: str, port: str) -> None:
-        for each in (address, address + BULK_SUFFIX):
-            listen(network, host, each, port)  # type: ignore[arg-type]
-
     monkeypatch.setattr(peers, "BULK_BYTES", SMALL_BYTES)
     monkeypatch.setattr(Peers, "open_bulk", open_counted)
-    monkeypatch.setattr(Network, "listen", listen_twice)
 
     outcome = run(draw_plan(seed))
 

@@ -268,7 +268,7 @@ def test_connections_drop_with_and_without_notice_to_either_end(make_world: Any)
         one, other = world.hosts[:2]
         before = [each for each in world.network.between(one, other) if each.port == "peer"]
         strike(world, "drop-connections", 0, 1, choice=choice)
-        seen |= {(*each.is_open, each.black_hole) for each in before}
+        seen |= {(*each.is_open, bool(each.swallowed)) for each in before}
 
     assert seen >= {(False, False, False), (False, True, False), (True, False, False), (True, True, True)}
 

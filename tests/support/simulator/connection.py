@@ -8,6 +8,8 @@ gone fails, as with a `MANDATORY` ROUTER.
 from collections import deque
 from typing import TYPE_CHECKING
 
+from rewind_node.network.frames import BULK_SUFFIX
+
 if TYPE_CHECKING:
     from simulator.host import Host
     from simulator.machine import Machine
@@ -31,12 +33,16 @@ class Dial:
         self.attempts = 0
         self.closed = False
 
+    @property
+    def is_bulk(self) -> bool:
+        """Whether it is a node's bulk link."""
+        return self.address.endswith(BULK_SUFFIX)
+
 
 class Connection:
     """One connection. Fields with an entry per end have the dialler's first."""
 
     __slots__ = (
-        "black_hole",
         "clock_us",
         "dial",
         "ended_us",
@@ -50,6 +56,7 @@ class Connection:
         "port",
         "route",
         "stalled_us",
+        "swallowed",
     )
 
     def __init__(self, number: int, dial: Dial, host: "Host", port: str, now_us: int) -> None:
@@ -66,7 +73,7 @@ class Connection:
         self.stalled_us = [0, 0]
         self.heard_us = now_us  # by the dialler
         self.mute_us: int | None = None  # since when the dialler's heartbeats get no answer
-        self.black_hole = False  # everything is dropped, and neither end notices
+        self.swallowed: set[int] = set()  # the ends whose messages are all dropped, which neither end is told
 
     def machine(self, end: int) -> "Machine":
         """Return the machine at an end."""

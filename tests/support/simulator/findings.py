@@ -21,6 +21,7 @@ GROUP_BEHIND = "group stays behind"
 TERMS_RISE = "terms rise"
 CALL_NEVER_ENDS = "call never ends"
 SURPRISE = "error without a reason"
+SILENCE_UNNOTICED = "silent connection is kept"
 # While something is slow.
 READS_STARVE = "reads are not served"
 WORK_AT_SLOW_NODE = "work stays at a slow node"

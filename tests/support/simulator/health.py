@@ -1,7 +1,7 @@
 """The health invariants: the guarantees of `all is well` and `ready`, checked against the cluster's true state.
 
 * All is well: if a node has said so for `DELAY_US`, there was a moment in that time at which each partition would have
-  survived the loss of any one node with its disk.
+  survived the loss of any one node with its disk. Nor has a leader held entries all that time without committing one.
 * Ready, with no delay: no earlier node of the same name still votes where this one is to take its place.
 * Ready for `DELAY_US`: each replica of the node that votes has the entries that were committed before that time, if
   its leader could reach it.
@@ -72,6 +72,7 @@ class Health:
         self._commits: dict[int, int] = {}
         self._targets: dict[tuple[int, ReplicaId], int] = {}  # the commit index when a replica was first seen behind
         self._next_polls_us: dict[Host, int] = {}
+        self._uncommitted: set[Weakness] = set()  # in the last sample
         self._weaknesses: set[Weakness] = set()  # in the last sample
         self._claims_us: dict[tuple[str, Host, Weakness], int] = {}  # since when a node has contradicted the truth
 
@@ -85,6 +86,7 @@ class Health:
         world = self._world
         groups = dict(self._groups())
         weaknesses = [Weakness(number, text) for number, group in groups.items() for text in self._weak(number, group)]
+        weaknesses += self._stalls()
         claimants = {host for _, host, _ in self._claims_us}
         asks_all = not self._weaknesses.issuperset(weaknesses) or world.now_us % ASK_US == 0
         self._weaknesses = set(weaknesses)
@@ -194,6 +196,15 @@ class Health:
             if voter < other
         ]
         yield from reasons or [f"there are only {len(defects)} voters"]
+
+    def _stalls(self) -> list[Weakness]:
+        """Return the partitions whose leaders have had entries to commit since the last sample, and committed none."""
+        before, self._uncommitted = self._uncommitted, set()
+        for partition, commit in self._commits.items():
+            leader = self._world.leader(partition)
+            if leader is not None and self._world.replica(leader, partition).raft.log.last_index > commit:
+                self._uncommitted.add(Weakness(partition, f"entry {commit + 1} is not being committed"))
+        return sorted(before & self._uncommitted)
 
     def _defect(self, partition: int, group: Group, voter: ReplicaId) -> str:
         """Return why a voter could not take part in a commit now, or "". Corruption counts once it was found."""

@@ -6,7 +6,9 @@ work that others could do, and one behind a slow link leads nothing and says why
 within a time limit. At no time may another node begin to call itself slow, or a slow one name the wrong cause.
 
 A node notices a slow link by comparing it with its usual round trips. So the links are fast for a moment first, because
-all nodes may have restarted while one was slow. They stay fast until a recovered partition has its third voter.
+all nodes may have restarted while one was slow.
+
+If a node stays down, the majority needs the slow link. Then only this is demanded: every partition takes an append.
 """
 
 from collections.abc import Iterator
@@ -17,12 +19,14 @@ from rewind.core.feed import Batch, SubscriptionState
 from rewind.errors import RewindError
 from rewind_node.state.slow_score import SLOW_US
 from simulator.clients.workload import Workload
+from simulator.convergence import unsettled
 from simulator.faults import slowness
 from simulator.faults.kinds import apply, heal_all
+from simulator.faults.tolerance import may_lose
 from simulator.findings import CONSUMER_BEHIND, NO_SERVICE, READS_STARVE, WORK_AT_SLOW_NODE, WRONGLY_SLOW, Finding
 from simulator.host import Host
 from simulator.network import QUEUE_US_MAX
-from simulator.plan import Plan
+from simulator.plan import Fault, Plan
 from simulator.world import World
 
 ROUND_US = 1_000_000
@@ -31,6 +35,7 @@ HARMLESS_US = 6_000_000  # twice as long as a node needs to call itself slow in 
 FEEDS = 2  # for each partition
 # Restarts and elections (10 s), a context's lookup over a slow link (10 s), and a few of a feed's probes (7 s each).
 LIMIT_US = 40_000_000
+ELECTED_US = 180_000_000  # Over the slowest link an election takes 15 s, and nearly every second one fails.
 
 
 class Observer(slowness.ExtraClient):
@@ -74,7 +79,8 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
     workload.resume()
     if slow_links:
         world.run_while(lambda: not all(map(_has_timed_its_links, slow_links)), world.now_us + LIMIT_US)
-        world.run_while(lambda: _is_adding_voters(world), world.now_us + LIMIT_US)
+    if slowness.DOWN in kinds:
+        return _check_appends_end(world, faults, workload)
     for fault in faults:
         apply(world, fault)
     wrongly_slow = _watch_verdicts(world, slow_disks, slow_links)
@@ -107,10 +113,19 @@ def _has_timed_its_links(host: Host) -> bool:
     return all((host.node.state.link_speed.shortest_us(each) or SLOW_US) < SLOW_US for each in others)
 
 
-def _is_adding_voters(world: World) -> bool:
-    """Return whether a partition has two voters and awaits more, as after a recovery. It has no fast majority yet."""
-    rafts = (each.raft for host in world.hosts if host.node for each in host.node.state.replicas.values())
-    return any(len(raft.membership.voters) == 2 < len(raft.membership.members) for raft in rafts)
+def _check_appends_end(world: World, faults: list[Fault], workload: Workload) -> list[Finding]:
+    """Slow a link down and crash a node, unless a partition then has no sound majority. Demand an append of each."""
+    (down,) = (world.hosts[fault.nodes[0]] for fault in faults if fault.kind == slowness.DOWN)
+    world.run_while(lambda: workload.busy or next(unsettled(world), None), world.now_us + LIMIT_US, ROUND_US // 4)
+    for fault in faults:
+        if fault.kind != slowness.DOWN or may_lose(world, down):
+            apply(world, fault)
+    probes = workload.probe(ELECTED_US)
+    world.run_while(lambda: workload.busy, world.now_us + ELECTED_US)
+    return [
+        Finding(NO_SERVICE, f"partition {partition} took no append over a slow link while {down.name} was down")
+        for partition in workload.unserved(probes)
+    ]
 
 
 def _watch_verdicts(world: World, slow_disks: list[Host], slow_links: list[Host]) -> list[Finding]:

@@ -5,16 +5,18 @@ TCP still repeats them by then, even from an end that has given up meanwhile. Ra
 doubled and reordered, because consensus must bear a network worse than TCP.
 
 Nobody but the end itself knows that it has closed until a notice arrives, and a notice may get lost: then the end that
-dialled finds out by its heartbeats, the other never.
+dialled finds out by its heartbeats, the other never. A bulk link has no heartbeats.
 """
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
+from rewind_node.network.frames import BULK_SUFFIX
 from rewind_node.network.links import HEARTBEAT_IVL_MS, HEARTBEAT_TIMEOUT_MS, RECONNECT_IVL_MAX_MS, RECONNECT_IVL_MS
 from simulator.connection import DIALLER, LISTENER, Connection, Dial, Frames
 
@@ -54,6 +56,7 @@ class Network:
         self.queueing_since_us: dict[Machine, int] = {}  # the hosts whose link from the other nodes is too slow
         self.added_us: dict[Machine, int] = {}  # what a host's link adds to each message between nodes
         self.distance_us: dict[Machine, int] = {}  # the same for a host in a distant region, which is never healed
+        self.send_listeners: list[Callable[[Connection, Frames], None]] = []
         self._usual = profile
         self._world = world
         self._random = random
@@ -64,11 +67,11 @@ class Network:
 
     def listen(self, host: "Host", address: str, port: str) -> None:
         """Bind a host to an address."""
-        self._ports[address] = host, port
+        self._ports[address] = self._ports[address + BULK_SUFFIX] = host, port
 
     def leave(self, address: str) -> None:
         """Unbind an address."""
-        del self._ports[address]
+        del self._ports[address], self._ports[address + BULK_SUFFIX]
 
     # Network quality.
 
@@ -186,10 +189,10 @@ class Network:
 
     def recheck_heartbeats(self, connection: Connection) -> None:
         """Note whether the dialler gets answers to its heartbeats from now on."""
-        if not connection.is_open[DIALLER]:
+        if not connection.is_open[DIALLER] or connection.dial.is_bulk:
             return
         mute = (
-            connection.black_hole
+            connection.swallowed
             or not connection.is_open[LISTENER]
             or connection.host.paused
             or self._is_withheld(connection, DIALLER)
@@ -200,6 +203,8 @@ class Network:
         elif connection.mute_us is None:
             now_us = self._world.now_us
             connection.mute_us = now_us
+            if connection.port == "client" and self._world.shape.silent:
+                return  # The client asks its kernel instead; see `ClientMachine._traffic`.
             wait_us = HEARTBEAT_TIMEOUT_MS * 1000 + self._random.randint(0, HEARTBEAT_IVL_MS * 1000)
             self._world.at(now_us + wait_us, self._judge_silence, connection, now_us)
 
@@ -288,7 +293,7 @@ class Network:
             self._went_down(connection)
         else:
             connection.host.routes.pop(connection.route, None)
-        if notify and not connection.black_hole:
+        if notify and end not in connection.swallowed:
             self.transmit(connection, end, None, now_us)
         self.recheck_heartbeats(connection)
         self._forget_if_closed(connection)
@@ -316,9 +321,9 @@ class Network:
         """Close the dialler's end without notifying the other."""
         self.close(connection, DIALLER, notify=False)
 
-    def swallow(self, connection: Connection) -> None:
-        """Silently drop everything on a connection from now on."""
-        connection.black_hole = True
+    def swallow(self, connection: Connection, ends: tuple[int, ...] = (DIALLER, LISTENER)) -> None:
+        """Silently drop everything that these ends of a connection send, from now on."""
+        connection.swallowed.update(ends)
         self.recheck_heartbeats(connection)
 
     # Messages.
@@ -326,6 +331,8 @@ class Network:
     def send(self, connection: Connection, end: int, frames: Frames, now_us: int) -> None:
         """Send a message from an end of a connection."""
         profile, random = self.profile, self._random
+        for listener in self.send_listeners:
+            listener(connection, frames)
         if connection.port == "peer" and end == DIALLER and frames[0][1:2] in RAFT_BATCH_CODES:
             if random.random() < profile.loss:
                 return
@@ -361,7 +368,7 @@ class Network:
     def _arrive(self, connection: Connection, end: int, frames: Frames | None, left_us: int) -> None:
         """Handle the arrival of a message from `end`; None is its close notice."""
         receiver = 1 - end
-        if (0 <= connection.ended_us[end] < left_us) or connection.black_hole:
+        if (0 <= connection.ended_us[end] < left_us) or end in connection.swallowed:
             return
         if connection.machine(end).freeze(connection, end, frames, left_us):
             return
@@ -384,7 +391,7 @@ class Network:
 
     def _reset(self, connection: Connection, end: int) -> None:
         stalled = self._world.now_us < connection.stalled_us[1 - end]
-        if not stalled and not self._is_withheld(connection, 1 - end):
+        if not stalled and not self._is_withheld(connection, 1 - end) and connection.swallowed != {1 - end}:
             self.close(connection, end, notify=False)
 
     def _deliver(self, connection: Connection, receiver: int, frames: Frames) -> None:

@@ -27,6 +27,7 @@ class Shape:
     `tags`: see `simulator.deletions.tags`. `large`: see `simulator.faults.large_appends`.
     `cold`: see `simulator.faults.cache_misses`. `slow`: see `simulator.faults.slowness`.
     `machines`: a letter for each host, which is its `host` label; see `simulator.faults.shared_machines`.
+    `silent`: see `simulator.faults.silence`.
     """
 
     profile: str
@@ -50,6 +51,7 @@ class Shape:
     cold: bool = False
     machines: str = ""
     slow: bool = False
+    silent: bool = False
 
 
 @dataclass(frozen=True, slots=True)

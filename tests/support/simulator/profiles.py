@@ -17,7 +17,7 @@ from simulator.clients.tenants import draw_tenant_operations
 from simulator.deletions import plans as deletions
 from simulator.deletions.tags import plans as tags
 from simulator.disasters import plans as disasters
-from simulator.faults import during_joint_consensus, elastic, large_appends, outages, shared_machines, slowness
+from simulator.faults import during_joint_consensus, elastic, large_appends, outages, shared_machines, silence, slowness
 from simulator.faults.clock_faults import draw_clock_faults
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
@@ -154,6 +154,8 @@ def _shape_of(seed: int, profile: Profile) -> Shape:
         shape = short_runs.short_shape(source(seed, "short shape"), shape, short_runs.theme_of(seed))
     if seed in slowness.SEEDS:
         return slowness.slow_shape(shape)
+    if seed in silence.SEEDS:
+        return silence.silent_shape(shape)
     if seed in shared_machines.SEEDS:
         return shared_machines.shared_shape(random, shape)
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
@@ -171,6 +173,8 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     ordinary = [fault for fault in ordinary if fault.kind != "wipe"]
     if shape.slow:
         return slowness.draw_slow_faults(source(seed, "slowness"), shape, ordinary)
+    if shape.silent:
+        return silence.draw_silent_faults(source(seed, "silence"), shape, ordinary)
     if shape.machines:
         return shared_machines.draw_machine_faults(source(seed, "machines"), shape, ordinary)
     if shape.short:

@@ -21,8 +21,9 @@ from simulator.deletions.tags.workload import TagWorkload
 from simulator.deletions.workload import DeletionWorkload
 from simulator.disasters import plans as disasters
 from simulator.disasters.generations import run_generations
-from simulator.faults.kinds import apply
+from simulator.faults.kinds import apply, heal_all
 from simulator.faults.large_appends import small_size_limits
+from simulator.faults.silence import check_noticed, small_bulk_limit
 from simulator.faults.slowness import slow_run_limits
 from simulator.findings import Finding, of_exception, of_violation
 from simulator.health import Health
@@ -89,6 +90,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
             timeouts if plan.shape.elastic else nullcontext(),
             counted_paths(world) if plan.shape.tags else nullcontext(),
             slow_run_limits() if plan.shape.slow else nullcontext(),
+            small_bulk_limit(plan.seed) if plan.shape.silent else nullcontext(),
             small_size_limits() if plan.shape.large else nullcontext(),
         ):
             findings = _course(world, plan, workload, leaderships, inherited)
@@ -122,6 +124,10 @@ def _course(
     verdict = Verdict(world, plan, workload)
     if plan.shape.slow:
         verdict.findings += check_progress(world, plan, workload)
+    if plan.shape.silent:
+        heal_all(world)
+        workload.resume()
+        verdict.findings += check_noticed(world)
     verdict.reach()
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
     timely = steady and all(fault.kind not in ("clock-jump", "clock-set-back") for fault in plan.faults)

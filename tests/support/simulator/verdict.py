@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator
 
 from histories.gone_before import NOT_GONE
-from histories.history import Outcome
 from histories.logs import StoredLog, log_of_store, views_of
 from histories.violations import Kind
 
@@ -195,16 +194,9 @@ class Verdict:
     def _see_service(self) -> None:
         probes = self._workload.probe(SERVES_US)
         self._world.run_while(lambda: self._workload.busy, self._world.now_us + 2 * SERVES_US)
-        served = {
-            append.partition
-            for append in self._workload.records.appends
-            if append.outcome is Outcome.OK
-            and self._workload.records.operations[append.client, append.number].number in probes
-        }
-        for partition in range(1, self._plan.shape.partitions + 1):
-            if partition not in served:
-                limit_s = SERVES_US // 1_000_000
-                self._found(NO_SERVICE, f"partition {partition} took no fresh append within {limit_s} s of healing")
+        for partition in self._workload.unserved(probes):
+            limit_s = SERVES_US // 1_000_000
+            self._found(NO_SERVICE, f"partition {partition} took no fresh append within {limit_s} s of healing")
 
     # The cluster converges.
 

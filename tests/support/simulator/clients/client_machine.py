@@ -9,6 +9,7 @@ from state_checks import check_all, check_client
 from rewind.calls.calls import Calls
 from rewind.core.appends.append import Append
 from rewind.core.base import request_types
+from rewind.core.base.connection import Traffic
 from rewind.core.base.requests import Call, Request
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.core import Core
@@ -58,6 +59,16 @@ class ClientMachine(Machine):
         self.core = Core(addresses, f"simulated {self.name}", client_id, self.random.random)
         if (self.world.seed + self.number) % 2:
             self.core.subscriptions.dedicated_max = 0  # subscriptions share feeds, as in a store that has hundreds
+        if self.world.shape.silent:
+            self.core.watch(self._traffic)
+
+    def _traffic(self, address: str) -> Traffic | None:
+        """Return the kernel's statistics. Bytes arrive while heartbeats are answered, and no message is ever partial."""
+        connection = self._dials[address][1].connection if address in self._dials else None
+        if connection is None:
+            return None
+        quiet_us = 0 if connection.mute_us is None else self.world.now_us - max(connection.mute_us, connection.heard_us)
+        return Traffic(quiet_us, received=0, delivered=0, is_jammed=False)
 
     def start_machine(self) -> None:
         """Start the program on this machine."""

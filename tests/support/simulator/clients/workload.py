@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import count
 from uuid import UUID
 
-from histories.history import ContextEvent, History
+from histories.history import ContextEvent, History, Outcome
 from histories.logs import StoredLog
 
 from rewind.core.appends.append import Append
@@ -98,6 +98,15 @@ class Workload:
             application.do(Operation(number, self._world.now_us, 0, "append", arguments | timeout))
             numbers.add(number)
         return numbers
+
+    def unserved(self, probes: set[int]) -> list[int]:
+        """Return the partitions that have acknowledged none of these probes."""
+        served = {
+            append.partition
+            for append in self.records.appends
+            if append.outcome is Outcome.OK and self.records.operations[append.client, append.number].number in probes
+        }
+        return [partition for partition in range(1, self._partitions + 1) if partition not in served]
 
     def hurry_consumers(self) -> None:
         """Keep all remaining subscriptions and members running, and have them consume without delay."""

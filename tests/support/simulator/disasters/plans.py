@@ -63,6 +63,7 @@ SEQUENCES = {  # The disasters of a run, with their weights.
 SPLITS = ((1, 2), (1, 3), (1, 4), (2, 2), (2, 2), (2, 3))  # the partitions before a split, and the children of each
 AFTER_SPLIT = ((), (), (), (), (LOST_MAJORITY,), (TOTAL_LOSS,))
 HOSTS = ((3, 0), (3, 0), (3, 1), (3, 1), (3, 2), (5, 0))  # the first generation's seeds and late nodes
+SHARED_MACHINES_CHANCE = 0.25
 DURATION_US = 5_000_000
 DISASTER_US = (3_000_000, 4_700_000)
 ISOLATION_US = (0, 300_000, 1_000_000, 2_000_000)
@@ -88,6 +89,9 @@ def draw_plan(seed: int, draw_short_run: Callable[[int, Shape | None], Plan]) ->
         old_level=0,
         ntp=True,
     )
+    machines = source(seed, "machines")
+    if not (shape.slow or shape.silent) and machines.random() < SHARED_MACHINES_CHANCE:
+        shape = shared_machines.shared_shape(machines, shape)
     if seed in SPLIT_SEEDS:
         shape, disasters = draw_split(random, shape)
     left_out = {SPARE_HOST, *(WRONG_CLOCKS if UNNOTICED_ROLLBACK in disasters else ())}
@@ -143,6 +147,9 @@ def draw_disaster(random: Random, shape: Shape, kind: str) -> list[Fault]:
     count = {LOST_MAJORITY: random.choice((1, hosts // 2, hosts // 2 + 1)), TOTAL_LOSS: 0}.get(kind, hosts)
     for_us = random.choice({LOST_MAJORITY: ISOLATION_US, ROLLBACK: SNAPSHOT_SPREAD_US}.get(kind, (0,)))
     nodes = tuple(random.sample(range(hosts), count))
+    if shape.machines and kind == LOST_MAJORITY:  # Whole machines are lost.
+        left = {shape.machines[node] for node in nodes[:2]}
+        nodes = tuple(node for node, machine in enumerate(shape.machines) if machine in left)
     at_us = random.randint(*DISASTER_US)
     circumstances = [Fault(at_us, each, (), 0, 0) for each, chance in CIRCUMSTANCES.items() if random.random() < chance]
     return [Fault(at_us, kind, nodes, for_us, random.getrandbits(32)), *circumstances]

@@ -19,6 +19,7 @@ from simulator.faults import (
     identities,
     outages,
     shared_machines,
+    silence,
     slowness,
     stragglers,
 )
@@ -184,6 +185,7 @@ _DOINGS: Mapping[str, Callable[[ActiveFault], None]] = {
     "clock-jump": fault_actions.clock_jump,
     **clock_faults.CLOCK_FAULTS,
     **shared_machines.MACHINE_FAULTS,
+    **silence.SILENT_FAULTS,
     **slowness.SLOW_FAULTS,
     "transfer": fault_actions.transfer,
     "membership": fault_actions.membership,

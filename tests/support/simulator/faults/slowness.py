@@ -1,7 +1,7 @@
 """Slowness: short runs with a slow disk, a slow link, a greedy reader, a busy or a distant node, among other faults.
 
 These faults last until they are healed, and `simulator.liveness` demands progress under them. A distant node is distant
-for the whole run.
+for the whole run. Beside a slow link, another node may stay down, so that the majority needs that link.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -25,10 +25,13 @@ DURATION_US = 3_500_000
 BEGIN_US = (1_500_000, 3_000_000)
 DISK, LINK, READER = "degraded-disk", "slow-link", "greedy-reader"
 DELAY, BUSY, DISTANT = "delayed-link", "busy-node", "distant-node"
-LINKS = (LINK, DELAY)
+LONG_DELAY, DOWN = "long-delayed-link", "node-stays-down"
+LINKS = (LINK, DELAY, LONG_DELAY)
+DOWN_CHANCE = 0.5
 # With both a slow disk and a slow link, three nodes would have no fast majority.
 MIXES = ((DISK, READER), (DISK,), (LINK,), (READER,), (LINK, READER), (DELAY,), (DELAY, READER), (BUSY,), (DISTANT,))
 DELAY_US = (200_000, 400_000)  # in each direction
+LONG_DELAY_US = (450_000, 900_000)  # The round trip is about an election timeout, or longer.
 BUSY_US = (30_000, 120_000)  # for each turn
 DISTANCE_US = (40_000, 100_000)  # in each direction
 DISK_SLOWNESS = (80, 250)  # Commits take 0.13 to 0.4 s on average.
@@ -49,13 +52,16 @@ def draw_slow_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> lis
     ordinary = [fault for fault in ordinary if fault.kind != "flip-state"]
     ordinary = random.sample(ordinary, min(len(ordinary), random.randint(0, 3)))
     mix = random.choice(MIXES)
-    if LINK in mix:  # Some repairs need a leader, which cannot be elected over that link.
-        ordinary = [fault for fault in ordinary if fault.kind != "flip-record"]
     begin_us = (0, 0) if DISTANT in mix else BEGIN_US
-    return ordinary + [
+    slow = [
         Fault(random.randint(*begin_us), kind, (random.randrange(shape.nodes),), 0, random.getrandbits(32))
         for kind in mix
     ]
+    if mix[0] in LINKS and random.random() < DOWN_CHANCE:
+        link = replace(slow[0], kind=random.choice((mix[0], LONG_DELAY)))
+        other = random.choice([node for node in range(shape.nodes) if node not in link.nodes])
+        slow = [link, Fault(random.randint(*begin_us), DOWN, (other,), 0, random.getrandbits(32))]
+    return ordinary + slow
 
 
 @contextmanager
@@ -105,7 +111,12 @@ def slow_link(it: ActiveFault) -> None:
 
 def delay_link(it: ActiveFault) -> None:
     """Delay all messages between a host and the other nodes."""
-    it.world.network.added_us[it.host] = it.random.randint(*DELAY_US)
+    it.world.network.added_us[it.host] = it.random.randint(*(DELAY_US if it.fault.kind == DELAY else LONG_DELAY_US))
+
+
+def stay_down(it: ActiveFault) -> None:
+    """Crash a host until all faults are healed."""
+    it.host.crash(notice=it.random.random() < 0.5)
 
 
 def keep_busy(it: ActiveFault) -> None:
@@ -144,6 +155,8 @@ SLOW_FAULTS: Mapping[str, Callable[[ActiveFault], None]] = {
     LINK: slow_link,
     READER: read_greedily,
     DELAY: delay_link,
+    LONG_DELAY: delay_link,
+    DOWN: stay_down,
     BUSY: keep_busy,
     DISTANT: move_far_away,
 }

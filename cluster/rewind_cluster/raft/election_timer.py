@@ -7,6 +7,9 @@ thesis, sections 6.2 and 9.6). Timeouts are random, between once and twice the m
 A dropped connection is much stronger evidence than silence, so it starts a fast failover: the replica begins a pre-vote
 after a few milliseconds, and repeats it at short intervals until it hears a connected leader or the fast failover
 expires. Candidates back off with every attempt, because votes wait for disks, which may be slower than the interval.
+
+Votes can take longer than an election timeout too, on a slow link. So after a fast failover, or without one, each
+election gets twice the time of the one before, until there is a leader.
 """
 
 from collections.abc import Callable
@@ -17,6 +20,10 @@ Pick = Callable[[int, int], int]  # Returns a random integer between its argumen
 
 # A fast failover expires after this many election timeouts, because the quorum must be lost by then.
 FAST_FAILOVER_TIMEOUTS = 2
+# An election gets at most this many random timeouts, because all wait that long if its candidate dies.
+BACKOFF_MAX = 4
+# A new leader waits at most this many election timeouts for its first answers: as long as the longest election.
+FIRST_ANSWERS_TIMEOUTS_MAX = 2 * BACKOFF_MAX
 
 
 class ElectionTimer:
@@ -30,6 +37,8 @@ class ElectionTimer:
         self._leader_live_until_us = now_us  # The leader counts as live until this time.
         self._fast_until_us = 0  # A fast failover is in progress until this time.
         self._attempts = 0  # Elections in this fast failover, for the backoff.
+        self._backoff = 1  # The next election outside a fast failover gets this many timeouts.
+        self._voted_us = now_us
         self._timeout_us = 0
         self.deadline_us = 0
         self.rearm(now_us)
@@ -65,12 +74,23 @@ class ElectionTimer:
 
     def voted(self, now_us: int) -> None:
         """Schedule the election's timeout, after we have voted for another replica or for ourselves."""
+        self._voted_us = now_us
         if not self._in_fast_failover(now_us):
             self.rearm(now_us)
+            self.deadline_us = now_us + self._backoff * self._timeout_us
+            self._backoff = min(2 * self._backoff, BACKOFF_MAX)
             return
         wait_us = min(self._repeat_us << self._attempts, self._minimum_us)
         self._attempts += 1
         self.deadline_us = now_us + wait_us + self._pick(0, wait_us)
+
+    def election_ended(self) -> None:
+        """End the backoff, because there is a leader."""
+        self._backoff = 1
+
+    def first_answers_us(self, now_us: int) -> int:
+        """Return how long a leader that has just won waits for a majority's answers: twice as long as for its votes."""
+        return min(max(self._minimum_us, 2 * (now_us - self._voted_us)), FIRST_ANSWERS_TIMEOUTS_MAX * self._minimum_us)
 
     def _in_fast_failover(self, now_us: int) -> bool:
         return now_us < self._fast_until_us

@@ -176,7 +176,9 @@ class Elector:
             return False  # No other replica can lead in our term.
         if term > self.term or self.role is not FOLLOWER:
             self._become_follower(term)
-        self.leader = sender
+        if self.leader != sender:
+            self.leader = sender
+            self._timer.election_ended()
         self._hear_leader(sender)
         return not self.quarantined
 
@@ -265,7 +267,9 @@ class Elector:
             options=self._options,
             outbox=self._outbox,
             fastest_nodes=self.fastest_nodes,
+            first_answers_us=self._timer.first_answers_us(self._now_us),
         )
+        self._timer.election_ended()
         self._append(EntryKind.NOOP, timestamp=self.log.last_timestamp + 1)
 
     def _append(self, kind: EntryKind, *, timestamp: int, body: bytes = b"") -> Entry:

@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from threading import Lock
+from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
 from botocore.exceptions import BotoCoreError, ClientError, IncompleteReadError
@@ -28,6 +29,7 @@ from rewind_cluster.backups.s3_settings import S3Settings, prefer_session_token
 
 SILENCE_TIMEOUT_S = 30.0
 UPLOAD_TIMEOUT_S = 300.0  # A proxy may take a whole file and then forward it. The largest takes this long at 2 Mbit/s.
+IDLE_S = 20.0  # S3 closes idle connections after about this long, and a firewall may have forgotten older ones.
 EXPECT_BYTES_MIN = 1024 * 1024  # Sending a smaller file in vain costs less than asking first.
 # These answers may concern one object or the whole service.
 AMBIGUOUS_CODE = re.compile(r"AccessDenied.*|KMS\..*|InternalError|InvalidObjectState|NoSuchKey|403|404")
@@ -62,6 +64,7 @@ class S3Repository:
         self._readable_path = ""  # This file could be read when another was last refused.
         self._retrier = Retrier()
         self._clients: _Clients | None = None
+        self._used_s = monotonic()
         self._opening = Lock()
         with self._errors("open it"):
             self._settings = S3Settings(self._bucket, warn)
@@ -137,13 +140,30 @@ class S3Repository:
     def _call(self, request: Callable[[_Clients], T], final_code: str | None = None) -> T:
         """Return a request's result, after retries. Refused credentials are loaded once more: they may be renewed."""
         try:
-            return self._retrier.call(partial(request, self._open()), final_code)
+            return self._retrier.call(partial(self._attempt, request, self._open()), final_code)
         except ClientError as error:
             if code_of(error) not in CREDENTIAL_CODES:
                 raise
         prefer_session_token()
         self._clients = None
-        return self._retrier.call(partial(request, self._open()), final_code)
+        return self._retrier.call(partial(self._attempt, request, self._open()), final_code)
+
+    def _attempt(self, request: Callable[[_Clients], T], clients: _Clients) -> T:
+        """Make a request once. Pooled connections that may be lost are not used: each would take a whole timeout."""
+        if monotonic() - self._used_s >= IDLE_S:
+            self._close_connections(clients)
+        try:
+            return request(clients)
+        except BotoCoreError:
+            self._close_connections(clients)
+            raise
+        finally:
+            self._used_s = monotonic()
+
+    def _close_connections(self, clients: _Clients) -> None:
+        """Close the pooled connections. Requests in flight go on, and later ones connect again."""
+        for client in clients:
+            client.close()
 
     def _request(self, operation: str, **parameters: str) -> Any:
         return self._call(

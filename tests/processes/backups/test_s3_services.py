@@ -3,13 +3,18 @@
 import base64
 import hashlib
 import re
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
 
 import pytest
 from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
-from fakes.s3 import DATA, PATH, URL, refusal
+from fakes.proxy import running_proxy
+from fakes.s3 import DATA, PATH, URL, Request, refusal
+from real_nodes.s3_server import s3_variables, use_only
 
 from rewind.backup.purging import Purge
 from rewind.cli import program
+from rewind_cluster.backups import s3
 from rewind_cluster.backups.errors import (
     MissingFileError,
     ReadsRefusedError,
@@ -280,3 +285,23 @@ def test_versions_that_cannot_be_listed_are_not_taken_for_none(server, listing, 
 
     with pytest.raises(RepositoryError, match="cannot list the old versions"):
         repository.hidden_files()
+
+
+@pytest.mark.parametrize(("idle_s", "retries"), [(0, 1), (s3.IDLE_S, 0)], ids=["in use", "idle"])
+def test_connections_that_a_proxy_has_forgotten_cost_one_attempt_at_most(server, pauses, monkeypatch, idle_s, retries):
+    together = Barrier(3)
+    monkeypatch.setattr(Request, "protocol_version", "HTTP/1.1")  # It keeps connections open.
+    monkeypatch.setattr(s3, "SILENCE_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(s3, "monotonic", lambda: 0)
+    with running_proxy(server.server_port) as proxy, ThreadPoolExecutor(together.parties) as threads:
+        use_only(monkeypatch, s3_variables(f"http://127.0.0.1:{proxy.port}"))
+        repository = open_repository(URL)
+        server.override = lambda _: [together.wait(20), None][1]
+        list(threads.map(lambda _: repository.read(PATH, 0, 99), range(together.parties)))
+        server.override = lambda _: None
+
+        proxy.forget_all()
+        monkeypatch.setattr(s3, "monotonic", lambda: idle_s)
+
+        assert repository.read(PATH, 0, 99) == DATA
+        assert len(pauses) == retries

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from rewind.core.appends.append import Append
 from rewind.core.appends.append_steps import MultiStepAppends
 from rewind.core.appends.writers import APPENDS_MIN, Writers
-from rewind.core.base.connection import UNRESPONSIVE_US, Connection, Phase, Traffic
+from rewind.core.base.connection import UNRESPONSIVE_US, Connection, Phase
 from rewind.core.base.requests import Call, Request
 from rewind.core.base.retrying import Backoff
 from rewind.core.groups.member import Groups
@@ -45,6 +45,7 @@ from rewind_cluster.protocol.client_messages import (
     Welcome,
 )
 from rewind_cluster.protocol.ranges import EventsAre, SubscriptionEnded
+from rewind_cluster.util.traffic import Traffic
 from rewind_cluster.wire import Frame
 
 CHECK_INTERVAL_US = 50_000  # how often a waiting core checks for unresponsive nodes and unknown leaders
@@ -324,7 +325,7 @@ class Core:
         elif isinstance(message, Refused):
             self._refused(connection, message.code, message.text, now_us)
         elif isinstance(message, Pong):
-            connection.ponged(message, now_us)
+            self._connections.ponged(connection, message, now_us)
         elif isinstance(message, LeaderIs):
             self._learn_leader(message.partition, Leader(message.term, message.node_id), connection.node_id)
         elif isinstance(message, Failed):

@@ -119,10 +119,11 @@ class Ping:
 
 @message(CLIENT_CODEC, 6)
 class Pong:
-    """The reply to a ping; also sent unsolicited to an idle client."""
+    """The reply to a ping; also sent, with `is_probe`, to a client from which the node hears nothing."""
 
     clock: int
     time_us: int
+    is_probe: bool = False
 
 
 @message(CLIENT_CODEC, 7)
@@ -354,7 +355,8 @@ class ReadStream:
 
     It reads forward from after version `after`, or in reverse from version `after` (None: from the newest).
     A `fresh` read is linearizable, and only the leader serves it. Any replica serves other reads. `at_least` is a
-    position that the replica must have applied.
+    position that the replica must have applied. With `leader_only`, a replica that does not lead refuses the read even
+    if it is not fresh. Nodes before 0.8.0 ignore that.
     """
 
     request: int
@@ -368,6 +370,7 @@ class ReadStream:
     fresh: bool
     at_least: int
     deadline_us: int
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 31)
@@ -405,6 +408,7 @@ class GetVersion:
     fresh: bool
     at_least: int
     deadline_us: int
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 33)
@@ -430,6 +434,7 @@ class ListStreams:
     fresh: bool
     at_least: int
     deadline_us: int
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 35)

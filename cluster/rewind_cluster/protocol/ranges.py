@@ -121,7 +121,7 @@ class ReadAll:
     """Asks for a context's events in one partition, by position.
 
     It reads forward from after position `after` (None: from the start), or in reverse from position `after` (None: from
-    the newest). The filters are as in `Subscribe`, and `fresh` and `at_least` as in `ReadStream`.
+    the newest). The filters are as in `Subscribe`, and the consistency as in `ReadStream`.
 
     The first row may exceed `bytes_max`. If it exceeds `row_bytes_max` too, and that is not 0, the node withholds it.
     Nodes before 0.5.0 send it all the same.
@@ -141,6 +141,7 @@ class ReadAll:
     deadline_us: int
     query: QueryRows | None = None
     row_bytes_max: int = 0
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 37)
@@ -175,6 +176,7 @@ class GetPosition:
     fresh: bool
     at_least: int
     deadline_us: int
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 39)
@@ -207,6 +209,7 @@ class FindTime:
     at_least: int
     deadline_us: int
     ancestor: str = ""
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 81)
@@ -230,6 +233,7 @@ class GetMarks:
     fresh: bool
     at_least: int
     deadline_us: int
+    leader_only: bool = False
 
 
 @message(CLIENT_CODEC, 83)

@@ -116,7 +116,7 @@ class Reporter:
         """Update the per-second figures, and send the report."""
         check_compactions(self._state)
         state = self._state
-        state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
+        state.sync.sample({partition: replica.raft for partition, replica in state.replicas.items()})
         _measure_disk_waits(state)
         _measure_disk_speed(state)
         _measure_link_speed(state)

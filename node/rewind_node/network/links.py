@@ -6,9 +6,13 @@ ZeroMQ's `IMMEDIATE` promises the same and must not be used: with it, a socket t
 between two frames of a message aborts the process (libzmq 4.3.5, `Assertion failed: !_more (src/fq.cpp)`).
 
 A *bulk link* is a second connection to a node, for large messages. Its address ends with `BULK_SUFFIX`.
+
+Heartbeats cannot tell a dead connection from one whose round trip, or one of whose messages, takes longer than their
+timeout. Such a connection would time out each time soon after it was made. So its successor gets twice the timeout.
 """
 
 import errno
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
@@ -18,6 +22,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from rewind_cluster.access.dialling import ConnectionAttempts
 from rewind_cluster.names import MESSAGE_BYTES_MAX
+from rewind_cluster.util.traffic import Traffic, is_supported, traffic_on
 from rewind_node.keys.keyring import Keyring
 from rewind_node.network.frames import BULK_SUFFIX, Frames
 from rewind_node.network.poller import Poller
@@ -28,11 +33,13 @@ HANDSHAKE_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVE
 CONNECT_TIMEOUT_MS = 2000
 HEARTBEAT_IVL_MS = 500
 HEARTBEAT_TIMEOUT_MS = 1500
+HEARTBEAT_TIMEOUT_MAX_MS = 24_000  # A repair's answer of 1 MiB takes a third of this at 1 Mbit/s.
+EARLY_MS = 3000  # A link that falls silent this soon after its handshake may be too slow for its timeout.
 RECONNECT_IVL_MS = 50
 RECONNECT_IVL_MAX_MS = 500
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class Link:
     """One outgoing connection."""
 
@@ -40,6 +47,8 @@ class Link:
     socket: zmq.Socket[bytes]
     monitor: zmq.Socket[bytes]
     endpoint: str  # The IP address and port that the address has resolved to.
+    descriptor: int | None = None  # That of its TCP connection.
+    up_s: float = 0.0  # When its handshake succeeded.
 
 
 class Links:
@@ -51,6 +60,8 @@ class Links:
         self._keyring = keyring
         self._resolver = EndpointPicker()
         self._attempts: dict[str, ConnectionAttempts] = {}
+        self._heartbeat_timeouts_ms: dict[str, int] = {}  # by address, where it is longer than usual
+        self._has_traffic = is_supported()
         self._keyring_state = keyring.keys, keyring.stage
         self._by_address: dict[str, Link] = {}
         self._sockets: set[object] = set()  # the sockets and monitors of all links
@@ -71,6 +82,7 @@ class Links:
         if wanted == self._by_address.keys() and len(wanted) == len(self._attempts):
             return
         self._attempts = {address: each for address, each in self._attempts.items() if address in wanted}
+        self._heartbeat_timeouts_ms = {at: each for at, each in self._heartbeat_timeouts_ms.items() if at in wanted}
         self._resolver.keep(set(map(_host_and_port, wanted)))
         for address in wanted - self._by_address.keys() - self._undiallable:
             # The wake-up callback does nothing, because the loop runs at least ten times a second anyway.
@@ -119,7 +131,7 @@ class Links:
             (zmq.SNDHWM, PEER_QUEUE_MESSAGES),
             (zmq.RCVHWM, PEER_QUEUE_MESSAGES),
             (zmq.HEARTBEAT_IVL, 0 if address.endswith(BULK_SUFFIX) else HEARTBEAT_IVL_MS),
-            (zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS),
+            (zmq.HEARTBEAT_TIMEOUT, self._heartbeat_timeouts_ms.get(address, HEARTBEAT_TIMEOUT_MS)),
             (zmq.RECONNECT_IVL, RECONNECT_IVL_MS),
             (zmq.RECONNECT_IVL_MAX, RECONNECT_IVL_MAX_MS),
             (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS),
@@ -171,7 +183,19 @@ class Links:
         was_up = link in self._connected
         self._disconnect(self._by_address.pop(link.address))  # The next `dial` creates a new link.
         if was_up:
+            self._choose_heartbeat_timeout(link)
             on_down(link.address)
+
+    def _choose_heartbeat_timeout(self, dropped: Link) -> None:
+        """Choose the timeout of the next link to an address. ZeroMQ does not say why one has dropped; its age hints."""
+        timeout_ms = self._heartbeat_timeouts_ms.pop(dropped.address, HEARTBEAT_TIMEOUT_MS)
+        if 0 <= (time.monotonic() - dropped.up_s) * 1000 - timeout_ms <= EARLY_MS:
+            self._heartbeat_timeouts_ms[dropped.address] = min(2 * timeout_ms, HEARTBEAT_TIMEOUT_MAX_MS)
+
+    def traffic(self, address: str) -> Traffic | None:
+        """Return the kernel's statistics of a link, if it is connected and the kernel has them."""
+        link = self._by_address.get(address)
+        return traffic_on(link.descriptor) if self._has_traffic and link and link.descriptor is not None else None
 
     def follow_keys(self, on_down: Callable[[str], None]) -> None:
         """Close the links whose key, or lack of one, the keyring no longer allows."""
@@ -186,13 +210,16 @@ class Links:
         """Handle a monitor's events; return whether the connection has dropped."""
         attempts = self._attempts[link.address]
         for frames in self._poller.messages(link.monitor):
-            event = parse_monitor_message(frames)["event"]
+            parsed = parse_monitor_message(frames)
+            event = parsed["event"]
             if event == zmq.EVENT_CONNECTED:
+                link.descriptor = parsed["value"]
                 attempts.connected()
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 attempts.succeeded()
                 self._publish_handshake_failures()
                 self._connected.add(link)
+                link.up_s = time.monotonic()
                 self._resolver.reached(_host_and_port(link.address))
                 on_up(link.address)
             else:

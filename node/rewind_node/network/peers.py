@@ -20,8 +20,8 @@ address, which can be busy for minutes and closes with the main link. Heartbeats
 link, which quickly shows whether the node is up. See `choose_link`.
 
 A follower rejects entries that arrive out of order, and they must be resent. So a partition's entries, and its empty
-appends, stay on the bulk link for as long as that lives. Only Raft's probes, which search for the end of a follower's
-log, use the main link, because they are small and only one is in flight at a time.
+appends, stay on the bulk link until `bulk_monitor` finds none in flight. Only Raft's probes, which search for the end
+of a follower's log, use the main link, because they are small and only one is in flight at a time.
 """
 
 from collections import deque
@@ -35,6 +35,7 @@ from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello, PeerRefused, PeerStatus, PeerWelcome
 from rewind_cluster.raft.progress import NEVER_US, PROBE, Progress
+from rewind_cluster.util.traffic import NO_TRAFFIC, Traffic
 from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.config.options import Plan
 from rewind_node.network.frames import BULK_SUFFIX, Frames
@@ -49,6 +50,7 @@ ROUTES_MAX = 6 * NODES_MAX  # a node has up to three routes (seed, member, bulk)
 # With this much in flight, a follower gets a bulk link: 0.2 s at 10 Mbit/s; a busy leader reaches it too.
 BULK_BYTES = 256 * 1024
 BULK_TIMEOUT_US = 2_000_000  # if a bulk link is not up by then, the main link is used instead
+STALL_TIMEOUT_S = 4  # TCP can pause for seconds after losses, and a call's default timeout leaves time for a retry
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +83,7 @@ class Link:
     welcomes: int = 0
     probes: list["PendingHello"] = field(default_factory=list)
     bulk: "BulkLink | None" = None
+    stall_timeout_s: int = STALL_TIMEOUT_S  # of its bulk links; see `bulk_monitor`
 
 
 @dataclass(slots=True, eq=False)
@@ -88,9 +91,16 @@ class BulkLink(Link):
     """A second connection to the address of a `main` link. Messages wait until `node` is set by its handshake."""
 
     main: Link | None = None
-    partitions: set[int] = field(default_factory=set)  # the partitions whose entries use this link
+    # The partitions whose entries use this link, each with the seconds since it last had `BULK_BYTES` in flight.
+    partitions: dict[int, int] = field(default_factory=dict)
     waiting: list[Frames] = field(default_factory=list)
     waits_since_us: int | None = None
+    stalled_s: int = 0
+    longest_stall_s: int = 0  # of those that have ended
+    # What `bulk_monitor` saw at its last check. `awaited`: the match index of each partition with appends in flight.
+    awaited: dict[int, int] = field(default_factory=dict)
+    welcomes_checked: int = 0
+    traffic: Traffic = NO_TRAFFIC
 
 
 @dataclass(slots=True)
@@ -151,6 +161,7 @@ class Peers:
         self.lookup_answers: deque[bytes] = deque(maxlen=LOOKUP_ANSWERS_MAX)  # other nodes' answers to our lookups
         self.to_links: list[tuple[str, Frames]] = []
         self.to_routes: list[tuple[bytes, Frames]] = []
+        self.traffic: Callable[[str], Traffic | None] = lambda _: None  # returns a link's TCP statistics, by address
         self._primary_links: dict[str, Link] = {}  # node ID → the link that carries what is sent to it
 
     def set_addresses(self, addresses: Iterable[str]) -> None:
@@ -221,7 +232,7 @@ class Peers:
 
     def _forget(self, link: Link) -> str | None:
         """Reset a link to its state before the handshake. Return its node's ID if it was that node's primary link."""
-        self._close_bulk(link)
+        self.close_bulk(link)
         node, link.node, link.nonce, link.seed = link.node, None, b"", None
         if node is None or self._primary_links[node.id] is not link:
             return None
@@ -237,11 +248,19 @@ class Peers:
     def open_bulk(self, link: Link) -> BulkLink:
         """Dial a bulk link to a link's address."""
         address = link.address + BULK_SUFFIX
-        link.bulk = self.links[address] = BulkLink(address, main=link)
+        unused = self.closing.pop(address, None)  # It keeps its connection, which will not be reported as up again.
+        link.bulk = self.links[address] = unused if isinstance(unused, BulkLink) else BulkLink(address, main=link)
         self.dialled.add(address)
         return link.bulk
 
-    def _close_bulk(self, link: Link) -> None:
+    def close_unused_bulk(self, link: Link) -> None:
+        """Close a link's bulk link at the end of this turn, unless it is needed again by then."""
+        assert link.bulk is not None
+        self.closing[link.bulk.address] = link.bulk
+        self.close_bulk(link)
+
+    def close_bulk(self, link: Link) -> None:
+        """Close a link's bulk link, if it has one. Its messages in flight are lost."""
         if link.bulk is not None:
             del self.links[link.bulk.address]
             self.dialled.discard(link.bulk.address)
@@ -296,6 +315,10 @@ class Peers:
         if len(self.routes) >= ROUTES_MAX:
             del self.routes[next(iter(self.routes))]
         self.routes[route] = incarnation.node.id
+
+    def keep_route(self, route: bytes) -> None:
+        """Make a route in use the newest. Closed ones go unnoticed, and those of bulk links would push it out."""
+        self.routes[route] = self.routes.pop(route)
 
     def set_incarnation(self, incarnation: Incarnation) -> list[bytes]:
         """Make a process its node's current incarnation; forget and return the routes of the previous one."""
@@ -377,12 +400,10 @@ def choose_link(peers: Peers, link: Link, partition: int, progress: Progress | N
     if progress is None or progress.state is PROBE:
         return link
     bulk = link.bulk
-    if bulk is not None and partition in bulk.partitions:
-        return bulk
     if progress.inflight_bytes < BULK_BYTES:
-        return link
+        return bulk if bulk is not None and partition in bulk.partitions else link
     bulk = bulk or peers.open_bulk(link)
-    bulk.partitions.add(partition)
+    bulk.partitions[partition] = 0
     return bulk
 
 

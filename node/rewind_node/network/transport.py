@@ -6,7 +6,8 @@ forgotten, so that it retries and does not wait for a dropped message.
 
 TCP detects dead machines, which closes their connections and frees their descriptors. TCP sees each acknowledged byte,
 whereas a heartbeat would queue behind a large message and time out on a slow network. Only links also use ZeroMQ's
-heartbeats, which detect failures sooner. So large messages go over a *bulk link*: a second connection without them.
+heartbeats, which detect failures sooner. So large messages go over a *bulk link*: a second connection without them,
+which `bulk_monitor` watches instead.
 """
 
 from collections.abc import Callable, Iterable
@@ -56,6 +57,7 @@ class Transport:
         self.send_queues = self._send_queues.by_route
         # The loop calls these in each iteration, so no method of this class stands in between.
         self.dial, self.send_links = self._links.dial, self._links.send
+        self.traffic = self._links.traffic
         self._peers = self._bind(PEERS, "--peer-listen", peer_listen, PEER_QUEUE_MESSAGES, QUEUE_MAX)
         if self._authenticator is not None:
             for socket in (self._authenticator.zap_socket, *self._authenticator.monitors):

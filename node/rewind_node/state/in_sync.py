@@ -2,6 +2,9 @@
 
 Only a partition's leader knows whether a replica exchanges messages with it and has caught up. The leader confirms this
 in its report. A confirmation expires, so a replica without a recent one does not count as in sync.
+
+A follower is compared with the commit index. That stands still too if all followers do, so a partition counts as
+*stalled* once its leader has held an entry for some seconds and has committed none. A follower must then have it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,6 +18,7 @@ from rewind_cluster.raft.raft import Raft
 
 # A confirmation lasts this long; reports come every second, and a leadership transfer may delay one.
 FRESH_US = 3_000_000
+STALL_SAMPLES = 4  # three to four seconds: with `FRESH_US`, this keeps `all is well` within its delay of ten
 
 
 class Confirmation(NamedTuple):
@@ -35,19 +39,30 @@ class InSyncReplicas:
         self.own: dict[int, Confirmation] = {}
         self._voters: dict[int, tuple[int, list[str]]] = {}  # when all voters were last in sync, and their nodes
         self._commits: dict[int, tuple[int, int]] = {}  # the local replicas' commit indexes at the last two samples
+        self._waits: dict[int, int] = {}  # for how many samples a leader has had the same first uncommitted entry
 
-    def sample(self, commits: Mapping[int, int]) -> None:
+    def sample(self, rafts: Mapping[int, Raft]) -> None:
         """Record the commit indexes of the replicas here; to be called once a second."""
         self._commits = {
-            partition: (self._commits.get(partition, (commit, commit))[1], commit)
-            for partition, commit in commits.items()
+            partition: (self._commits.get(partition, (0, raft.commit))[1], raft.commit)
+            for partition, raft in rafts.items()
         }
+        self._waits = {
+            partition: 1 + (self._waits.get(partition, 0) if self._commits[partition][0] == raft.commit else 0)
+            for partition, raft in rafts.items()
+            if raft.led_term and raft.commit < raft.log.last_index
+        }
+
+    def _is_stalled(self, partition: int, raft: Raft) -> bool:
+        return self._waits.get(partition, 0) >= STALL_SAMPLES and self._commits[partition][1] == raft.commit
 
     def in_sync_nodes(self, partition: int, raft: Raft, heard_since_us: int) -> list[str]:
         """Return the nodes whose replicas are in sync with this leader, its own included."""
         if not raft.committed_in_term:
             return []
         required_index = self._commits.get(partition, (raft.commit,))[0]
+        if self._is_stalled(partition, raft):
+            required_index = raft.commit + 1
         nodes: dict[str, bool] = {}  # a node has two replicas while a lost one is recreated
         for replica, member in raft.membership.members.items():
             progress = raft.progress(replica)

@@ -8,6 +8,8 @@ from fakes.cluster import NODE_CLOCK_AHEAD_US, FakeCluster
 
 from rewind.core.base import request_types
 from rewind.core.base.connection import Connection
+from rewind.core.base.rows import Filter
+from rewind.core.reading import seek
 from rewind.errors import (
     AccessDenied,
     ContextNotFound,
@@ -329,3 +331,22 @@ def test_a_quiet_client_asks_for_no_maps(lab: Any) -> None:
     lab.advance(5_000_000)
 
     assert not [each for node in lab.cluster.nodes for each in node.hears if isinstance(each, GetMap)]
+
+
+@pytest.mark.parametrize(("consistency", "leader_only"), [("leader", True), ("any", False)])
+def test_reads_say_whether_only_the_leader_may_answer(lab, consistency, leader_only):
+    origin, wanted = lab.calls.origin, lab.calls._read_consistency(1, consistency, None)
+    page = {"after": None, "count_max": 1, "bytes_max": 1, "reverse": False}
+
+    requests = [
+        request_types.get_version(origin, 1, "s", wanted, 1),
+        request_types.read_chunk(origin, 1, "s", wanted, 1, **page),
+        request_types.read_range(origin, 1, wanted, 1, Filter(None, ""), **page),
+        request_types.list_streams(origin, 1, "", wanted, 1, after=None, count_max=1),
+        request_types.get_position(origin, 1, wanted, 1),
+        seek.seek_time(0, origin, 1, wanted, 1),
+        seek.seek_checkpoint_limit("older", origin, 1, wanted, 1),
+    ]
+
+    messages = [request.make(1, 0) for request in requests]
+    assert {(message.fresh, message.leader_only) for message in messages} == {(False, leader_only)}

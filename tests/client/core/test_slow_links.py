@@ -1,13 +1,16 @@
 """Slow links, on which one message takes longer than the silence timeout, and dead links."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
+from fakes.cluster import NODE_CLOCK_AHEAD_US
 
-from rewind.core.base.connection import PROGRESS_BYTES, QUIET_US, STUCK_US
+from rewind.core.base.connection import QUIET_US, STUCK_US, UNHEARD_US
 from rewind.core.subscriptions import CATCH_UP_TIMEOUT_US, IDLE_CHECK_US
-from rewind_cluster.protocol.client_messages import AppendBatch, GetVersion, ReadStream
+from rewind_cluster.protocol.client_messages import CLIENT_CODEC, AppendBatch, GetVersion, Pong, ReadStream
+from rewind_cluster.util.traffic import NO_TRAFFIC, PROGRESS_BYTES
 
 SLOW_BYTES_PER_S = 125_000  # 1 Mbit/s
 FAST_BYTES_PER_S = 125_000_000
@@ -126,3 +129,59 @@ def test_a_node_whose_program_hangs_is_left_after_its_pings_though_heartbeats_co
 
     assert 3_000_000 <= left_us <= 4_500_000
     assert not asked(lab, GetVersion)
+
+
+def probe(lab: Any, address: str, age_us: int = 0) -> None:
+    """Deliver what a node sends while it hears nothing."""
+    pong = Pong(0, lab.now_us + NODE_CLOCK_AHEAD_US - age_us, is_probe=True)
+    lab.core.received(address, [CLIENT_CODEC.encode(pong)], lab.now_us)
+
+
+def probed_while(lab: Any, condition: Callable[[], bool], age_us: int = 0) -> int:
+    """Let the leader probe each second while a condition holds, for a minute at most; return how long that was."""
+    began_us = lab.now_us
+    while condition() and lab.now_us < began_us + 60_000_000:
+        lab.advance(1_000_000)
+        probe(lab, lab.leading().address, age_us)
+        lab.settle()
+    return int(lab.now_us - began_us)
+
+
+def test_a_link_on_which_the_node_hears_nothing_is_left(lab: Any) -> None:
+    leader = lab.leading()
+    before = lab.sockets[leader.address]
+    leader.answer = lambda _, __: []
+
+    left_us = probed_while(lab, lambda: lab.sockets[leader.address] == before)
+
+    assert UNHEARD_US <= left_us <= UNHEARD_US + 2_000_000
+
+
+def test_probes_that_were_sent_before_the_first_unanswered_ping_do_not_count(lab: Any) -> None:
+    leader, until_us = lab.leading(), lab.now_us + 2 * UNHEARD_US
+    before = lab.sockets[leader.address]
+    leader.answer = lambda _, __: []
+
+    probed_while(lab, lambda: lab.now_us < until_us, age_us=2 * UNHEARD_US)
+
+    assert lab.sockets[leader.address] == before
+
+
+def test_probes_do_not_interrupt_an_append_that_the_kernel_is_sending(slow: Any) -> None:
+    slow.core.watch(lambda address: replace(slow._traffic(address), quiet_us=0))  # The probes arrive.
+    before = dict(slow.sockets)
+    append = slow.append(data=bytes(MIB), timeout=50.0)
+
+    took_us = probed_while(slow, lambda: append not in slow.ended)
+
+    assert took_us > UNHEARD_US + 2_000_000
+    assert (append.error, slow.sockets) == (None, before)
+
+
+def test_an_append_whose_progress_a_proxy_hides_gets_through(slow: Any) -> None:
+    slow.core.watch(lambda _: NO_TRAFFIC)
+    append = slow.append(data=bytes(MIB), timeout=50.0)
+
+    probed_while(slow, lambda: append not in slow.ended)
+
+    assert append.error is None

@@ -12,10 +12,11 @@ import pytest
 import zmq
 from fakes.restartable_router import RestartableRouter
 
-from rewind.core.base.connection import Traffic
 from rewind.core.pool.connections import Work
-from rewind.engine import sockets, traffic
+from rewind.engine import sockets
 from rewind.engine.sockets import Link, Sockets
+from rewind_cluster.util import traffic
+from rewind_cluster.util.traffic import Traffic
 
 WAIT_MAX_S = 20.0
 
@@ -138,7 +139,7 @@ def test_sending_to_an_unconnected_address_is_harmless(client: Client) -> None:
 def resolve(monkeypatch: pytest.MonkeyPatch, hosts: Callable[[str], list[str]]) -> None:
     """Resolve names as the test specifies. A numeric address resolves to itself."""
 
-    def look(host: str, port: int, **_: Any) -> list[Any]:
+    def look(host: str, port: int, *_: Any, **__: Any) -> list[Any]:
         return [(socket.AF_INET6 if ":" in each else socket.AF_INET, 1, 6, "", (each, port)) for each in hosts(host)]
 
     monkeypatch.setattr(socket, "getaddrinfo", look)
@@ -340,3 +341,77 @@ def test_sockets_close_although_one_could_not_be_made_to_the_end(monkeypatch: py
     made.close()
 
     assert raised.value.errno == errno.EMFILE  # the error is still held, and with it the socket
+
+
+class NameServer:
+    """The answers for every name. While `hosts` is None, no name server answers."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.hosts: list[str] | None = ["127.0.0.1"]
+        monkeypatch.setattr(sockets, "RESOLVE_INTERVAL_S", 0.05)
+        resolve(monkeypatch, self._answer)
+
+    def _answer(self, host: str) -> list[str]:
+        if host[0].isdigit():
+            return [host]
+        if self.hosts is None:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return self.hosts
+
+
+def reconnected_without_name_servers(server: RestartableRouter, names: NameServer) -> Client:
+    client = Client(f"db.test:{server.port}")
+    client.until(lambda: len(client.notes.reported) == 1)
+    names.hosts = None
+    server.stop()
+    server.start()
+    client.until(lambda: len(client.notes.reported) == 3)
+    return client
+
+
+def test_the_last_address_of_a_name_is_dialled_while_no_name_server_answers(
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = NameServer(monkeypatch)
+
+    client = reconnected_without_name_servers(server, names)
+    names.hosts = ["127.0.0.1"]
+    client.until(lambda: not client.sockets._resolving)
+    client.send(b"hello")
+
+    assert server.next()[1:] == [b"hello"]
+    assert [line.split()[0] for line in client.notes.reported] == ["connected", "disconnected", "connected"]
+    client.sockets.close()
+
+
+def test_a_connection_to_the_last_address_ends_when_the_name_turns_out_to_lead_elsewhere(
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = NameServer(monkeypatch)
+    client = reconnected_without_name_servers(server, names)
+    server.router.bind(f"tcp://127.0.0.2:{server.port}")
+
+    names.hosts = ["127.0.0.2"]
+    client.until(lambda: len(client.notes.reported) == 5)
+
+    assert [link.endpoint for link in client.notes.links] == [f"127.0.0.2:{server.port}"]
+    client.sockets.close()
+
+
+def test_a_stranger_at_the_last_address_of_a_name_is_not_taken_for_a_refusal(
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = NameServer(monkeypatch)
+    client = Client(f"db.test:{server.port}")
+    client.until(lambda: len(client.notes.reported) == 1)
+    names.hosts = None
+    server.stop()
+
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as stranger:
+        stranger.curve_secretkey, stranger.curve_server = zmq.curve_keypair()[1], True
+        stranger.bind(f"tcp://{server.address}")
+        client.until(lambda: any(link.attempts.handshake_failure for link in client.sockets._retrying))
+        reported = dict(client.notes.handshake_failures)
+        client.sockets.close()
+
+    assert reported == {client.address: None}

@@ -5,6 +5,7 @@ from raw_protocol.appends import AppendPart, AppendRequest
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, RaftBatch
+from rewind_cluster.util.traffic import Traffic
 from rewind_node.network.frames import BULK_SUFFIX
 from rewind_node.network.peers import BULK_BYTES, BULK_TIMEOUT_US
 
@@ -22,6 +23,8 @@ class SlowLink:
         self.is_slow = False
         self._send = cluster.send_link
         cluster.send_link = self.send_link
+        for host in cluster.hosts:  # The kernel keeps sending.
+            host.state.peers.traffic = lambda _: Traffic(0, 0, cluster.now_us // 100, is_jammed=True)
 
     def send_link(self, host, address, frames):
         size = sum(map(len, frames))

@@ -11,8 +11,10 @@ import pytest
 import structlog
 import structlog.testing
 import zmq
+from fakes.proxy import running_proxy
 from fakes.restartable_router import TIMEOUT_MS, RestartableRouter
 
+from rewind_node.network import links
 from rewind_node.network.frames import BULK_SUFFIX
 from rewind_node.network.send_queues import HEADERS_BYTES_MAX
 from rewind_node.network.transport import Transport
@@ -136,6 +138,47 @@ def test_a_bulk_link_is_a_second_connection_to_the_same_address(peer: Restartabl
     bulk.transport.close()
 
     assert sorted(peer.next()[1:] + peer.next()[1:]) == [b"large", b"urgent"]
+
+
+def test_a_link_that_a_proxy_has_forgotten_is_dialled_again(peer: RestartableRouter) -> None:
+    with running_proxy(peer.port) as proxy:
+        linked = Linked(f"127.0.0.1:{proxy.port}")
+        linked.until(lambda: linked.told == ["up"])
+
+        proxy.forget_all()
+
+        linked.until(lambda: linked.told == ["up", "down", "up"])
+        linked.transport.close()
+
+
+def test_a_link_whose_round_trip_is_longer_than_its_heartbeat_timeout_comes_to_last(
+    peer: RestartableRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(links, "HEARTBEAT_IVL_MS", 10)
+    monkeypatch.setattr(links, "HEARTBEAT_TIMEOUT_MS", 100)
+
+    def is_answered() -> bool:
+        if linked.told[-1:] == ["up"]:
+            linked.send(b"question")
+        while peer.router.poll(0):
+            peer.router.send_multipart([peer.next()[0], b"answer"])
+        return "answer" in linked.told
+
+    with running_proxy(peer.port) as proxy:
+        proxy.delay_s = 0.15
+        linked = Linked(f"127.0.0.1:{proxy.port}")
+        linked.until(is_answered)
+        linked.transport.close()
+
+    assert "down" in linked.told
+
+
+def test_the_kernel_reports_what_a_link_has_delivered(peer: RestartableRouter, linked: Linked) -> None:
+    linked.send(bytes(100_000))
+
+    linked.until(lambda: linked.transport.traffic(peer.address).delivered > 100_000)
+
+    assert linked.transport.traffic("elsewhere:7071") is None
 
 
 class SlowClient:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_cluster.protocol.client_messages import Code, LeaderIs, ReadStream
+from rewind_cluster.protocol.client_messages import Code, GetVersion, LeaderIs, ReadStream
 from rewind_node.partition.data_partition import DataPartition
 
 STREAM = "order-1"
@@ -91,3 +91,19 @@ def test_an_isolated_leader_tells_its_clients_when_it_steps_down(cluster, client
 
     assert notice.node_id == ""
     assert client.read(STREAM, host=old, fresh=False) == ["x", "y", "z"]  # as with `consistency="any"`
+
+
+def test_a_restarted_leader_refuses_a_read_that_is_only_for_the_leader(cluster, client, named):
+    old = cluster.leader(1)
+    client.append(STREAM, named("b"))
+    for host in cluster.hosts:
+        host.crash()
+    old.start()
+    client.hello(old)
+
+    read = {"partition": 1, "context": 1, "stream": STREAM, "fresh": False, "at_least": 0}
+    stale, _ = client.ask(old, GetVersion, **read)
+    refusal, _ = client.ask(old, GetVersion, **read, leader_only=True)
+
+    assert stale.version < 4
+    assert getattr(refusal, "code", None) == Code.NOT_LEADER

@@ -13,13 +13,13 @@ from state_checks import check_client
 from rewind.calls.calls import Calls
 from rewind.core.appends.append import Append
 from rewind.core.base import request_types
-from rewind.core.base.connection import Traffic
 from rewind.core.base.requests import Call, Request
 from rewind.core.core import Core
 from rewind.core.feed import Batch, StartPosition, SubscriptionState
 from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind.errors import RewindError
 from rewind.events import ANY, Event, NewEvent
+from rewind_cluster.util.traffic import Traffic
 
 START_US = 1_000_000_000
 

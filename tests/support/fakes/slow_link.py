@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from rewind.core.base.connection import Traffic
+from rewind_cluster.util.traffic import Traffic
 
 
 class Direction:

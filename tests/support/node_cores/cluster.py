@@ -257,10 +257,21 @@ class Cluster:
         """Heal all network partitions."""
         self.cuts.clear()
 
+    def route_of(self, host: Host, address: str) -> bytes | None:
+        """Return the route of the connection that a host has dialled to an address, if there is one."""
+        return self._links.get((host.name + host.peer_address, address))
+
+    def _hang_up_bulk_links(self, host: Host) -> None:
+        for other in self.hosts:
+            address = other.peer_address + BULK_SUFFIX
+            if address not in host.state.peers.dialled and self.route_of(host, address):
+                del self._routes[self._links.pop((host.name + host.peer_address, address))]
+
     def _connect(self) -> None:
         for host in self.hosts:
             if host.node is None or host.paused:
                 continue
+            self._hang_up_bulk_links(host)
             for address in host.node.state.peers.dialled:
                 if (host.name + host.peer_address, address) in self._links or address in self.lost_addresses:
                     continue
@@ -292,7 +303,7 @@ class Cluster:
 
     def send_link(self, host: Host, address: str, frames: Frames) -> None:
         """Carry a message over a connection that `host` dialled."""
-        route = self._links.get((host.name + host.peer_address, address))
+        route = self.route_of(host, address)
         other = self.host_at(address)
         if route is not None and other is not None and self._reachable(host, other):
             other.receive_queue.append(lambda core: core.peer_protocol.received(route, frames))

@@ -5,9 +5,12 @@ socket disconnects or the node no longer knows it. Messages sent before such a b
 
 The client waits for a pending answer as long as the kernel reports that bytes are moving. ZeroMQ delivers only whole
 messages, so a large one on a slow link blocks everything else on its connection.
+
+A connection can also fail in one direction only. The node then keeps sending *probes*, which say that it hears nothing.
+The client gives such a connection up, unless the kernel is still sending. A proxy's buffers can hide a slow upload, so
+the next connection gets twice the time.
 """
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
 
@@ -22,6 +25,7 @@ from rewind_cluster.protocol.client_messages import (
     Pong,
     Welcome,
 )
+from rewind_cluster.util.traffic import NO_TRAFFIC, PROGRESS_BYTES, Traffic
 from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX, Frame
 
 if TYPE_CHECKING:
@@ -33,8 +37,9 @@ PING_INTERVAL_MIN_US = 10_000  # this applies even if a node asks for a shorter 
 TRAFFIC_US = 200_000  # a node this late may be sending a large answer: poll the kernel at this interval
 # A connection that receives no byte for this long has missed three heartbeats, even if one had just arrived before.
 QUIET_US = 2_000_000
-PROGRESS_BYTES = 1024  # pings and heartbeats amount to far less between two polls
 STUCK_US = 4_000_000  # a transfer can pause for longer than `QUIET_US`, because a slow link loses packets
+UNHEARD_US = 5_000_000  # longer than `STUCK_US`, and half of a call's default timeout
+UNHEARD_RESET_US = 60_000_000  # after so long without a probe, no slow upload needs more than `UNHEARD_US`
 # A node's level is trusted for this long after its last message. Later it may have been upgraded unnoticed.
 LEVEL_CURRENT_US = 100_000
 LEVEL_RECHECK_US = 10_000  # A call that waits for such a message looks again at this interval.
@@ -47,20 +52,6 @@ class Phase(Enum):
     GREETING = "connected, but the node does not answer"
     REFUSED = "refused"
     READY = "ready"
-
-
-@dataclass(frozen=True, slots=True)
-class Traffic:
-    """The kernel's statistics of a connection.
-
-    `quiet_us`: the time since data last arrived. `received`, `delivered`: total bytes received, and acknowledged by the
-    peer. `is_jammed`: more is queued for sending than the link carries.
-    """
-
-    quiet_us: int
-    received: int
-    delivered: int
-    is_jammed: bool
 
 
 class Connection:
@@ -90,9 +81,13 @@ class Connection:
         self.progress_us = 0  # when a partial message last made progress while an answer was pending
         self._polled_us = 0  # when the kernel was last asked
         # The statistics at the first poll of a wait, or at the last progress since.
-        self._baseline = Traffic(0, 0, 0, is_jammed=False)
+        self._baseline = NO_TRAFFIC
         self._baseline_wait_us = 0  # the value of `waiting_since_us` for which `_baseline` is valid
         self._pings_unanswered = 0
+        self._unheard_since_us = 0  # when the oldest unanswered ping was sent, or an upload last moved; 0 if none
+        self._unheard_max_us = UNHEARD_US
+        self._probed_us = 0
+        self._probed_traffic = NO_TRAFFIC  # the statistics at the last probe
         self.next_ping_us = 0  # when the next ping is due or, before the handshake, the next `Hello`
         self._ping_interval_us = PING_INTERVAL_US
 
@@ -165,6 +160,7 @@ class Connection:
         # The node read its clock before the message travelled, so the offset is too small rather than too large.
         self._clock_offset_us = self._highest_offset_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
+        self._unheard_since_us, self._probed_traffic = 0, NO_TRAFFIC
         self._pings_unanswered = 0
         self._schedule_ping(now_us)
 
@@ -189,10 +185,25 @@ class Connection:
         self._pings_unanswered = 0
 
     def ponged(self, pong: Pong, now_us: int) -> None:
-        """Update the offset of the node's clock."""
+        """Update the offset of the node's clock, and record that the node has heard a ping."""
+        if not pong.is_probe:
+            self._unheard_since_us = 0
         self._clock_offset_us = pong.time_us - now_us
         drift_us = self._ping_interval_us // 20  # far more than two clocks drift apart between two pings
         self._highest_offset_us = max(self._clock_offset_us, self._highest_offset_us - drift_us)
+
+    def probed(self, probe: Pong, traffic: Traffic | None, now_us: int) -> bool:
+        """Handle a probe, and return False if the node has not heard this client's pings for too long."""
+        if now_us - self._probed_us >= UNHEARD_RESET_US:
+            self._unheard_max_us = UNHEARD_US
+        if traffic is not None and traffic.is_draining(self._probed_traffic):
+            self._unheard_since_us = now_us
+        self._probed_us, self._probed_traffic = now_us, traffic or NO_TRAFFIC
+        # The probe may be old: it has waited behind other messages, or while this program was paused.
+        if not 0 < self._unheard_since_us <= self.local_time_us(probe.time_us) - self._unheard_max_us:
+            return True
+        self._unheard_max_us *= 2
+        return False
 
     def ping(self, now_us: int, clock: int) -> bool:
         """Ping the node, or return False if too many pings in a row have had no answer."""
@@ -200,6 +211,7 @@ class Connection:
             return False
         self.send(now_us, CLIENT_CODEC.encode(Ping(clock)))
         self._pings_unanswered += 1
+        self._unheard_since_us = self._unheard_since_us or now_us
         self._schedule_ping(now_us)
         return True
 
@@ -235,10 +247,7 @@ class Connection:
         if self._baseline_wait_us != self.waiting_since_us:
             self._baseline_wait_us = self.waiting_since_us
             self._baseline = traffic
-        # Delivery alone proves nothing: the kernel of a stopped process accepts small messages for a long time.
-        elif traffic.received >= self._baseline.received + PROGRESS_BYTES or (
-            traffic.is_jammed and traffic.delivered >= self._baseline.delivered + PROGRESS_BYTES
-        ):
+        elif traffic.received >= self._baseline.received + PROGRESS_BYTES or traffic.is_draining(self._baseline):
             self._baseline = traffic
             self.progress_us = now_us
             self._pings_unanswered = 0

@@ -46,7 +46,7 @@ Frames = Sequence[Frame]
 class ReadConsistency(Struct, frozen=True):
     """The consistency of a read: linearizable or not, and the position that its partition must have reached.
 
-    `fresh`: the read goes to the leader. `at_least`: the position to be reached.
+    `fresh`: only the leader may answer. `at_least`: the position to be reached.
     `begun`: it needs no confirmation of leadership, because its first page had one, or with `consistency="leader"`.
     """
 
@@ -243,7 +243,14 @@ def get_version(
         f"asking for the version of stream {stream!r} (partition {partition})",
         timeout_us,
         lambda number, deadline_us: GetVersion(
-            number, partition, origin.context, stream, consistency.confirmed, consistency.at_least, deadline_us
+            number,
+            partition,
+            origin.context,
+            stream,
+            consistency.confirmed,
+            consistency.at_least,
+            deadline_us,
+            consistency.fresh,
         ),
         VersionIs,
         accept,
@@ -279,6 +286,7 @@ def read_chunk(
             consistency.confirmed,
             consistency.at_least,
             deadline_us,
+            consistency.fresh,
         )
 
     def accept(message: StreamIs, frames: Frames) -> StreamChunk:
@@ -326,6 +334,7 @@ def list_streams(
             fresh=consistency.confirmed,
             at_least=consistency.at_least,
             deadline_us=deadline_us,
+            leader_only=consistency.fresh,
         )
 
     return Request(
@@ -374,6 +383,7 @@ def read_range(
             deadline_us,
             event_filter.query,
             row_bytes_max,
+            consistency.fresh,
         )
 
     def accept(message: AllIs, frames: Frames) -> ContextRange:
@@ -412,7 +422,13 @@ def get_position(origin: Origin, partition: int, consistency: ReadConsistency, t
         f"asking for the newest position (partition {partition})",
         timeout_us,
         lambda number, deadline_us: GetPosition(
-            number, partition, origin.context, consistency.confirmed, consistency.at_least, deadline_us
+            number,
+            partition,
+            origin.context,
+            consistency.confirmed,
+            consistency.at_least,
+            deadline_us,
+            leader_only=consistency.fresh,
         ),
         PositionIs,
         accept,

@@ -12,7 +12,7 @@ from itertools import count
 
 from msgspec import Struct
 
-from rewind.core.base.connection import TRAFFIC_US, Connection, Phase, Traffic
+from rewind.core.base.connection import TRAFFIC_US, Connection, Phase
 from rewind.core.base.requests import Call, RequestKind
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.pool.keychain import Keychain
@@ -20,10 +20,13 @@ from rewind.core.pool.routing import Routing
 from rewind.errors import AccessDenied, ProtocolError, RewindError, Unavailable
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.clock import HybridClock
-from rewind_cluster.protocol.client_messages import Refused, Welcome
+from rewind_cluster.protocol.client_messages import Pong, Refused, Welcome
+from rewind_cluster.util.traffic import Traffic
 from rewind_cluster.wire import Frame
 
 UNREACHABLE_WARNING_US = 750_000  # nodes that start together with the program are usually reachable by then
+
+FindTraffic = Callable[[str], Traffic | None]  # returns an address's TCP statistics
 
 logger = logging.getLogger("rewind.client")
 
@@ -79,7 +82,7 @@ class Connections:
         self._has_lingering = False  # a seed that is no longer needed stays connected until its write is answered
         self._unreachable_since_us = 0  # since when calls have waited with no node reachable; 0 if none waits
         self._has_warned_unreachable = False
-        self.traffic: Callable[[str], Traffic | None] | None = None  # returns an address's TCP statistics
+        self.traffic: FindTraffic | None = None
         self.dial_wanted()
 
     def __iter__(self) -> Iterator[Connection]:
@@ -164,6 +167,15 @@ class Connections:
                 self.greet(connection, now_us)
             elif not connection.ping(now_us, self._clock.latest):
                 logger.info("node %s at %s answers no pings; connecting again", connection.name, connection.address)
+                self.redial(connection)
+
+    def ponged(self, connection: Connection, pong: Pong, now_us: int) -> None:
+        """Handle a pong, and reconnect if it shows that nothing gets through to the node."""
+        connection.ponged(pong, now_us)
+        if pong.is_probe and connection.ready:
+            traffic = self.traffic(connection.address) if self.traffic else None
+            if not connection.probed(pong, traffic, now_us):
+                logger.info("node %s at %s hears nothing; connecting again", connection.name, connection.address)
                 self.redial(connection)
 
     def _is_alive(self, connection: Connection, now_us: int) -> bool:

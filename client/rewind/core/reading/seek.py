@@ -88,6 +88,7 @@ def seek_time(timestamp: int, origin: Origin, partition: int, consistency: ReadC
             consistency.confirmed,
             consistency.at_least,
             deadline_us=deadline_us,
+            leader_only=consistency.fresh,
         ),
         TimeIs,
         lambda message, _: SeekResult(message.after, message.position),
@@ -115,5 +116,6 @@ def seek_checkpoint_limit(
         at_least=consistency.at_least,
         deadline_us=deadline_us,
         ancestor=ancestor,
+        leader_only=consistency.fresh,
     )
     return request

@@ -224,14 +224,14 @@ class ClientProtocol:
     def _probe(self, client: Client) -> None:
         """Probe a silent client. If it has disconnected, the send fails and `disconnected` drops its state.
 
-        If it is still connected, it learns that this node is alive, and keeps the connection.
+        If it is still connected, it learns that this node is alive, but does not hear it.
         """
         state = self._state
         if state.now_us - client.heard_us >= SILENCE_US_MAX:
             self._forget(client.route)
         elif state.now_us - client.probed_us >= PING_INTERVAL_US:
             client.probed_us = state.now_us
-            state.outbox.send(client, Pong(state.clock.latest, state.now_us))
+            state.outbox.send(client, Pong(state.clock.latest, state.now_us, is_probe=True))
 
     def broadcast(self, message: object) -> None:
         """Send an unsolicited message to every client."""
@@ -575,7 +575,7 @@ class ClientProtocol:
             return
         if replica is None:
             self._fail_without_replica(client, message.request, message.partition)
-        elif message.fresh and not replica.leading:
+        elif (message.fresh or message.leader_only) and not replica.leading:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif replica.raft.led_term not in (0, replica.led_term):

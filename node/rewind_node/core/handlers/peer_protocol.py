@@ -521,6 +521,7 @@ class PeerProtocol:
     def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         sender = self._state.peers.routes[route]
+        self._state.peers.keep_route(route)
         incarnation = self._state.peers.incarnations.get(sender)
         report = report_of(message, incarnation.nonce if incarnation else b"", self._state.now_us)
         self._learn_wall_clock(sender, message.wall_us)

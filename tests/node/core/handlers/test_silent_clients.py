@@ -23,6 +23,7 @@ def test_a_silent_connected_client_keeps_its_state_and_is_probed(cluster, client
 
     assert client.await_message(lambda message: isinstance(message, VersionIs), host)
     assert 10 <= len(heard) <= LONG_TURNS / 1000, "often enough for a client that counts unanswered pings, no more"
+    assert all(pong.is_probe for pong in heard)
 
 
 def test_the_state_of_a_client_that_is_gone_ends_within_seconds(cluster, client):

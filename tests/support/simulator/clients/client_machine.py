@@ -9,13 +9,13 @@ from state_checks import check_all, check_client
 from rewind.calls.calls import Calls
 from rewind.core.appends.append import Append
 from rewind.core.base import request_types
-from rewind.core.base.connection import Traffic
 from rewind.core.base.requests import Call, Request
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.core import Core
 from rewind.core.feed import SubscriptionState
 from rewind.engine.thread import deliver_to_consumers
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Hello, Welcome
+from rewind_cluster.util.traffic import Traffic
 from rewind_cluster.wire import PROTOCOL_VERSIONS, Frame
 from simulator.connection import DIALLER, Dial, Frames
 from simulator.host import Host
@@ -63,7 +63,7 @@ class ClientMachine(Machine):
             self.core.watch(self._traffic)
 
     def _traffic(self, address: str) -> Traffic | None:
-        """Return the kernel's statistics. Bytes arrive while heartbeats are answered, and no message is ever partial."""
+        """Return the kernel's statistics. Bytes arrive while heartbeats are answered, and no message is partial."""
         connection = self._dials[address][1].connection if address in self._dials else None
         if connection is None:
             return None

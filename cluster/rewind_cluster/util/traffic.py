@@ -9,12 +9,36 @@ import socket
 import stat
 import struct
 import sys
+from dataclasses import dataclass
 
-from rewind.core.base.connection import Traffic
-
+PROGRESS_BYTES = 1024  # pings and heartbeats amount to far less between two polls
 # Four fields of `struct tcp_info` (linux/tcp.h), which only grows at its end:
 # tcpi_last_data_recv, tcpi_bytes_acked, tcpi_bytes_received and tcpi_notsent_bytes.
 _INFO = struct.Struct("=52xI64xQQ8xI")
+
+
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """The kernel's statistics of a connection.
+
+    `quiet_us`: the time since data last arrived. `received`, `delivered`: total bytes received, and acknowledged by the
+    peer. `is_jammed`: more is queued for sending than the link carries.
+    """
+
+    quiet_us: int
+    received: int
+    delivered: int
+    is_jammed: bool
+
+    def is_draining(self, before: "Traffic") -> bool:
+        """Return whether a backlog is being sent, and more of it has been delivered than `before`.
+
+        Delivery alone proves nothing: a stopped process's kernel and a broken proxy accept small messages for long.
+        """
+        return self.is_jammed and self.delivered >= before.delivered + PROGRESS_BYTES
+
+
+NO_TRAFFIC = Traffic(0, 0, 0, is_jammed=False)
 
 
 def is_supported() -> bool:

@@ -22,9 +22,12 @@ def test_every_invariant_holds_across_disasters(seed: int) -> None:
     assert outcome.counts["cluster"]["recovery points"]
 
 
-@pytest.mark.parametrize("seed", [1_000_007, 3_000_017], ids=["crash of a machine", "loss of a machine"])
-def test_a_disaster_run_does_not_draw_the_faults_of_shared_machines(seed: int) -> None:
-    assert not run(draw_plan(seed)).findings
+@pytest.mark.parametrize("disaster", ["lost-majority", "total-loss"])
+def test_every_invariant_holds_across_a_disaster_on_shared_machines(disaster: str) -> None:
+    plans = (draw_plan(seed) for seed in range(FIRST_SEED, FIRST_SEED + 200))
+    plan = next(each for each in plans if each.shape.machines and disaster in {fault.kind for fault in each.faults})
+
+    assert not run(plan).findings
 
 
 @pytest.mark.parametrize("first", [FIRST_SEED, 2_000_001, SPLIT_SEEDS[0], 4_000_001])
@@ -33,7 +36,6 @@ def test_the_faults_of_a_plan_name_only_nodes_that_it_has(first: int) -> None:
         nodes = {node for fault in plan.faults if fault.kind.startswith("machine") for node in fault.nodes}
 
         assert nodes <= set(range(plan.shape.nodes + plan.shape.late_nodes))
-        assert not plan.shape.machines
 
 
 def test_the_seeds_have_every_disaster_and_circumstance() -> None:
@@ -83,7 +85,7 @@ def test_streams_in_the_wrong_child_are_found(monkeypatch: pytest.MonkeyPatch) -
     assert any("Traceback" not in finding.text for finding in outcome.findings)
 
 
-def test_a_link_is_slowed_only_once_a_recovered_partition_has_a_majority_without_it() -> None:
+def test_a_recovered_partition_makes_progress_although_its_majority_needs_a_slow_link() -> None:
     plan = draw_plan(3_820_011)
     assert [fault.kind for fault in plan.faults][-1] == "slow-link"
 

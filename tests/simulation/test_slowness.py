@@ -3,10 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from planted.catalogue import PLANTS
 from planted.plant import Change, Plant, planted
 from simulator import liveness
-from simulator.faults.slowness import BUSY, DELAY, DISK, DISTANT, LINK, MIXES, READER, SEEDS
-from simulator.findings import CONSUMER_BEHIND, READS_STARVE, WORK_AT_SLOW_NODE, WRONGLY_SLOW
+from simulator.faults.slowness import BUSY, DELAY, DISK, DISTANT, DOWN, LINK, LONG_DELAY, MIXES, READER, SEEDS
+from simulator.findings import CONSUMER_BEHIND, NO_SERVICE, READS_STARVE, WORK_AT_SLOW_NODE, WRONGLY_SLOW
 from simulator.network import CALM
 from simulator.plan import Fault, Plan
 from simulator.profiles import draw_plan
@@ -96,6 +97,26 @@ def test_a_node_that_blames_its_link_for_its_load_or_its_distance_is_found(kind,
         assert findings_under(kind, monkeypatch) == {WRONGLY_SLOW}
 
 
+def plan_with_a_node_down(kind):
+    shape = replace(draw_plan(SEEDS[0]).shape, network=CALM, large=False, clients=1)
+    at_us = shape.duration_us - 1
+    return Plan(SEEDS[0], shape, (Fault(at_us, kind, (0,), 0, 1), Fault(at_us, DOWN, (1,), 0, 1)), ())
+
+
+@pytest.mark.parametrize("kind", [LONG_DELAY, LINK])
+def test_appends_end_although_the_majority_needs_a_slow_link(kind):
+    assert run(plan_with_a_node_down(kind)).findings == ()
+
+
+@pytest.mark.parametrize("bug", ["elections without backoff", "new leader without patience"])
+def test_elections_that_never_end_over_a_slow_link_are_found(bug, monkeypatch):
+    monkeypatch.setattr("simulator.faults.slowness.LONG_DELAY_US", (1_100_000, 1_100_000))
+    monkeypatch.setattr(liveness, "ELECTED_US", 40_000_000)
+
+    with planted(PLANTS[bug]):
+        assert NO_SERVICE in {finding.kind for finding in run(plan_with_a_node_down(LONG_DELAY)).findings}
+
+
 def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
     assert run(draw_plan(SEEDS[0])).findings == ()
 
@@ -106,11 +127,10 @@ def test_the_end_of_another_fault_does_not_heal_a_degraded_disk(monkeypatch):
     assert run(draw_plan(801_222)).findings == ()
 
 
-def test_a_corrupt_replica_is_repaired_although_a_slow_link_prevents_an_election(monkeypatch):
+def test_a_corrupt_replica_is_repaired_although_its_election_needs_a_slow_link(monkeypatch):
     monkeypatch.setattr("simulator.faults.slowness.MIXES", MIXES[:5])  # The seed then draws that link.
+    monkeypatch.setattr("simulator.faults.slowness.DOWN_CHANCE", 0)
     plan = draw_plan(800_143)
-    faults = sorted(
-        [*plan.faults, Fault(1_292_320, "flip-record", (1,), 23_419, 3_726_092_368)], key=lambda each: each.at_us
-    )
+    assert {"flip-record", LINK} <= {fault.kind for fault in plan.faults}
 
-    assert run(replace(plan, faults=tuple(faults))).findings == ()
+    assert run(plan).findings == ()

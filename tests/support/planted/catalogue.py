@@ -3,6 +3,7 @@
 from planted import (
     appends,
     clients,
+    connections,
     consensus,
     consumers,
     disasters,
@@ -35,6 +36,7 @@ MODULES = (
     places,
     marks,
     health,
+    connections,
     ordering,
     disasters,
     tags,

@@ -9,7 +9,6 @@ dialled finds out by its heartbeats, the other never. A bulk link has no heartbe
 """
 
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -21,6 +20,8 @@ from rewind_node.network.links import HEARTBEAT_IVL_MS, HEARTBEAT_TIMEOUT_MS, RE
 from simulator.connection import DIALLER, LISTENER, Connection, Dial, Frames
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from simulator.host import Host
     from simulator.machine import Machine
     from simulator.world import World

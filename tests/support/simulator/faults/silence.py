@@ -7,16 +7,17 @@ Ordinary appends count as large enough for a bulk link.
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
 from rewind_node.core import steady
-from rewind_node.network import peers
+from rewind_node.network import bulk_monitor, peers
 from simulator.connection import DIALLER, LISTENER, Connection, Frames
 from simulator.faults.fault_actions import ActiveFault
 from simulator.findings import SILENCE_UNNOTICED, Finding
+from simulator.network import RAFT_BATCH_CODES
 from simulator.plan import Fault, Shape
 from simulator.world import World
 
@@ -25,11 +26,13 @@ DURATION_US = 5_000_000
 FIRST_US = 1_200_000
 BULK_BYTES = (150, 300, 600)  # from each append with an event to few of them
 MESSAGE_BYTES = 150  # A message of this size has events, or is a handshake.
-LOSSES_MAX = 2  # of successive connections to one address: together they outlast the delay of the health signals
+LOSSES = (1, 2)  # of successive connections to one address: two outlast the delay of the health signals
 NOTICED_US = 30_000_000  # The third loss of a bulk link takes 16 s, after restarts and elections.
 POLL_US = 250_000
-IDLE, IN_MESSAGE, ONE_WAY = "silent-connection", "silent-in-message", "silent-one-way"
+IDLE, ONE_WAY = "silent-connection", "silent-one-way"
+IN_MESSAGE, IN_APPEND = "silent-in-message", "silent-in-append"
 BULK, MAIN, CLIENT = "bulk", "main", "client"
+TARGETS = ((BULK,), (BULK,), (BULK,), (CLIENT,), (CLIENT,), (MAIN,), (BULK, CLIENT))
 
 
 def silent_shape(shape: Shape) -> Shape:
@@ -40,7 +43,7 @@ def silent_shape(shape: Shape) -> Shape:
 def draw_silent_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     """Return one to three faults that silence connections, and up to two ordinary ones."""
     faults = random.sample(ordinary, min(len(ordinary), random.randint(0, 2)))
-    for kind in random.choices((IDLE, IDLE, IN_MESSAGE, IN_MESSAGE, ONE_WAY), k=random.randint(1, 3)):
+    for kind in random.choices((IDLE, IDLE, IN_MESSAGE, IN_APPEND, ONE_WAY), k=random.randint(1, 3)):
         nodes = tuple(random.sample(range(shape.nodes), random.choice((1, shape.nodes))))
         faults.append(Fault(random.randrange(FIRST_US, shape.duration_us), kind, nodes, 0, random.getrandbits(32)))
     return faults
@@ -50,7 +53,9 @@ def draw_silent_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> l
 def small_bulk_limit(seed: int) -> Iterator[None]:
     """Lower the bytes in flight from which a follower gets a bulk link, within the block."""
     size = BULK_BYTES[seed % len(BULK_BYTES)]
-    with patch.object(peers, "BULK_BYTES", size), patch.object(steady, "BULK_BYTES", size):
+    with ExitStack() as stack:
+        for module in (peers, steady, bulk_monitor):
+            stack.enter_context(patch.object(module, "BULK_BYTES", size))
         yield
 
 
@@ -60,7 +65,7 @@ def _kind_of(connection: Connection) -> str:
 
 def _draw_target(it: ActiveFault) -> Callable[[Connection], bool]:
     """Return whether a connection is struck: it leads to one of the fault's hosts, and is of a drawn kind."""
-    kinds = it.random.choice(((BULK,), (BULK,), (BULK,), (CLIENT,), (CLIENT,), (MAIN,), (BULK, CLIENT)))
+    kinds = it.random.choice(TARGETS)
     return lambda connection: connection.host in it.hosts and _kind_of(connection) in kinds
 
 
@@ -83,14 +88,21 @@ def silence_one_way(it: ActiveFault) -> None:
 
 
 def silence_in_message(it: ActiveFault) -> None:
-    """Silence connections during their next large message, and perhaps their successors too."""
-    is_target, losses_max = _draw_target(it), it.random.randint(1, LOSSES_MAX)
+    """Silence connections during a large message, and perhaps their successors too.
+
+    `IN_APPEND` spares the handshakes of nodes and strikes the next message, so a partition can stall with all its
+    followers at the same entry.
+    """
+    is_target, losses_max = _draw_target(it), it.random.choice(LOSSES)
     losses = Counter[tuple[int, str]]()
 
     def strike(connection: Connection, frames: Frames) -> None:
         route = connection.dial.machine.number, connection.dial.address
         is_due = losses[route] < losses_max and sum(map(len, frames)) >= MESSAGE_BYTES
-        if is_due and is_target(connection) and not connection.swallowed and it.random.random() < 0.5:
+        if not is_due or not is_target(connection) or connection.swallowed:
+            return
+        is_append = connection.port == "client" or frames[0][1:2] in RAFT_BATCH_CODES
+        if is_append if it.fault.kind == IN_APPEND else it.random.random() < 0.5:
             losses[route] += 1
             _silence(it, connection)
 
@@ -115,5 +127,6 @@ def check_noticed(world: World) -> list[Finding]:
 SILENT_FAULTS: Mapping[str, Callable[[ActiveFault], None]] = {
     IDLE: silence_now,
     IN_MESSAGE: silence_in_message,
+    IN_APPEND: silence_in_message,
     ONE_WAY: silence_one_way,
 }

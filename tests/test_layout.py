@@ -233,7 +233,7 @@ def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]
 def test_the_core_of_a_node_imports_no_sockets(graph):
     used = {name for name in reached(graph, "rewind_node.core.node") if name.startswith("rewind_node.network.")}
 
-    assert used == {f"rewind_node.network.{name}" for name in ("clients", "frames", "peers")}
+    assert used == {f"rewind_node.network.{name}" for name in ("bulk_monitor", "clients", "frames", "peers")}
 
 
 def long_calls(node: ast.AST, function: str = "") -> Iterator[str]:

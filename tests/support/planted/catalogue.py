@@ -3,6 +3,7 @@
 from planted import (
     appends,
     clients,
+    connections,
     consensus,
     consumers,
     disasters,
@@ -37,6 +38,7 @@ MODULES = (
     places,
     marks,
     health,
+    connections,
     ordering,
     disasters,
     tags,

@@ -25,6 +25,7 @@ from simulator.faults import (
     reverted_disks,
     scattered_damage,
     shared_machines,
+    silence,
     slowness,
 )
 from simulator.faults.clock_faults import draw_clock_faults
@@ -162,8 +163,14 @@ def _shape_of(seed: int, profile: Profile) -> Shape:
         shape = small_runs.small_shape(source(seed, "miniature shape"), shape)
     if seed >= short_runs.FIRST_SEED:
         shape = short_runs.short_shape(source(seed, "short shape"), shape, short_runs.theme_of(seed))
+    return _shape_of_range(seed, shape, random)
+
+
+def _shape_of_range(seed: int, shape: Shape, random: Random) -> Shape:
     if seed in slowness.SEEDS:
         return slowness.slow_shape(shape)
+    if seed in silence.SEEDS:
+        return silence.silent_shape(shape)
     if seed in shared_machines.SEEDS:
         return shared_machines.shared_shape(random, shape)
     if seed in reverted_disks.SEEDS:
@@ -173,7 +180,7 @@ def _shape_of(seed: int, profile: Profile) -> Shape:
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
 
 
-def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
+def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:  # noqa: PLR0911 - one a range
     """Return the ordinary faults, or some of them, with those of the seed's range."""
     if seed < elastic.FIRST_SEED:
         faults = ordinary + (draw_identity_faults(source(seed, "identities"), shape) if seed >= FIRST_SEED else [])
@@ -196,6 +203,8 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
 def _short_run_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     if shape.slow:
         return slowness.draw_slow_faults(source(seed, "slowness"), shape, ordinary)
+    if shape.silent:
+        return silence.draw_silent_faults(source(seed, "silence"), shape, ordinary)
     if shape.machines:
         return shared_machines.draw_machine_faults(source(seed, "machines"), shape, ordinary)
     if seed in reverted_disks.SEEDS:

@@ -180,7 +180,7 @@ def _shape_of_range(seed: int, shape: Shape, random: Random) -> Shape:
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
 
 
-def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:  # noqa: PLR0911 - one a range
+def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     """Return the ordinary faults, or some of them, with those of the seed's range."""
     if seed < elastic.FIRST_SEED:
         faults = ordinary + (draw_identity_faults(source(seed, "identities"), shape) if seed >= FIRST_SEED else [])

@@ -17,6 +17,7 @@ from psycopg.postgres import types
 from psycopg.types.json import set_json_loads
 from psycopg.types.string import TextLoader
 
+from rewind.cli.moving.sources.postgresql_connection import WatchedConnection
 from rewind.cli.moving.sources.source import (
     ABORT_WAIT_S,
     INTEGER,
@@ -105,7 +106,7 @@ class PostgreSQL(Source):
         self._tables: set[int] = set()
 
     def _connect(self) -> None:
-        self.connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._parameters)
+        self.connection = WatchedConnection.open(self._parameters)
         set_json_loads(msgspec.Raw, self.connection)
         for name in ("date", "timestamp", "timestamptz"):
             self.connection.adapters.register_loader(name, _TimeLoader)
@@ -140,7 +141,7 @@ class PostgreSQL(Source):
         if is_new:
             self._connect()
         try:
-            self.connection.execute(BEGIN)
+            self.connection.begin(BEGIN)
         except psycopg.Error:
             if is_new or not self.connection.broken:
                 raise

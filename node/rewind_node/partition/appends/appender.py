@@ -12,7 +12,8 @@ An append goes through three stages, which are the sections of `Appender`:
 
 A client numbers the appends of its session, and may use `SESSION_WINDOW` numbers from its low-water mark (`low`) on. It
 sends them in order to one leader during a *send epoch*. `refuse` ends the epoch, so that no append overtakes the
-refused one, and the client resends them all. The code `OPEN` means that an append may or may not take effect.
+refused one, and the client resends them all. The code `OPEN` means that an append may or may not take effect. If a
+number comes again with other events, two processes share the session, and the second is sent to open its own.
 
 `rewind_node.partition.appends.steady` has short forms for single appends. No state here outlives the term.
 """
@@ -47,6 +48,7 @@ from rewind_node.partition.appends.append_validation import (
     ValidatedRun,
 )
 from rewind_node.partition.appends.conditions import Conditions, Repetition
+from rewind_node.partition.appends.retries import Retries
 from rewind_node.partition.appends.uncommitted_state import (
     EVICTED,
     Draft,
@@ -65,7 +67,7 @@ from rewind_node.partition.deletion.contexts import DELETED
 from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.partition.replica import Replica
-from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING, Waiting
 
 # A draft of this size is closed, because replication and reads move whole entries.
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024
@@ -73,6 +75,13 @@ TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted bytes per leader; beyond that, 
 CONFLICTS_MAX = 4096  # pending refusals per leader; each holds its events' fingerprints
 OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a client needs only one
 _BODY_BYTES = attrgetter("body_bytes")
+
+
+class _NumberTakenError(Exception):
+    """A sequence number belongs to another append than the one that has come with it. `rest` begins with that one."""
+
+    def __init__(self, rest: Sequence[AppendRun]) -> None:
+        self.rest = rest
 
 
 class Appender:
@@ -159,10 +168,15 @@ class Appender:
         else:
             session.low = max(session.low, batch.low)
             for number, run in enumerate(runs, 1):
-                if not self._accept_run(send_epoch, run, context, session) and (
-                    unhandled := self._append_singles(send_epoch, run, context, session)
-                ):
-                    return self._stop(send_epoch, [*unhandled, *runs[number:]])
+                try:
+                    if not self._accept_run(send_epoch, run, context, session) and (
+                        unhandled := self._append_singles(send_epoch, run, context, session)
+                    ):
+                        return self._stop(send_epoch, [*unhandled, *runs[number:]])
+                except _NumberTakenError as error:
+                    text = f"number {error.rest[0].first_sequence} is another append's: was this process cloned?"
+                    self.refuse(send_epoch, [*error.rest, *runs[number:]], Code.SETTLED, text)
+                    break
         return ()
 
     def _stop(self, send_epoch: SendEpoch, rest: Sequence[AppendRun]) -> Sequence[AppendRun]:
@@ -259,7 +273,16 @@ class Appender:
         if send_epoch in self._cache.waits:
             return [run]  # It stays whole, and may then be accepted at once.
         singles = self._split(send_epoch, run)
+        retries = None
         for offset, single in enumerate(singles):
+            if session.low <= single.first_sequence and (
+                single.first_sequence <= session.pending.last or self.conflicts.pending
+            ):
+                retries = retries or Retries(self._reader, self._uncommitted, context.number)
+                if (is_own := self._owns_number(send_epoch, single, session, retries)) is WAITING:
+                    return singles[offset:]
+                if not is_own:
+                    raise _NumberTakenError(singles[offset:])
             if self._deduplicate(send_epoch, single, session):
                 continue
             if single.first_sequence >= session.low + SESSION_WINDOW or self.tail_bytes > TAIL_BYTES_MAX:
@@ -268,6 +291,21 @@ class Appender:
             if send_epoch in self._cache.waits:
                 return singles[offset:]
         return ()
+
+    def _owns_number(
+        self, send_epoch: SendEpoch, single: AppendRun, session: TailSession, retries: Retries
+    ) -> bool | Waiting:
+        """Return whether an append's sequence number is new, or has come with the same events before."""
+        sequence, applied = single.first_sequence, self._index.sessions.find(send_epoch.session)
+        try:
+            if applied is not None and (answer := applied.answer(sequence)) is not None:
+                return self._cache.attempt(send_epoch, retries.repeats_applied, single, answer, urgent=True)
+            if (pending := session.pending.find(sequence)) is not None:
+                return retries.repeats_pending(single, pending, (*self._drafts.values(), *self._closed))
+            conflict = self.conflicts.pending.get((send_epoch.session, sequence))
+            return conflict is None or retries.repeats_conflict(single, conflict)
+        except ProtocolError:  # Its events cannot be read, and the first ones could.
+            return False
 
     def _deduplicate(self, send_epoch: SendEpoch, single: AppendRun, session: TailSession) -> bool:
         """Deduplicate a retry: repeat its answer, or let it wait for the attempt in flight. False if it is new."""

@@ -102,6 +102,7 @@ class UncommittedState:
         self._marks: dict[int, dict[str, int]] = {}  # a full copy of each context's marks, made on first use
         self._opened: set[int] = set()  # sessions that the tail opens
         self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # entry index → its waiters, and the entry
+        self._restored: dict[Pending, tuple[int, int]] = {}  # offset and length of the earlier leaders' records
         self.watermarks = index.deletions.watermarks.copy()
         self.applied_head: Callable[[int, str], int] = index.streams.head
         entries = list(tail)
@@ -137,6 +138,7 @@ class UncommittedState:
         if entry.kind is not EntryKind.RECORDS:
             return
         for record in iterate_body(entry.body):
+            known = len(waiters.pending)
             if record.kind == RUN:
                 run = unpack_run(record.payload)
                 if not self._has_expired(entry):
@@ -156,6 +158,7 @@ class UncommittedState:
                 session, sequence, low, marks = unpack_marking(record.payload)
                 self.marks(entry.context).update(marks)
                 self._restore_numbers(waiters, low, Pending(session, sequence, sequence, []))
+            self._restored |= dict.fromkeys(waiters.pending[known:], (record.offset, record.length))
         if entry.event_count:
             self.positions[entry.context] = entry.first_position + entry.event_count - 1
 
@@ -182,6 +185,19 @@ class UncommittedState:
         """Return an entry's records if this leader proposed it, which saves decoding its body; otherwise None."""
         waiters = self._waiters.get(entry.index)
         return None if waiters is None else waiters[0].records or None
+
+    def record_of(self, pending: Pending, drafts: Iterable["Draft"]) -> tuple[int, bytes]:
+        """Return the context and the packed record of pending sequence numbers, from the drafts or from the tail."""
+        for draft in drafts:
+            if pending in draft.waiters.pending:
+                return draft.context, draft.records[draft.waiters.pending.index(pending)]
+        waiters, entry = next(each for each in self._waiters.values() if pending in each[0].pending)
+        if pending in self._restored:
+            offset, length = self._restored[pending]
+        else:
+            record = waiters.records[waiters.pending.index(pending)]
+            offset, length = record.offset, record.length
+        return entry.context, bytes(entry.body[offset : offset + length])
 
     def position(self, context: int) -> int:
         """Return the newest position of a context at the tail."""

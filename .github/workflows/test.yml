@@ -25,3 +25,19 @@ jobs:
       - run: ./run ${{ matrix.task }}
         env:
           PYTHON: python
+  memory: # what the manual offers without Linux: `MemoryCluster`, and `rewind-node dev --memory`
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install ".[node]"
+      - run: python tests/node/tools/local/programs/without_linux.py

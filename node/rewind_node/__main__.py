@@ -13,15 +13,17 @@ from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
 LINUX_COMMANDS = ("run", "dev", "demo")  # these start nodes; a key can be made on any system
+PORTABLE = {"--memory", "--help", "-h"}  # with these flags, they need nothing of Linux
 GC_ALLOCATIONS = 50_000  # allocations between two garbage collections; imports create no garbage
 
 
 def main() -> None:
     """Run the command and exit."""
-    if sys.platform != "linux" and sys.argv[1:2] and sys.argv[1] in LINUX_COMMANDS:
+    if sys.platform != "linux" and sys.argv[1:2] and sys.argv[1] in LINUX_COMMANDS and not PORTABLE & {*sys.argv}:
         sys.stderr.write(
             f"rewind-node: a node needs Linux, and this system is {sys.platform}; run it in a container or a virtual "
-            "machine (deploy/container/compose.yaml starts three). The client library and `rewind` work here\n"
+            "machine (deploy/container/compose.yaml starts three). `rewind-node dev --memory`, the client library "
+            "and `rewind` work here\n"
         )
         sys.exit(UsageError.code)
     if text := missing_extra("a node", "node", EXTRA_MODULES):

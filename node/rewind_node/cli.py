@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 import click
 import structlog
+from click.core import ParameterSource
 
 from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
@@ -216,8 +217,18 @@ def _discard_output() -> None:
 )
 @click.option("--port-base", type=click.IntRange(1024, 64_000), default=7070, show_default=True, help="First port.")
 @click.option("--gateway", is_flag=True, help="Also run an HTTP gateway for other languages, at the first port + 3.")
-def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int, gateway: bool) -> int:
+@click.option("--memory", is_flag=True, help="Run one node that keeps its events in memory, and needs no Linux.")
+def dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: int, gateway: bool, memory: bool) -> int:
     """Run a local cluster of real processes in the foreground. Kill its nodes as you like: they come back."""
+    if memory:
+        has_nodes = click.get_current_context().get_parameter_source("nodes") is ParameterSource.COMMANDLINE
+        if data_dir or (has_nodes and nodes > 1):
+            raise click.UsageError("--memory runs one node and keeps no data: leave out --nodes and --data-dir")
+        if gateway:
+            raise click.UsageError("--memory starts no gateway: run `rewind gateway` in another terminal")
+        from rewind_node.tools.local.dev_in_memory import run_in_memory  # noqa: PLC0415 - see the module's docstring
+
+        return run_in_memory(partitions=partitions, port=port_base)
     from rewind_node.tools.local.dev import run_dev  # noqa: PLC0415 - see the module's docstring
 
     return run_dev(nodes=nodes, partitions=partitions, data_dir=data_dir, port_base=port_base, has_gateway=gateway)

@@ -27,12 +27,13 @@ from rewind_cluster.protocol.group_messages import COORDINATOR_GRACE_US
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.version import VERSION
+from rewind_node.config.addresses import PORT_MAX
 from rewind_node.config.options import DEFAULTS, Plan
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.loop import monotonic_us, turn, wall_us
 from rewind_node.network.frames import ANONYMOUS, Caller, Frames, OnClientMessage, OnMessage
 from rewind_node.network.transport import Transport
-from rewind_node.storage.data_directory import init_or_check_format
+from rewind_node.storage.base.layout import NODE, WHOLE_ENTRIES, format_row
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
 
@@ -57,15 +58,18 @@ class MemoryCluster:
 
     It has no keys: where `REWIND_CREDENTIALS` may be set, connect with `credentials=""`.
 
-    `partitions`: as many as your real cluster has, so that the same streams share a partition.
+    `partitions`: as many as your real cluster has, so that the same streams share a partition. `port`: the
+    one to listen on, or 0 for any that is free.
 
     A failure lasts for a `with` block. Clients try again until their `timeout`, so give those calls a short one.
     """
 
-    def __init__(self, *, partitions: int = PARTITIONS) -> None:
+    def __init__(self, *, partitions: int = PARTITIONS, port: int = 0) -> None:
         if type(partitions) is not int or not 1 <= partitions <= PARTITIONS_MAX:
             raise ValueError(f"partitions must be a number from 1 to {PARTITIONS_MAX}, not {partitions!r}")
-        self._transport = _FailingTransport()
+        if type(port) is not int or not 0 <= port <= PORT_MAX:
+            raise ValueError(f"port must be a number from 0 to {PORT_MAX}, not {port!r}")
+        self._transport = _FailingTransport(port)
         self._node = _bootstrap(self._transport, partitions)
         self._turn_lock = threading.Lock()  # failures begin and end between two turns
         self._closed = False
@@ -129,7 +133,9 @@ class MemoryCluster:
 def _bootstrap(transport: Transport, partitions: int) -> Node:
     """Return a node that leads a new cluster. Its first seconds are fast-forwarded on clocks that were set back."""
     engine = MemoryEngine()
-    init_or_check_format(engine)
+    engine.create_table(NODE)  # `data_directory` has a function for this, but cannot be imported on Windows.
+    engine.put(NODE, [format_row(WHOLE_ENTRIES)])
+    engine.commit()
     store = Store(engine)
     address, peer_address = transport.addresses()
     me = NodeInfo(
@@ -165,8 +171,8 @@ def _bootstrap(transport: Transport, partitions: int) -> Node:
 class _FailingTransport(Transport):
     """Sockets that hold messages back during a failure, at most as many as clients have appends in flight."""
 
-    def __init__(self) -> None:
-        super().__init__(ANY_PORT, ANY_PORT)
+    def __init__(self, port: int) -> None:
+        super().__init__(f"127.0.0.1:{port}", ANY_PORT)
         self.failure: _Failure | None = None
         self._appends: list[tuple[bytes, Frames]] = []
         self._answers: list[tuple[bytes, Frames]] = []

@@ -9,34 +9,45 @@ from pathlib import Path
 import pytest
 from real_nodes.cluster import WAIT_MAX_S
 
+from rewind_node.testing import MemoryCluster
+
 pytestmark = pytest.mark.processes
 
 PAGE = (Path(__file__).parents[3] / "docs/tutorial.md").read_text("utf-8")
 SHOWN_PID = "4101"
+STEPS = re.findall(r"^\$ ([^\n]+)\n(.*?)(?=^\$ |^```)", PAGE, re.MULTILINE | re.DOTALL)
+
+
+def save_files(folder, servers):
+    """Save the tutorial's programs, and return the environment in which they run."""
+    for name, source in re.findall(r'```python title="(.+?)"\n(.*?)```', PAGE, re.DOTALL):
+        (folder / name).write_text(source, "utf-8")
+    return os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "REWIND_SERVERS": servers}
+
+
+def check_step(command, shown, folder, environment):
+    words = ["/bin/bash", "-c", command]
+    printed = subprocess.check_output(words, cwd=folder, env=environment, text=True, timeout=WAIT_MAX_S)
+    pattern = ".*".join(map(re.escape, shown.split("…")))
+    assert re.fullmatch(pattern, printed, re.DOTALL), f"$ {command}\n{printed}"
+
+
+def test_it_also_works_on_one_node_in_memory(tmp_path):
+    with MemoryCluster(partitions=4) as cluster:
+        environment = save_files(tmp_path, cluster.url)
+        for command, shown in STEPS:
+            if not command.startswith("rewind status"):
+                check_step(command.removeprefix(f"kill -9 {SHOWN_PID} && "), shown, tmp_path, environment)
 
 
 def test_each_command_prints_what_the_tutorial_shows(make_cluster, tmp_path):
     cluster = make_cluster(nodes=3, partitions=4).serve()
     victim = cluster.nodes[0]
-    environment = os.environ | {
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "REWIND_SERVERS": ",".join(node.address for node in cluster.nodes),
-    }
-    for name, source in re.findall(r'```python title="(.+?)"\n(.*?)```', PAGE, re.DOTALL):
-        (tmp_path / name).write_text(source, "utf-8")
-    steps = re.findall(r"^\$ ([^\n]+)\n(.*?)(?=^\$ |^```)", PAGE, re.MULTILINE | re.DOTALL)
+    environment = save_files(tmp_path, ",".join(node.address for node in cluster.nodes))
 
-    assert len(steps) > 10
-    for command, shown in steps:
-        printed = subprocess.check_output(
-            ["/bin/bash", "-c", command.replace(SHOWN_PID, str(victim.pid))],
-            cwd=tmp_path,
-            env=environment,
-            text=True,
-            timeout=WAIT_MAX_S,
-        )
-        pattern = ".*".join(map(re.escape, shown.split("…")))
-        assert re.fullmatch(pattern, printed, re.DOTALL), f"$ {command}\n{printed}"
+    assert len(STEPS) > 10
+    for command, shown in STEPS:
+        check_step(command.replace(SHOWN_PID, str(victim.pid)), shown, tmp_path, environment)
         if SHOWN_PID in command:
             assert victim.exit_code() is not None
             cluster.start_node(victim)  # as `rewind-node dev` does

@@ -176,6 +176,12 @@ def test_the_guide_compiles_and_prints_what_it_shows(shop, cluster, start_gatewa
 
     assert len(steps) > 5
     assert [(command, run(shop, command)) for command, _ in steps] == steps
+    with rewind.connect(cluster.servers, timeout=60) as store:
+        store.append("order-1", rewind.NewEvent("Withdrawn", b"{}", metadata={"ip": "x"}))
+        assert "unknown type Withdrawn" in run(shop, "npx tsx buy.ts order-1 Bob 500")
+        for field, is_kept in (("$metadata.ip", True), ("buyer", False)):
+            store.erase_fields("order-1", rewind.ALL, [field])
+            assert ("Ada" in run(shop, "npx tsx report.ts")) == is_kept
     assert run(shop, "npx tsx readme.ts") == "1 Placed { book: 'Momo' }\n"
 
 

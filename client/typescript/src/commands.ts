@@ -1,5 +1,5 @@
 import { eventId, eventsAfter, keyOf } from "./command-ids.js";
-import { DeadlineExceeded, EventsDeleted, InvalidArgument, WrongExpectedVersion } from "./errors.js";
+import { DeadlineExceeded, EventsDeleted, InvalidArgument, RewindError, WrongExpectedVersion } from "./errors.js";
 import { type AnyEvent, dataToFold, type ErasedEvent, type NewEvent, type RecordedEvent } from "./events.js";
 import { type CallOptions, type Gateways, refuseUnknown } from "./gateways.js";
 import { kindOf, toJson } from "./json.js";
@@ -19,6 +19,8 @@ export interface Command<State, E extends AnyEvent = AnyEvent, Erased extends bo
   evolve: (state: State, event: FoldedEvent<E, Erased>) => State;
   /** Returns the events to append, or refuses by throwing. It may run again, and must not change the state. */
   decide: (state: State) => readonly NewEvent<E>[] | Promise<readonly NewEvent<E>[]>;
+  /** The types that `evolve` knows. Any other in the stream or in the decision is an error, and is never folded. */
+  types?: readonly E["type"][] | undefined;
   /** The version that the caller has seen, as in a form or an ETag. Leave it out to accept any. */
   expected?: number | undefined;
   /** Makes a repetition, from any process and from Python too, return the first outcome. */
@@ -50,6 +52,7 @@ export class Execution<State> {
   readonly #deadline: number;
   #key: string | undefined;
   #knownTombstone = 0; // a position
+  #lostRaces = 0;
 
   constructor(
     private readonly gateways: Gateways,
@@ -57,8 +60,11 @@ export class Execution<State> {
     private readonly stream: string,
     private readonly command: Command<State>,
   ) {
-    const { initial, evolve, decide, expected, id, partial, erased, signal, timeout, ...unknown } = command;
+    const { initial, evolve, decide, types, expected, id, partial, erased, signal, timeout, ...unknown } = command;
     refuseUnknown(unknown);
+    if (types !== undefined && !(Array.isArray(types) && types.length && types.every((t) => typeof t === "string"))) {
+      throw new InvalidArgument('types must list the types that evolve knows, such as ["Placed", "Paid"]');
+    }
     if (expected !== undefined && !(Number.isSafeInteger(expected) && expected >= 0)) {
       const way = "give a version as a number, 0 for a new stream, or leave it out to accept any";
       throw new InvalidArgument(`expected is the ${typeof expected} ${expected}; ${way}`);
@@ -132,12 +138,16 @@ export class Execution<State> {
   }
 
   #fold(outcome: Outcome<State>, event: RecordedEvent, isOwn: boolean): void {
-    const { partial, erased } = this.command;
+    const { partial, erased, types } = this.command;
     if (!partial && ((!outcome.version && event.version > 1) || isImportedCut(event))) {
       throw new EventsDeleted(`stream ${this.stream} has lost its beginning; give partial: true if the rest is enough`);
     }
     outcome.version = event.version;
     if (event.is_tombstone || event.type === "$timers") return;
+    if (types && !types.includes(event.type)) {
+      const text = `event ${event.version} of stream ${this.stream} has the unknown type ${event.type}`;
+      throw new RewindError(`${text}; handle it in evolve, and add it to types`);
+    }
     if (event.erased && !erased) {
       const text = `event ${event.version} of stream ${this.stream} is erased`;
       throw new EventsDeleted(`${text}; give erased: true, and handle such events in evolve`);
@@ -156,6 +166,8 @@ export class Execution<State> {
     if (decided.some((event) => kindOf(event.data) === "Uint8Array" || (this.#key && event.id))) {
       throw new InvalidArgument("the events of a command have JSON as data, and get their IDs from the command's id");
     }
+    const foreign = decided.find(({ type }) => this.command.types?.includes(type) === false);
+    if (foreign) throw new InvalidArgument(`decide has returned the type ${foreign.type}; add it to types`);
     const key = this.#key;
     const events = decided.map((event, index) => (key ? { ...event, id: eventId(key, index, decided.length) } : event));
     const call = appendCall(this.stream, events, { expected: version });
@@ -171,8 +183,9 @@ export class Execution<State> {
       return { events: JSON.parse(json), state: next, version: result.version, token: result.token };
     } catch (error) {
       // The latter is a conflict with an event that is deleted by now.
-      if (error instanceof WrongExpectedVersion || error instanceof EventsDeleted) return undefined;
-      throw error;
+      if (!(error instanceof WrongExpectedVersion || error instanceof EventsDeleted)) throw error;
+      this.#lostRaces++;
+      return undefined;
     }
   }
 
@@ -180,8 +193,11 @@ export class Execution<State> {
   #timeLeft(): number {
     const left = this.#deadline - performance.now();
     if (left > (this.command.timeout ?? this.gateways.timeout) * TRY_SHARE_MIN) return left;
-    const causes = "other writers, a long history or a slow decide";
-    throw new DeadlineExceeded(`the command on ${this.stream} wrote nothing in time, for ${causes}; raise its timeout`);
+    const races = `it lost ${this.#lostRaces} ${this.#lostRaces === 1 ? "race" : "races"} with other writers`;
+    const cause = this.#lostRaces
+      ? `because ${races}; let a writer that is always busy pause, or raise the timeout`
+      : "for other writers, a long history or a slow decide; raise its timeout";
+    throw new DeadlineExceeded(`the command on ${this.stream} wrote nothing in time, ${cause}`);
   }
 }
 

@@ -15,6 +15,7 @@ export type { CallOptions, ConnectOptions } from "./gateways.js";
 export type { ContextReader, Filter, ReadAllOptions, ReadOptions } from "./reading.js";
 export { connect, type Store } from "./store.js";
 export type { Page, SubscribeOptions } from "./subscription.js";
+export { covers, type MaybeTombstone } from "./tombstones.js";
 export type {
   Append,
   AppendManyOptions,

@@ -66,6 +66,7 @@ export class Store<E extends AnyEvent = AnyEvent> {
    *
    * @throws `WrongExpectedVersion` if more than timers has changed since `expected`.
    * @throws `EventsDeleted` if a part of the stream is gone, unless `partial` or `erased` allows that.
+   * @throws `RewindError` if the stream has an event whose type is not in `types`.
    * @throws `OutcomeUnknown` if the events may have been written. Repeat the call with the same `id`.
    */
   async handle<State, Erased extends boolean = false>(

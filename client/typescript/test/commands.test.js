@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { InvalidArgument, RewindError, WrongExpectedVersion } from "rewind-eventstore";
+import { covers, DeadlineExceeded, InvalidArgument, RewindError, WrongExpectedVersion } from "rewind-eventstore";
 import { all, event, rejects, store, sum, unique } from "./support.js";
 
 const add = { ...sum, decide: () => [event()] };
@@ -88,4 +88,55 @@ test("a command goes on without its turn if that is held by the decide that awai
   await store.handle(stream, { ...sum, decide });
 
   assert.equal(await store.version(stream), 3);
+});
+
+test("types refuses an unknown type in the stream and in the decision, but no timers and no tombstone", async () => {
+  const stream = unique();
+  const known = { ...add, types: [event().type] };
+  await store.append(stream, [event({ name: "Ada" }), { type: "$timers", data: {} }], { expected: 0 });
+  await store.eraseFields(stream, [1], ["name"], { expected: "any" });
+  await store.handle(stream, known);
+
+  await rejects(store.handle(stream, { ...known, decide: () => [{ type: "New", data: {} }] }), InvalidArgument, /New/);
+  await store.append(stream, [{ type: "Withdrawn", data: {} }], { expected: 4 });
+
+  await rejects(store.handle(stream, known), RewindError, /event 5 .* unknown type Withdrawn/);
+  for (const types of ["Added", [], [1]]) await rejects(store.handle(stream, { ...add, types }), InvalidArgument);
+  assert.equal(await store.version(stream), 5);
+});
+
+test("a command that runs out of time says how often it lost a race", async (t) => {
+  const stream = unique();
+  let decisions = 0;
+  const decide = async () => {
+    if (++decisions > 2) t.mock.method(performance, "now", () => Number.MAX_SAFE_INTEGER);
+    else await store.append(stream, [event()], { expected: "any" });
+    return [event()];
+  };
+
+  await rejects(store.handle(stream, { ...sum, decide }), DeadlineExceeded, /lost 2 races/);
+});
+
+test("covers answers for the versions and fields of each kind of tombstone, also as bytes", async () => {
+  const stream = unique();
+  const placed = () => ({ type: "Placed", data: { buyer: "Ada", address: { street: "Elm" } }, metadata: { ip: "x" } });
+  await store.append(stream, [placed(), placed(), placed()], { expected: 0 });
+  await store.eraseFields(stream, [2], ["address.street"], { expected: "any" });
+  await store.eraseFields(stream, "all", ["$metadata.ip"], { expected: "any" });
+  await store.erase(stream, [3], { expected: "any" });
+  await store.truncateStream(stream, 2, { expected: "any" });
+  const fields = ["buyer", "add", "address", "address.street", "address.zip", "$metadata.ip"];
+
+  for (const bytes of [false, true]) {
+    const [other, , ...tombstones] = await all(store.read(stream, { after: "start", bytes }));
+    const versions = tombstones.map((each) => [1, 2, 3, 9].filter((version) => covers(each, version)));
+    const covered = tombstones.slice(0, 2).map((each) => fields.filter((field) => covers(each, 2, field)));
+
+    assert.deepEqual(versions, [[2], [1, 2, 3], [3], [1]]);
+    assert.deepEqual(covered, [["address", "address.street"], ["$metadata.ip"]]);
+    assert.deepEqual([covers(tombstones[2], 3, "buyer"), covers(other, 1)], [true, false]);
+    assert.equal(covers({ ...tombstones[0], data: undefined, erased: true }, 1, "buyer"), true);
+    assert.equal(covers({ ...tombstones[3], metadata: { time: "" } }, 1), false);
+    assert.throws(() => covers(tombstones[0], "2"), InvalidArgument);
+  }
 });

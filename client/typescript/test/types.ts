@@ -1,6 +1,6 @@
 // Calls that the compiler must accept, and mistakes that it must refuse.
 
-import { connect, WrongExpectedVersion } from "rewind-eventstore";
+import { connect, covers, WrongExpectedVersion } from "rewind-eventstore";
 
 type OrderEvent = { type: "Placed"; data: { buyer: string } } | { type: "Paid"; data: { cents: number } };
 
@@ -22,6 +22,7 @@ for await (const event of store.read("order-1")) {
   // @ts-expect-error it may be erased
   if (event.type === "Paid") is<number>(event.data.cents);
   if (event.type === "$erased") is<number>(event.version);
+  is<boolean>(covers(event, 1, "buyer"));
 }
 for await (const event of store.readAll({ bytes: true })) if (!event.erased) is<Uint8Array>(event.data);
 for await (const page of store.subscribe({ stream: "order-1" })) is<string>(page.checkpoint);
@@ -34,6 +35,8 @@ const outcome = await store.handle("order-1", {
 is<[number, string]>([outcome.state, outcome.token]);
 await store.handle("order-1", {
   erased: true,
+  // @ts-expect-error no type of the union
+  types: ["Paid", "Payed"],
   expected: outcome.version,
   initial: () => 0,
   // @ts-expect-error it may be erased

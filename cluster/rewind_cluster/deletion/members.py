@@ -53,6 +53,8 @@ def json_without(data: bytes, paths: Container[str], found: set[str]) -> bytes:
     except UnicodeDecodeError:
         text = ""
     masked = text.replace("\\\\", "__").replace('\\"', "__")  # Here, each string ends at the next quote.
+    if text.startswith("\ufeff"):
+        raise UnparsableError(f"{_NO_JSON}, but begins with a byte order mark")
     if not masked.lstrip().startswith("{") or _BAD_ESCAPE(masked):
         raise UnparsableError(_NO_JSON)
     pieces, at = [], 0

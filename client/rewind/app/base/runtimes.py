@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import islice
 from typing import Any, TypeVar
 
 from rewind.aio.store import AsyncStore
@@ -94,6 +95,10 @@ class Blocking:
             if take(event):
                 break
 
+    async def take(self, reader: Any, count: int) -> list[Event]:
+        """Return a reader's next events: `count` of them, or fewer at its end."""
+        return list(islice(reader, count))
+
     async def offload(self, function: Callable[..., T], *arguments: object, takes_lock: bool = False) -> T:  # noqa: ARG002
         """Call a function that may wait for the disk."""
         return function(*arguments)
@@ -168,6 +173,15 @@ class Asyncio:
         async for event in reader:
             if take(event):
                 break
+
+    async def take(self, reader: Any, count: int) -> list[Event]:
+        """Return a reader's next events: `count` of them, or fewer at its end."""
+        events: list[Event] = []
+        async for event in reader:
+            events.append(event)
+            if len(events) == count:
+                break
+        return events
 
     async def offload(self, function: Callable[..., T], *arguments: object, takes_lock: bool = False) -> T:
         """Call a function in a thread. A cancellation waits for it, because the caller may then close what it uses.

@@ -1,21 +1,27 @@
 """The codec: objects to events and back. Its errors never quote an event's data, because logs cannot be erased."""
 
+import inspect
 import re
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from codecs import BOM_UTF8
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
 from uuid import UUID
 
 import msgspec
 
+from rewind.app.base.logs import log
+from rewind.app.codec.checking import CheckReport, Findings, UnreadKeys
 from rewind.app.codec.comparison import lost_field
 from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
 from rewind.app.codec.fields import field_names, union_members
+from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.personal import Personal, PersonalFields, overlap
 from rewind.app.codec.serialization import serialize
 from rewind.app.codec.tagging import Tagger
-from rewind.arguments import check_flag, check_type
+from rewind.arguments import bounded, check_flag, check_type
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import TIMERS_TYPE, Event, NewEvent, is_imported_tombstone
 from rewind.queries import Match
@@ -76,7 +82,8 @@ class Tombstone:
     def covers(self, version: int, field: str | None = None) -> bool:
         """Return whether it has erased or deleted anything of this version of its stream, or of that event's `field`.
 
-        Name the field as its class does. Where a function in `old` may have read an erased field, all are covered.
+        Name the field as its class does. Where a function or a validator may have read an erased key, the fields of
+        the classes that it gives are covered, except those of other owners.
         """
         return version in self._versions and (field is None or not self.fields or self._may_change(self.fields, field))
 
@@ -89,7 +96,8 @@ class Codec(Generic[E]):
     a field gives its event the tag `label:value`, one for each item of a collection, and none for None.
     `omit_unset`: do not store those fields of a pydantic model that were never set, so that they are unset when read.
     `personal`: for classes or stored names, the fields that `Commands.forget` erases, each with its owner: the field in
-    `tags` that names the person.
+    `tags` that names the person. `repair`: for classes or stored names, a function for stored data that does not fit.
+    It gets the parsed JSON, or else the bytes, and returns an object of the union, or None to skip the event.
 
     Raises `InvalidArgument` for a class that cannot be stored, a name that is used twice, and an unknown field.
     """
@@ -110,6 +118,7 @@ class Codec(Generic[E]):
         tags: Mapping[str, str] | None = None,
         omit_unset: bool = False,
         personal: Personal | None = None,
+        repair: Mapping[Any, Callable[[Any], E | None]] | None = None,
     ) -> None:
         classes, names, old, tags = union_members(union), names or {}, old or {}, tags or {}
         self._fields = {cls: _field_names(cls) for cls in classes if cls not in (Erased, Tombstone)}
@@ -134,9 +143,23 @@ class Codec(Generic[E]):
             name: ClassDecoder(how) if isinstance(how, type) else FunctionDecoder(how)
             for name, how in self._readers.items()
         }
+        repairs = self._repairs_by_name({} if repair is None else repair)
+        self._repairs = {name: FunctionDecoder(function, "repair") for name, function in repairs.items()}
+        self._logged_repairs: set[str] = set()
         readers = {**old, **self._readers}
-        results = {name: self._results_of(how) if how and personal else [] for name, how in readers.items()}
-        self._personal = PersonalFields(personal or {}, readers, results, tags)
+        results = {name: self._results_of(how) if how else [] for name, how in readers.items()}
+        repaired = {name: self._results_of(function, may_skip=True) for name, function in repairs.items()}
+        self._personal = PersonalFields(personal or {}, readers, results, repaired, tags)
+
+    def _repairs_by_name(self, repair: object) -> dict[str, Callable[[Any], object]]:
+        if not isinstance(repair, Mapping) or not all(
+            callable(each) and not inspect.iscoroutinefunction(each) for each in repair.values()
+        ):
+            raise InvalidArgument("`repair` must give plain functions, as in {Paid: fix} or {Paid: lambda data: None}")
+        if unknown := [key for key in repair if key not in self._readers and key not in self._names]:
+            raise InvalidArgument(f"`repair` names {unknown[0]!r}, which is no class or stored name that is read")
+        by_class = {name: repair[how] for name, how in self._readers.items() if isinstance(how, type) and how in repair}
+        return by_class | {name: repair[name] for name in self._readers if name in repair}
 
     def encode(self, value: E, *, id: UUID | None = None, metadata: Metadata = None) -> NewEvent:
         """Return the event for an object.
@@ -173,7 +196,7 @@ class Codec(Generic[E]):
         return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value)), copy
 
     def decode(self, event: Event) -> E | Erased | Tombstone | None:
-        """Return the object in an event, or None for a skipped type and for `$timers`. Raises `UndecodableEvent`."""
+        """Return the object in an event, or None for one to skip and for `$timers`. Raises `UndecodableEvent`."""
         name = event.type
         if (decoder := self._decoders.get(name)) is None:
             if name in self.skipped_types:
@@ -188,13 +211,80 @@ class Codec(Generic[E]):
             try:
                 value: E = decoder.decode(event.data)
             except Exception as error:  # noqa: BLE001 - validators and the functions in `old` may raise anything
-                reason = f"does not fit its class ({self._summary(error)}): a changed class needs a new stored name"
+                reason = "it begins with a byte order mark" if event.data.startswith(BOM_UTF8) else self._summary(error)
             else:
                 if type(value) in self._names:
                     return value
-                reason = f"was converted to {type(value).__name__}, which is not in the codec's union"
-        # Raised outside the `except` block, so that the error has no context that quotes the data.
+                raise UndecodableEvent(event.stream, event.version, name, _foreign_result(value))
+            return self._repair(event, reason)  # Outside the `except` block, no error has a context that quotes data.
         raise UndecodableEvent(event.stream, event.version, name, reason)
+
+    def _repair(self, event: Event, problem: str) -> E | None:
+        """Return the object for data that does not fit, or raise `UndecodableEvent`."""
+        reason = f"does not fit its class ({problem})"
+        if (decoder := self._repairs.get(event.type)) is None:
+            reason += ": a changed class needs a new stored name, and a bad event a function in `repair`"
+            raise UndecodableEvent(event.stream, event.version, event.type, reason)
+        try:
+            value: E | None = decoder.decode(event.data)
+        except Exception as error:  # noqa: BLE001 - it may raise anything
+            reason += f", and its function in `repair` has raised {type(error).__name__}"
+        else:
+            if value is None or type(value) in self._names:
+                if event.type not in self._logged_repairs:
+                    self._logged_repairs.add(event.type)
+                    text = "event %d of stream %r is the first of type %r that needs `repair`: it %s"
+                    log.info(text, event.version, event.stream, event.type, reason)
+                return value
+            reason = _foreign_result(value)
+        raise UndecodableEvent(event.stream, event.version, event.type, reason)
+
+    def _fits(self, event: Event) -> bool:
+        """Return whether an event that was read has needed no repair."""
+        try:
+            if event.type in self._repairs:
+                self._decoders[event.type].decode_unchecked(event.data)
+        except Exception:  # noqa: BLE001 - validators may raise anything
+            return False
+        return True
+
+    def _is_skipped(self, event: Event) -> bool:
+        """Return whether `decode` returns None for an event that was read."""
+        return event.type in self.skipped_types or (event.type in self._repairs and self.decode(event) is None)
+
+    def _reader_like(self, event: Event) -> Callable[[bytes], Any]:
+        """Return the function that has read an event's data. Changed data draws no warning or repair from it."""
+        return (self._decoders if self._fits(event) else self._repairs)[event.type].decode_unchecked
+
+    def check(self, events: Iterable[Event], *, ignore: Iterable[str] = ()) -> CheckReport:
+        """Read stored events, and report those that fail, and the keys that no field reads. It quotes no data.
+
+        `events`: a blocking reader, such as `store.read_all(prefix="order-")`. `ignore`: the keys that are unread on
+        purpose, each after its stored name, as in "Paid.terminal".
+        """
+        if isinstance(ignore, str) or not all(hasattr(each, "__iter__") for each in (events, ignore)):
+            raise InvalidArgument('give check(store.read_all(), ignore=["Paid.terminal"]), with a blocking store')
+        ignored, keys, count = set(bounded("ignore", ignore)), UnreadKeys(), 0
+        failures, unread, repaired = Findings(), Findings(), Findings()
+        for event in events:
+            if not isinstance(event, Event):
+                raise InvalidArgument(f"check needs stored events, as from read_all(), not {type(event).__name__}")
+            count += 1
+            try:
+                value = self.decode(event)
+            except UndecodableEvent as error:
+                failures.add(event, error.args[3])
+                continue
+            if event.type not in self._decoders or type(value) is Erased:
+                continue
+            if not self._fits(event):
+                repaired.add(event, f"is {'skipped' if value is None else 'converted'} by its function in `repair`")
+                continue
+            layout = layout_of(how) if isinstance(how := self._readers[event.type], type) else None
+            for key in keys.of(event, self._decoders[event.type].decode_unchecked, layout):
+                if f"{event.type}.{key}" not in ignored:
+                    unread.add(event, f"has the key {key!r}, which no field reads", key)
+        return CheckReport(count, failures.listed(), unread.listed(), repaired.listed())
 
     def _check_queried(self, query: Sequence[Match]) -> None:
         """Refuse the types of a query that would miss events, because nodes know only the stored names.
@@ -213,12 +303,13 @@ class Codec(Generic[E]):
                 )
         self._tagger.check_query(query)
 
-    def _results_of(self, how: Callable[..., object]) -> list[type]:
-        """Return the classes that an entry of `old` may produce."""
+    def _results_of(self, how: Callable[..., object], *, may_skip: bool = False) -> list[type]:
+        """Return the classes that an entry of `old` or `repair` may produce."""
         try:
             classes = [how] if isinstance(how, type) else union_members(get_type_hints(how)["return"])
-        except (KeyError, NameError, TypeError):
+        except Exception:  # noqa: BLE001 - an annotation can be any expression
             return list(self._names)
+        classes = [cls for cls in classes if not (may_skip and cls is NoneType)]
         return classes if all(cls in self._names for cls in classes) else list(self._names)
 
     def _name_of(self, cls: type) -> str:
@@ -231,6 +322,10 @@ class Codec(Generic[E]):
         named = set(re.findall(r"(?:`\$\.|field `|\n)(\w+)", str(error)))
         found = {name for names in self._fields.values() for name in names if name in named}
         return ", field ".join([type(error).__name__, *sorted(found)])
+
+
+def _foreign_result(value: object) -> str:
+    return f"was converted to {type(value).__name__}, which is not in the codec's union"
 
 
 def _field_names(cls: object) -> list[str]:

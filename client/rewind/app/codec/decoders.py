@@ -47,7 +47,7 @@ class ClassDecoder:
         self.decode: Callable[[bytes], Any] = self._decode_first
         self._cls = cls
         try:
-            self._decode = cls.model_validate_json if is_model(cls) else msgspec.json.Decoder(cls).decode
+            self.decode_unchecked = cls.model_validate_json if is_model(cls) else msgspec.json.Decoder(cls).decode
         except (TypeError, NameError) as error:
             raise InvalidArgument(f"{cls.__name__} cannot be read from JSON: {error}") from None
         self._serialize = quiet_serializer(cls)
@@ -61,11 +61,11 @@ class ClassDecoder:
         if code.needs_future:
             _warn(self._cls, _EXPIRES)
         self._reads_clock = any(map(reads_clock, code.validators))
-        self.decode = self._decode_checked if code.may_change_values else self._decode
+        self.decode = self._decode_checked if code.may_change_values else self.decode_unchecked
         return self.decode(data)
 
     def _decode_checked(self, data: bytes) -> Any:
-        value = self._decode(data)
+        value = self.decode_unchecked(data)
         try:
             again = self._serialize(value)
             if self._reads_clock and self._expires(data):
@@ -79,7 +79,7 @@ class ClassDecoder:
         except Exception:  # noqa: BLE001 - An event that was read is never refused, whatever its serializers raise.
             return value
         if self._cls in _warned:
-            self.decode = self._decode
+            self.decode = self.decode_unchecked
         return value
 
     def _problem(self, value: Any, data: bytes, again: bytes) -> str | None:
@@ -106,7 +106,7 @@ class ClassDecoder:
         for record, field in new:  # A second read would not show that `date.today` varies.
             if reads_clock(field.factory) and field.name not in getattr(record, "model_fields_set", ()):
                 return field.name
-        return next(iter(Comparison().changed_fields(value, self._decode(data))), None)
+        return next(iter(Comparison().changed_fields(value, self.decode_unchecked(data))), None)
 
     def _expires(self, data: bytes) -> bool:
         """Return whether data will be refused later. Moving its dates back is like moving the clock forward."""
@@ -126,30 +126,44 @@ class ClassDecoder:
     def _accepts(self, data: bytes, move: Callable[[date], date]) -> bool:
         moved = _DATE.sub(lambda found: move(date.fromisoformat(found[0].decode())).isoformat().encode(), data)
         try:
-            self._decode(moved)
+            self.decode_unchecked(moved)
         except Exception:  # noqa: BLE001 - validators may raise anything
             return False
         return True
 
 
 class FunctionDecoder:
-    """Reads JSON with a function of `old`."""
+    """Reads JSON with a function of the argument `option`. One of `repair` gets the bytes of data that is no JSON."""
 
-    def __init__(self, function: Callable[[Any], object]) -> None:
+    def __init__(self, function: Callable[[Any], object], option: str = "old") -> None:
         if not callable(function):
             raise InvalidArgument(f"{function!r} in `old` is not a class, a function or None")
         self._function = function
+        self._option = option
+        self._parse: Callable[[bytes], Any] = msgspec.json.decode if option == "old" else _parse_or_keep
         self._checks_left = CONVERSIONS_CHECKED
 
     def decode(self, data: bytes) -> Any:
         """Return the function's result."""
-        value = self._function(msgspec.json.decode(data))
+        value = self._function(self._parse(data))
         if self._checks_left > 0:
             self._checks_left -= 1
             with suppress(Exception):
-                if varying := Comparison().changed_fields(value, self._function(msgspec.json.decode(data))):
-                    _warn(type(value), f"is made by a function in `old`, and its field {varying[0]} {_VARIES}")
+                if varying := Comparison().changed_fields(value, self.decode_unchecked(data)):
+                    problem = f"is made by a function in `{self._option}`, and its field {varying[0]} {_VARIES}"
+                    _warn(type(value), problem)
         return value
+
+    def decode_unchecked(self, data: bytes) -> Any:
+        """Do the same without warnings."""
+        return self._function(self._parse(data))
+
+
+def _parse_or_keep(data: bytes) -> Any:
+    try:
+        return msgspec.json.decode(data)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return data
 
 
 def _warn(cls: type, problem: str) -> None:

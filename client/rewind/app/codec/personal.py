@@ -2,28 +2,34 @@
 
 A field's *owner* is a tagged field, such as `customer`. Its tag, `customer:7`, stands for the person. Applications name
 fields by their attributes, and the store by their keys in the JSON, so this module translates.
+
+When the codec is made, its classes may be incomplete, so only what their annotations rule out is refused. Paths are
+translated at their first use, and `forget` refuses those that turn out to lead nowhere.
 """
 
 import inspect
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from itertools import takewhile
+from functools import cached_property
 from types import NoneType
 from typing import Any, get_args, get_origin, get_type_hints
 
 from rewind.app.codec.fields import field_names, is_model, stored_fields, union_members
+from rewind.app.codec.layouts import converts_keys, layout_of
 from rewind.arguments import with_client_errors
 from rewind.errors import InvalidArgument
 from rewind_cluster.deletion.fields import TAGS_PREFIX, check_fields, is_in_data
 
 Personal = Mapping[Any, Mapping[str, str]]  # For a class or a stored name, the owner of each personal field.
+Translate = Callable[[type, str], Iterable[str]]  # It gives the stored paths of a class's attribute.
 
 
 class PersonalFields:
-    """The personal fields of one codec. `owners` has, for each stored name, the owner of each stored field.
+    """The personal fields of one codec.
 
     `readers` has the class, function or None that reads each stored name, and `results` the classes that it may give.
+    `repaired` has the classes that the repair of a stored name may give.
     """
 
     def __init__(
@@ -31,31 +37,19 @@ class PersonalFields:
         personal: object,
         readers: Mapping[str, object],
         results: Mapping[str, list[type]],
+        repaired: Mapping[str, list[type]],
         tags: Mapping[str, str],
     ) -> None:
         if not isinstance(personal, Mapping) or not all(isinstance(each, Mapping) for each in personal.values()):
             raise InvalidArgument('`personal` must give each field its owner, as in {Placed: {"name": "customer"}}')
-        self.owners: dict[str, dict[str, str]] = {}
-        self._tags = tags
+        self._declared: Personal = {key: dict(fields) for key, fields in personal.items()}
+        self._readers, self._results, self._repaired, self._tags = readers, results, repaired, tags
         self._classes = {each for each in readers.values() if isinstance(each, type)}
         self._converted = [name for name, each in readers.items() if each and not isinstance(each, type)]
-        if unknown := [key for key in personal if key not in readers and key not in self._classes]:
-            raise InvalidArgument(f"`personal` names {unknown[0]!r}, which is no class and no stored name of the codec")
-        for name, reader in readers.items():
-            if name in self._converted and name not in personal and any(cls in personal for cls in results[name]):
-                raise InvalidArgument(
-                    f"the stored {name!r} may have other fields than its class: list its personal ones in `personal`, "
-                    f"or add {name!r}: {{}} if it has none"
-                )
-            cls = reader if isinstance(reader, type) else None
-            if owners := self._stored(cls, personal.get(cls, {}), personal.get(name, {})):
-                if name in self._converted and len(results[name]) == 1:  # Its tags are those of its class.
-                    current = self._stored(results[name][0], personal.get(results[name][0], {}), {})
-                    owners = {field: current[field] for field in current if field.startswith(TAGS_PREFIX)} | owners
-                with_client_errors(check_fields)(owners)
-                self.owners[name] = owners
-        self.labels = {owner: tags[owner] for owners in self.owners.values() for owner in owners.values()}
-        if any(TAGS_PREFIX + label in owners for label in self.labels.values() for owners in self.owners.values()):
+        self._check_declarations()
+        untranslated = self._owners(lambda _, field: [field]).values()
+        self.labels = {owner: tags[owner] for owners in untranslated for owner in owners.values()}
+        if any(TAGS_PREFIX + label in owners for label in self.labels.values() for owners in untranslated):
             raise InvalidArgument("an owner's tag cannot be personal: name persons by an ID that may stay")
         # The stored names whose events may name a person. Nothing is known about the fields of a skipped one.
         self.naming = {
@@ -64,16 +58,49 @@ class PersonalFields:
             if (own := [each for each in self.labels if not classes or any(_has(cls, each) for cls in classes)])
         }
 
-    def _stored(self, cls: type | None, by_attribute: Mapping[str, str], by_key: Mapping[str, str]) -> dict[str, str]:
+    def _check_declarations(self) -> None:
+        for key, fields in self._declared.items():
+            if key not in self._readers and key not in self._classes:
+                raise InvalidArgument(f"`personal` names {key!r}, which is no class and no stored name of the codec")
+            if fields:
+                with_client_errors(check_fields)(fields)
+            for field, owner in fields.items():
+                if owner not in [*self._tags]:  # A wrong one may be unhashable.
+                    raise InvalidArgument(f"the owner of {field!r} must be a field in `tags`, not {owner!r}")
+                if isinstance(key, type) and is_in_data(field):
+                    _check_attribute(key, field)
+        for name in self._converted:
+            if name not in self._declared and any(cls in self._declared for cls in self._results[name]):
+                raise InvalidArgument(
+                    f"the stored {name!r} may have other fields than its class: list its personal ones in `personal`, "
+                    f"or add {name!r}: {{}} if it has none"
+                )
+
+    @cached_property
+    def owners(self) -> dict[str, dict[str, str]]:
+        """For each stored name, the owner of each stored field."""
+        return self._owners(lambda cls, field: layout_of(cls).paths_of(field))
+
+    def _owners(self, translate: Translate) -> dict[str, dict[str, str]]:
+        found = {}
+        for name, reader in self._readers.items():
+            cls = reader if isinstance(reader, type) else None
+            if owners := self._stored(cls, self._declared.get(name, {}), translate):
+                if name in self._converted and len(self._results[name]) == 1:  # Its tags are those of its class.
+                    current = self._stored(self._results[name][0], {}, translate)
+                    owners = {field: current[field] for field in current if field.startswith(TAGS_PREFIX)} | owners
+                found[name] = owners
+        return found
+
+    def _stored(self, cls: type | None, by_key: Mapping[str, str], translate: Translate) -> dict[str, str]:
         """Return the stored fields of one stored name. A field's tag is among them, because it repeats the value."""
-        aliased = {field: by_key[key] for field in self._tags if cls for key in _keys(cls, field) if key in by_key}
-        declared, found = {**by_key, **aliased, **by_attribute}, dict(by_key)
+        by_attribute = self._declared.get(cls, {})
+        tagged = [(field, key) for field in self._tags if cls and by_key for key in translate(cls, field)]
+        declared = {**by_key, **{field: by_key[key] for field, key in tagged if key in by_key}, **by_attribute}
+        found = dict(by_key)
         for field, owner in declared.items():
-            with_client_errors(check_fields)([field])
-            if owner not in [*self._tags]:  # A wrong one may be unhashable.
-                raise InvalidArgument(f"the owner of {field!r} must be a field in `tags`, not {owner!r}")
             if cls and field in by_attribute:
-                found |= dict.fromkeys(_checked_paths(cls, field) if is_in_data(field) else [field], owner)
+                found |= dict.fromkeys(translate(cls, field) if is_in_data(field) else [field], owner)
             if label := self._tags.get(field):
                 sharing = [each for each in field_names(cls) or declared if self._tags.get(each) == label]
                 if any(declared.get(each) != owner for each in sharing):
@@ -81,20 +108,74 @@ class PersonalFields:
                 found[TAGS_PREFIX + label] = owner
         return found
 
+    def classes_of(self, name: str) -> list[type]:
+        """Return the classes as which a stored name may be read."""
+        return [*self._results[name], *self._repaired.get(name, ())]
+
+    def attributes_of(self, name: str, cls: type) -> dict[str, str]:
+        """Return the owner of each personal attribute of an event that was read as a class.
+
+        A listed key counts too, because it may be an attribute by mistake. Where a function converts, a key may mean
+        something else than the attribute of its name, so there a class's own entry decides.
+        """
+        by_key = {} if name in self._converted and cls in self._declared else self._declared.get(name, {})
+        return {field: owner for field, owner in {**by_key, **self._declared.get(cls, {})}.items() if is_in_data(field)}
+
+    def mistakes_in(self, name: str) -> dict[str, str]:
+        """Return, by owner, why a declared attribute of a stored name has no path in the JSON."""
+        cls, found = self._readers[name], {}
+        if isinstance(cls, type):
+            for field, owner in self.attributes_of(name, cls).items():
+                if layout_of(cls).omits_key(field):
+                    found[owner] = (
+                        f"`personal` names {field!r} of {cls.__name__}, but a path does not reach each value of a "
+                        "dictionary: name the key, as in contacts.home.email, or the whole dictionary"
+                    )
+                elif field in self._declared.get(cls, ()) and not any(layout_of(cls).paths_of(field)):
+                    found[owner] = f"{_no_field(cls, field)}: correct it, or list a former key under {name!r}"
+        return found
+
     def paths_of(self, field: str) -> set[str]:
         """Return the paths under which any class stores a field."""
-        return {path for cls in self._classes for path in _stored_paths(cls, field)} or {field}
+        return {path for cls in self._classes for path in layout_of(cls).paths_of(field)} or {field}
 
     def may_change(self, erased: Collection[str], field: str) -> bool:
         """Return whether the erasure of stored fields may have changed an attribute of any class."""
-        if is_in_data(field) and any(map(self._may_be_converted, filter(is_in_data, erased))):
-            return True
-        return any(overlap(erased, path) for path in self.paths_of(field))
+        return any(overlap(erased, path) for path in self.paths_of(field)) or (
+            is_in_data(field)
+            and any(
+                self._may_fill(name, stored, field)
+                for stored in filter(is_in_data, erased)
+                for name in self._converting(stored)
+            )
+        )
 
-    def _may_be_converted(self, stored: str) -> bool:
-        """Return whether a function in `old` may have read a stored field, and put it into any attribute."""
-        names = [name for name, owners in self.owners.items() if stored in owners]
-        return any(name in names or not names for name in self._converted)
+    def _converting(self, stored: str) -> list[str]:
+        """Return the stored names whose functions or validators may have read a stored field."""
+        listing = [name for name, owners in self.owners.items() if stored in owners]
+        if not listing and any(_has_key(cls, stored) for cls in self._classes):
+            return self._converted
+        return [
+            name
+            for name in listing or self._readers
+            if name in self._converted
+            or any(
+                not _has_key(cls, stored) and (name in self._repaired or converts_keys(cls))
+                for cls in self._results[name]
+            )
+        ]
+
+    def _may_fill(self, name: str, stored: str, field: str) -> bool:
+        """Return whether the code that reads a stored name may have put a stored field into an attribute."""
+        attribute, owners = field.partition(".")[0], self.owners.get(name, {})
+        if not any(_has(cls, attribute) for cls in self._classes):  # Nothing is known about it.
+            return True
+        others = {*owners.values()} - {owners[stored]} if stored in owners else set()  # They have keys of their own.
+        for cls in self.classes_of(name):
+            own = {owner for path, owner in self._declared.get(cls, {}).items() if overlap([path], field)}
+            if _has(cls, attribute) and not (own and own <= others):
+                return True
+        return False
 
 
 def overlap(paths: Collection[str], path: str) -> bool:
@@ -106,53 +187,47 @@ def _has(cls: type, field: str) -> bool:
     return field in (field_names(cls) or ())
 
 
-def _checked_paths(cls: type, field: str) -> list[str]:
-    if not (paths := sorted(set(_stored_paths(cls, field)))):
-        raise InvalidArgument(f"`personal` names {field!r}, which is no field that {cls.__name__} stores under a key")
+def _has_key(cls: type, stored: str) -> bool:
+    return stored in layout_of(cls).paths_of(stored, may_be_key=True)
+
+
+def _no_field(cls: type, field: str) -> str:
+    return f"`personal` names {field!r}, which is no field that {cls.__name__} stores under a key"
+
+
+def _check_attribute(cls: type, field: str) -> None:
+    if not _may_have(cls, field):
+        raise InvalidArgument(_no_field(cls, field))
     parameters = inspect.signature(cls).parameters
-    parameter = next((parameters[name] for name in (field, *paths) if name in parameters), None)
+    names = [field, *(each.key for each in stored_fields(cls) or () if each.name == field)]
+    parameter = next((parameters[name] for name in names if name in parameters), None)
     if parameter and parameter.default is parameter.empty:
         raise InvalidArgument(f"the personal field {field} of {cls.__name__} needs a default, such as None")
-    return paths
 
 
-def _stored_paths(annotation: Any, path: str, outer: tuple[object, ...] = ()) -> Iterator[str]:
-    """Yield the paths in the JSON of an annotated value for a path of attributes."""
-    if annotation in outer:  # An alias may contain itself.
-        return
-    name, _, rest = path.partition(".")
-    for member in union_members(annotation):
-        cls = get_origin(member) or member
-        if cls in (NoneType, ..., str, bytes, int, float, bool):
-            continue
-        if getattr(cls, "__pydantic_root_model__", False):  # It stores its only field without a key.
-            yield from _stored_paths(_annotation(cls, "root"), path.removeprefix("root."), (*outer, annotation))
-        elif isinstance(cls, type) and issubclass(cls, Sequence | AbstractSet) and not hasattr(cls, "_fields"):
-            for item in get_args(member) or [Any]:
-                yield from _stored_paths(item, path, (*outer, annotation))
-        elif isinstance(cls, type) and (stored_fields(cls) is not None or issubclass(cls, tuple)):
-            inner = [f".{each}" for each in _stored_paths(_annotation(cls, name), rest)] if rest else [""]
-            yield from (key + each for key in _keys(cls, name) for each in inner)
-        elif isinstance(cls, type) and issubclass(cls, Mapping) and get_args(member) and rest:
-            yield from (f"{name}.{each}" for each in _stored_paths(get_args(member)[-1], rest))
-        else:
-            yield path
+def _may_have(annotation: Any, path: str, outer: tuple[object, ...] = ()) -> bool:
+    """Return False if an annotation rules out that a path of attributes is stored under keys."""
+    if not path or annotation in outer:  # An alias may contain itself.
+        return not path
+    return any(_member_may_have(member, path, (*outer, annotation)) for member in union_members(annotation))
+
+
+def _member_may_have(member: Any, path: str, outer: tuple[object, ...]) -> bool:
+    cls, (name, _, rest) = get_origin(member) or member, path.partition(".")
+    if cls in (NoneType, ..., str, bytes, int, float, bool) or not isinstance(cls, type):
+        return not isinstance(cls, type) and cls is not ...
+    if getattr(cls, "__pydantic_root_model__", False):  # It stores its only field without a key.
+        return _may_have(_annotation(cls, "root"), path.removeprefix("root."), outer)
+    if issubclass(cls, Sequence | AbstractSet) and not hasattr(cls, "_fields"):
+        return any(_may_have(item, path, outer) for item in get_args(member) or [Any])
+    if stored_fields(cls) is not None or issubclass(cls, tuple):
+        has_keys = not getattr(getattr(cls, "__struct_config__", None), "array_like", False)
+        is_field = any(each.name == name for each in stored_fields(cls) or ())
+        return has_keys and is_field and _may_have(_annotation(cls, name), rest)
+    return not (issubclass(cls, Mapping) and get_args(member)) or _may_have(get_args(member)[-1], rest)
 
 
 def _annotation(cls: Any, name: str) -> Any:
     with suppress(Exception):  # An annotation can be any expression.
         return cls.model_fields[name].annotation if is_model(cls) else get_type_hints(cls)[name]
     return Any
-
-
-def _keys(cls: Any, name: str) -> set[str]:
-    """Return the key under which a record writes a field, and those from which pydantic also reads it."""
-    written = {field.name: field.key for field in stored_fields(cls) or ()}
-    if name not in written or getattr(getattr(cls, "__struct_config__", None), "array_like", False):
-        return set()
-    read = set()
-    if is_model(cls):
-        alias = cls.model_fields[name].validation_alias or name
-        for choice in (name, *getattr(alias, "choices", [alias])):
-            read.add(".".join(takewhile(lambda part: isinstance(part, str), getattr(choice, "path", [choice]))))
-    return {written[name]} | read.difference(written.values())

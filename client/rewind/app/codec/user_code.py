@@ -35,9 +35,7 @@ class UserCode:
 def inspect_class(cls: Any) -> UserCode:
     """Return what runs when a class is decoded."""
     try:
-        if is_model(cls):
-            cls.model_rebuild()  # A model may have deferred its schema.
-        nodes = list(_nodes(cls.__pydantic_core_schema__ if is_model(cls) else msgspec.inspect.type_info(cls), {}))
+        nodes = list(nodes_in(schema_of(cls)))
     except Exception:  # noqa: BLE001 - Whether the class can be read is for its decoder to say.
         return UserCode(may_change_values=True)
     code = UserCode()
@@ -55,8 +53,17 @@ def inspect_class(cls: Any) -> UserCode:
     return code
 
 
-def _nodes(schema: object, seen: dict[int, object]) -> Iterator[dict[Any, Any]]:
+def schema_of(cls: Any) -> Any:
+    """Return the schema by which pydantic or msgspec reads a class. Raises `NameError` if that is incomplete."""
+    if not is_model(cls):
+        return msgspec.inspect.type_info(cls)
+    cls.model_rebuild()  # A model may have deferred its schema.
+    return cls.__pydantic_core_schema__
+
+
+def nodes_in(schema: object, seen: dict[int, object] | None = None) -> Iterator[dict[Any, Any]]:
     """Yield the parts of a schema of pydantic or msgspec, each as a dict."""
+    seen = {} if seen is None else seen
     if id(schema) in seen:
         return
     seen[id(schema)] = schema
@@ -68,7 +75,7 @@ def _nodes(schema: object, seen: dict[int, object]) -> Iterator[dict[Any, Any]]:
         schema = [value for key, value in schema.items() if not (is_schema and key in _NOT_FOR_READING)]
     if isinstance(schema, list | tuple):
         for each in schema:
-            yield from _nodes(each, seen)
+            yield from nodes_in(each, seen)
 
 
 def reads_clock(function: Any, depth: int = CALLS_FOLLOWED) -> bool:

@@ -136,8 +136,9 @@ class Commands(Generic[S, E]):
         It reads the history once, in the streams that begin with `prefix`, except those in `skip`. The result has only
         the streams that had such fields. `dry_run`: check and count, but write nothing.
 
-        Before it writes, it raises `InvalidArgument` if a field may belong to another person, and `UndecodableEvent` if
-        an event cannot be read, with or without its fields. It is not atomic: after any other error, repeat the call.
+        Before it writes, it raises `InvalidArgument` if a field may belong to another person or its path leads nowhere,
+        and `UndecodableEvent` if an event cannot be read, with or without its fields, or would still be read with one
+        of them. It is not atomic: after any other error, repeat the call.
         """
         forgetting = Forgetting(self._executor.runtime, self._executor.model.codec, persons, prefix, skip)
         return run_blocking(forgetting.run(dry_run=dry_run))

@@ -2,27 +2,37 @@
 
 Each round checks all those streams before it writes. The last one writes nothing: it proves the erasure, and that no
 command has made a copy meanwhile. The call keeps no state in the store, so after a crash it is simply repeated.
+
+The proof is the decoded event: when the call returns, no reader of the codec gets a declared field of the persons.
 """
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
+from contextlib import suppress
+from itertools import count
+from operator import attrgetter
 from typing import Any
 
 from rewind.app.base.runtimes import Runtime, resolve
-from rewind.app.codec import Codec, Erased, UndecodableEvent
-from rewind.arguments import bounded, check_flag, check_stream
+from rewind.app.codec import Codec, UndecodableEvent
+from rewind.app.codec.probing import parts_of
+from rewind.app.codec.remains import is_stored, values_at
+from rewind.app.commands.ownership import UNKNOWN, Ownership
+from rewind.arguments import bounded, check_flag, check_prefix, check_stream
 from rewind.calls.erasing_fields import try_removal
 from rewind.errors import InvalidArgument, Unavailable
 from rewind.events import ErasedFields, Event
-from rewind_cluster.deletion.fields import ID_FIELD, METADATA_PREFIX
+from rewind_cluster.deletion.fields import FIELDS_MAX, ID_FIELD, METADATA_PREFIX
 from rewind_cluster.deletion.requests import ERASED_VERSIONS_MAX
 from rewind_cluster.names import TYPES_MAX
 
 ROUNDS_MAX = 20  # Copies end after two or three rounds. New data may not end at all.
-UNKNOWN = ""  # stands for the tag of whomever an erased event has named
-_ABSENT = object()
-_PLAIN = (int, str)
+SEARCH_EVENTS = 256  # They are looked at together, while they are still in the processor's cache.
+UNFILTERED_SHARE_MIN = 0.25  # Below it, a filter on the nodes is faster than receiving all events.
+WEIGHED_BATCH = 16  # One batch in so many is weighed, because that takes a tenth of its time.
+EVENT_BYTES = 1024  # Receiving an event costs about as much as receiving so many bytes of its data.
+PLACEHOLDERS_MAX = 1024  # Code fills in a few constants, unless it draws a new value for each event.
+_UNREAD = object()
 
 Plan = dict[tuple[str, ...], list[int]]  # the fields to erase in one stream, with the versions that have just those
 
@@ -35,7 +45,7 @@ class Forgetting:
     ) -> None:
         self._runtime = runtime
         self._codec = codec
-        self._personal, self._tags_for = codec._personal, codec._tagger.tags_for  # noqa: SLF001 - of this package
+        self._personal = codec._personal  # noqa: SLF001 - of this package
         labels = tuple(sorted({f"{label}:" for label in self._personal.labels.values()}))
         if not labels:
             raise InvalidArgument("the codec has no personal fields: give Codec(…, personal=…)")
@@ -44,9 +54,11 @@ class Forgetting:
         if not isinstance(skip, Iterable) or isinstance(skip, str):
             raise InvalidArgument('skip must list streams, such as ["order-1"]')
         self._persons = set(persons)
-        self._prefix = prefix
+        self._prefix = check_prefix(prefix)
         self._skipped = set(map(check_stream, bounded("skip", skip)))
-        self._owner_keys = {owner: sorted({owner} | self._personal.paths_of(owner)) for owner in self._personal.labels}
+        self._ownership = Ownership(codec, self._persons)
+        self._checks: dict[tuple[str, type], tuple[dict[str, str], dict[str, str]]] = {}
+        self._placeholders: set[tuple[object, ...]] = set()  # values that were found not to be stored
         self._checkpoint: str | None = None
         self._streams: set[str] = set()  # These name one of the persons.
         self._results: dict[str, ErasedFields] = {}
@@ -69,115 +81,134 @@ class Forgetting:
 
     async def _find_streams(self) -> list[str]:
         """Read on through the events that may name a person. Stored tags would miss those that were imported."""
-        naming, persons, skipped = self._personal.naming, self._persons, self._skipped
-        labels, decoders = self._personal.labels, self._codec._decoders  # noqa: SLF001
-
-        def take(event: Event) -> None:
-            # Nearly all events name somebody else by a plain ID. This finds that out in half the time.
-            try:
-                value = decoders[event.type].decode(event.data)
-                for owner in naming[event.type]:
-                    if type(person := getattr(value, owner)) not in _PLAIN or f"{labels[owner]}:{person}" in persons:
-                        break
-                else:
-                    return
-            except Exception:  # noqa: BLE001, S110 - The general way reports it, without quoting the data.
-                pass
-            if event.stream not in skipped and event.type in naming:
-                for tags in self._named_in(event).values():
-                    if not persons.isdisjoint(tags):
-                        self._streams.add(event.stream)
-
-        types = list(naming) if len(naming) <= TYPES_MAX else None
-        reader = self._runtime.store.read_all(
-            after=self._checkpoint, types=types, prefix=self._prefix, skip_expired=True
-        )
-        await self._runtime.consume(reader, take)
-        self._checkpoint = reader.checkpoint
+        types = self._ownership.types
+        is_over = False
+        # A node takes longer to pick an event than to send several unfiltered. A key confines a read to one partition.
+        if len(types) > len(self._personal.naming) and "{" not in self._prefix:
+            is_over = await self._search(None, "", UNFILTERED_SHARE_MIN)
+        if not is_over:
+            await self._search(sorted(types) if len(types) <= TYPES_MAX else None, self._prefix, 0)
         return sorted(self._streams)
 
-    def _named_in(self, event: Event) -> dict[str, list[str]]:
-        """Return the tags of each owner that an event has."""
-        value, owners, labels = self._codec.decode(event), self._personal.naming[event.type], self._personal.labels
-        if type(value) is Erased or (value is None and event.erased):
-            return {owner: [UNKNOWN] for owner in owners}
-        if value is None:
-            return self._named_in_json(event, event.tags)
-        named = {}
-        for owner in owners:
-            if (person := getattr(value, owner, _ABSENT)) is not _ABSENT:
-                named[owner] = self._tags_for(labels[owner], person)
-        return named
+    async def _search(self, types: list[str] | None, prefix: str, share_min: float) -> bool:
+        """Read while the events of interest have at least a share of the weight, and return whether that was all."""
+        ownership, skipped, streams = self._ownership, self._skipped, self._streams
+        reader = self._runtime.store.read_all(after=self._checkpoint, types=types, prefix=prefix, skip_expired=True)
+        for number in count():
+            events = await self._runtime.take(reader, SEARCH_EVENTS)
+            by_type = defaultdict[str, list[Event]](list)
+            for event in events if prefix == self._prefix else filter(self._has_prefix, events):
+                by_type[event.type].append(event)
+            wanted = {name: own for name, own in by_type.items() if name in ownership.types}
+            for name, own in wanted.items():
+                for event in ownership.candidates_in(name, own):
+                    if event.stream not in streams and event.stream not in skipped and ownership.names_person(event):
+                        streams.add(event.stream)
+            if len(events) < SEARCH_EVENTS:
+                break
+            if (
+                share_min
+                and not number % WEIGHED_BATCH
+                and sum(map(_weight, wanted.values())) < share_min * _weight(events)
+            ):
+                self._checkpoint = reader.checkpoint
+                return False
+        self._checkpoint = reader.checkpoint
+        return True
 
-    def _named_in_json(self, event: Event, tags: Collection[str] = ()) -> dict[str, list[str]]:
-        """Do the same without a class: by the event's JSON, or else, if it has personal fields, by `tags`."""
-        try:
-            data = json.loads(event.data)
-        except (ValueError, RecursionError):
-            data = None
-        named = {}
-        for owner, label in self._personal.labels.items():
-            keys = [key for key in self._owner_keys[owner] if isinstance(data, dict) and key in data]
-            stored = [tag for tag in tags if tag.startswith(f"{label}:")]
-            if keys:
-                try:
-                    named[owner] = [tag for key in keys for tag in self._tags_for(label, data[key])]
-                except InvalidArgument:  # The value can be no tag.
-                    named[owner] = stored or [UNKNOWN]
-            elif stored and owner in self._personal.owners.get(event.type, {}).values():
-                named[owner] = stored
-        return named
+    def _has_prefix(self, event: Event) -> bool:
+        return event.stream.startswith(self._prefix)
 
     async def _plan(self, stream: str) -> Plan:
         """Read a stream, and read it again if it names a new person after an event that has inherited its owner."""
         in_stream: defaultdict[str, set[str]] = defaultdict(set)
         inherited: dict[str, int] = {}  # the number of persons that were known when an owner was first inherited
         plan: Plan = {}
+        ownership = self._ownership
 
         def take(event: Event) -> None:
-            named = self._named_in(event) if event.type in self._personal.naming else {}
-            in_json = {} if event.type.startswith("$") else self._named_in_json(event)  # Its class may omit an owner.
-            for owner, tags in (in_json | named).items():
+            value = self._codec.decode(event) if event.type in self._personal.naming else _UNREAD
+            named, own, doubts = ownership.owners_in(event, value)
+            for owner, tags in named.items():
                 in_stream[owner].update(tags)
             candidates: dict[str, Collection[str]] = {}
-            for field, owner in self._personal.owners.get(event.type, {}).items():
-                if owner in named and (named[owner] or owner in in_json):
-                    candidates[field] = named[owner]
-                else:  # If its class has the owner, the event may be older than that field, or belong to nobody.
-                    candidates[field] = in_stream[owner] | {UNKNOWN} if owner in named else in_stream[owner]
-                    inherited.setdefault(owner, len(in_stream[owner]))
-            if fields := self._to_erase(event, candidates):
+            for owner in ownership.owners.get(event.type, ()):
+                if owner in own:
+                    candidates[owner] = own[owner]
+                    continue
+                candidates[owner] = in_stream[owner]
+                if owner in doubts and not doubts[owner] <= in_stream[owner] - {UNKNOWN}:
+                    candidates[owner] = {*in_stream[owner], *doubts[owner], UNKNOWN}
+                inherited.setdefault(owner, len(in_stream[owner]))
+            if candidates and (fields := self._to_erase(event, value, candidates)):
                 plan.setdefault(fields, []).append(event.version)
 
         for _ in range(ROUNDS_MAX):
             await self._runtime.consume(self._runtime.store.read(stream, after=None), take)
-            if all(count == len(in_stream[owner]) for owner, count in inherited.items()):
+            if all(known == len(in_stream[owner]) for owner, known in inherited.items()):
                 return plan
             inherited.clear()
             plan.clear()
         raise Unavailable(f"stream {stream!r} keeps naming new persons: stop its writers, and try again")
 
-    def _to_erase(self, event: Event, candidates: dict[str, Collection[str]]) -> tuple[str, ...]:
-        """Return the persons' fields that an event still has. `candidates` are the possible owners of each field."""
-        if not (theirs := [field for field, tags in candidates.items() if not self._persons.isdisjoint(tags)]):
+    def _to_erase(self, event: Event, value: object, candidates: dict[str, Collection[str]]) -> tuple[str, ...]:
+        """Return the persons' fields that an event still has. `candidates` has the possible tags of each owner."""
+        theirs = [owner for owner, tags in candidates.items() if not self._persons.isdisjoint(tags)]
+        if not theirs:
             return ()
-        removal, place = try_removal(event, theirs), (event.stream, event.version, event.type)
+        owners = self._personal.owners.get(event.type, {})
+        removal = try_removal(event, [field for field, owner in owners.items() if owner in theirs])
         if removal.problem:
-            raise UndecodableEvent(*place, f"{removal.problem}, so its fields cannot be erased: erase all of it")
-        if not (fields := tuple(sorted(removal.matched))):
-            return ()
-        if unclear := [field for field in fields if not self._persons.issuperset(candidates[field])]:
+            raise _refusal(event, f"{removal.problem}, so its fields cannot be erased: erase all of it")
+        fields = tuple(sorted(removal.matched))
+        if unclear := [field for field in fields if not self._persons.issuperset(candidates[owners[field]])]:
             raise InvalidArgument(
                 f"{', '.join(unclear)} in event {event.version} of stream {event.stream!r} may belong to another "
                 "person, because the stream names several, or an event's owner is missing or erased: use "
                 f"store.erase_fields for that stream, and repeat this call with skip={[event.stream]!r}"
             )
-        try:
-            rest = self._codec.decode(event._replace(data=removal.content.data))
-        except UndecodableEvent:
-            reason = f"could not be read without {', '.join(fields)}, so it keeps them: give those fields a default"
-            raise UndecodableEvent(*place, reason) from None
-        return () if self._has_written and self._has_only_defaults(event, rest, fields) else fields
+        if len(fields) > FIELDS_MAX:
+            raise _refusal(event, f"has over {FIELDS_MAX} personal keys and tags: declare the fields that contain them")
+        rest = event._replace(data=removal.content.data) if fields else event
+        if fields or value is _UNREAD:
+            value = self._read_rest(event, rest, fields)
+        if event.data:
+            self._check_nothing_is_left(rest, value, theirs)
+        return () if fields and self._has_written and self._has_only_defaults(event, value, fields) else fields
+
+    def _read_rest(self, event: Event, rest: Event, fields: Collection[str]) -> object:
+        """Return what readers will get. A repair must not hide that the erasure has made an event unreadable."""
+        decode, fits = self._codec.decode, self._codec._fits  # noqa: SLF001
+        with suppress(UndecodableEvent):
+            value = decode(rest)
+            if not fields or fits(rest) or (not fits(event) and (value is not None or decode(event) is None)):
+                return value
+        decode(event)  # If it is unreadable anyway, that is the error.
+        reason = f"could not be read without {', '.join(fields)}, so it keeps them: give those fields a default"
+        raise _refusal(event, reason)
+
+    def _check_nothing_is_left(self, rest: Event, value: object, theirs: Collection[str]) -> None:
+        """Refuse an event from whose remaining data a reader would still get a personal field of these owners."""
+        if (kind := (rest.type, type(value))) not in self._checks:
+            attributes = {} if value is None else self._personal.attributes_of(*kind)
+            self._checks[kind] = attributes, self._personal.mistakes_in(rest.type)
+        attributes, mistakes = self._checks[kind]
+        for owner in theirs:
+            if owner in mistakes:
+                raise InvalidArgument(f"event {rest.version} of stream {rest.stream!r} is theirs: {mistakes[owner]}")
+        for path, owner in attributes.items():
+            if getattr(value, path, ...) is None or owner not in theirs or not (values := [*values_at(value, path)]):
+                continue
+            if (placeholder := (rest.type, path, *parts_of(values))) in self._placeholders:
+                continue
+            if is_stored(self._codec._reader_like(rest), rest.data, path, owner):  # noqa: SLF001
+                reason = (
+                    f"would still be read with a stored value in {path}: list the keys of the JSON from which that is "
+                    f"made under {rest.type!r} in `personal`, or erase the event"
+                )
+                raise _refusal(rest, reason)
+            if len(self._placeholders) < PLACEHOLDERS_MAX:
+                self._placeholders.add(placeholder)
 
     def _has_only_defaults(self, event: Event, rest: object, fields: Collection[str]) -> bool:
         """Return whether a command has copied forgotten fields. Erasing their defaults again would never end."""
@@ -199,6 +230,14 @@ class Forgetting:
                 if result.tombstone:
                     earlier = Counter(self._results[stream].matched if stream in self._results else ())
                     self._results[stream] = ErasedFields(dict(earlier + Counter(result.matched)), result.tombstone)
+
+
+def _weight(events: list[Event]) -> int:
+    return EVENT_BYTES * len(events) + sum(map(len, map(attrgetter("data"), events)))
+
+
+def _refusal(event: Event, reason: str) -> UndecodableEvent:
+    return UndecodableEvent(event.stream, event.version, event.type, reason)
 
 
 def _count(plan: Plan) -> dict[str, int]:

@@ -161,7 +161,7 @@ class ProjectionWorker(Runner):
     async def _when_committed(self, events: Sequence[Event]) -> None:
         if self._after_commit is None:
             return
-        if applied := [event for event in events if event.type not in self._codec.skipped_types]:
+        if applied := [event for event in events if not self._codec._is_skipped(event)]:  # noqa: SLF001
             await self._checkpoint.after_commit(partial(self._notify, self._after_commit, applied))
 
     async def _notify(self, after_commit: Callable[[Sequence[Event]], object], events: Sequence[Event]) -> None:

@@ -1,0 +1,114 @@
+"""The check of a codec against stored events. Its report has types, keys and places, and never a value.
+
+A key counts as read if the object changes, or cannot be made, when the key is removed or has another value. The keys of
+dictionaries are data, so `*` stands for them.
+"""
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+from rewind.app.codec.layouts import Layout
+from rewind.app.codec.probing import REMOVED, Probe, parse, parts_of
+from rewind.events import Event
+
+FINDINGS_MAX = 1000  # of each kind; if keys are data after all, there may be one for each event
+FORMS_MAX = 10_000  # The results for so many different objects are remembered, which take a few megabytes.
+_OTHER_VALUE = "\0other"
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A `problem` of `count` events of one `type`. The first is at `version` of `stream`. `key`: the unread one."""
+
+    type: str
+    problem: str
+    count: int
+    stream: str
+    version: int
+    key: str = ""
+
+    def __str__(self) -> str:
+        others = f" and {self.count - 1} more" if self.count > 1 else ""
+        return f"event {self.version} of stream {self.stream!r}{others}, of type {self.type!r}, {self.problem}"
+
+
+@dataclass(frozen=True)
+class CheckReport:
+    """The result of `Codec.check` for `count` events. It is true if there are no `failures` and no `unread` keys.
+
+    `repaired` has the events that a function in `repair` has converted or skipped. `str` gives a line for each finding.
+    """
+
+    count: int
+    failures: tuple[Finding, ...]
+    unread: tuple[Finding, ...]
+    repaired: tuple[Finding, ...]
+
+    def __bool__(self) -> bool:
+        return not self.failures and not self.unread
+
+    def __str__(self) -> str:
+        return "\n".join([f"events checked: {self.count}", *map(str, (*self.failures, *self.unread, *self.repaired))])
+
+
+class Findings:
+    """The findings of one kind, with their counts."""
+
+    def __init__(self) -> None:
+        self._first: dict[tuple[str, str], Finding] = {}
+        self._counts: dict[tuple[str, str], int] = {}
+
+    def add(self, event: Event, problem: str, key: str = "") -> None:
+        """Count an event."""
+        kind = event.type, problem
+        if kind not in self._first and len(self._first) >= FINDINGS_MAX:
+            problem, key, kind = f"is the first that is not listed, after {FINDINGS_MAX} findings", "", ("", "")
+        if kind not in self._first:
+            self._first[kind] = Finding(event.type, problem, 0, event.stream, event.version, key)
+        self._counts[kind] = self._counts.get(kind, 0) + 1
+
+    def listed(self) -> tuple[Finding, ...]:
+        """Return the findings, by type and problem."""
+        return tuple(replace(self._first[kind], count=self._counts[kind]) for kind in sorted(self._first))
+
+
+class UnreadKeys:
+    """The search for unread keys. Objects of one form are read alike, so only the first of them is probed."""
+
+    def __init__(self) -> None:
+        self._by_form: dict[tuple[object, ...], list[str]] = {}
+
+    def of(self, event: Event, read: Callable[[bytes], object], layout: Layout | None) -> set[str]:
+        """Return the paths of an event's unread keys. Without a layout, any inner key may be data, and is left out."""
+        parsed, probe, found = parse(event.data), None, set[str]()
+        for prefix, record, tag_keys in _records(parsed, [layout] if layout else [], ""):
+            form = (event.type, prefix, *record, *(repr(record.get(key)) for key in tag_keys))
+            if (keys := self._by_form.get(form)) is None:
+                probe = probe or Probe(lambda data: dict(parts_of(read(data))), parsed)
+                keys = [key for key in list(record) if _is_unread(probe, record, key)]
+                if len(self._by_form) < FORMS_MAX:
+                    self._by_form[form] = keys
+            found.update(prefix + key for key in keys)
+        return found
+
+
+def _is_unread(probe: Probe, record: dict[str, Any], key: str) -> bool:
+    return all(probe.changes((record, key), value) == set() for value in (_OTHER_VALUE, REMOVED))
+
+
+def _records(parsed: Any, layouts: list[Layout], prefix: str) -> Iterator[tuple[str, dict[str, Any], Collection[str]]]:
+    """Yield the objects in parsed JSON whose keys are no data, each with its path and the keys that tell its class."""
+    if isinstance(parsed, list):
+        for item in parsed:
+            yield from _records(item, layouts, prefix)
+    elif isinstance(parsed, dict):
+        if values := [slot.layout for layout in layouts for slot in layout.values]:
+            for value in list(parsed.values()):
+                yield from _records(value, values, f"{prefix}*.")
+        elif not prefix or any(layout.is_record for layout in layouts):
+            yield prefix, parsed, [key for layout in layouts for key in layout.tag_keys]
+            for key, value in list(parsed.items()):
+                if isinstance(value, dict | list):
+                    inner = [slot.layout for layout in layouts for slot in layout.slots if key in slot.keys]
+                    yield from _records(value, inner, f"{prefix}{key}.")

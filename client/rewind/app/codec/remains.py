@@ -1,0 +1,102 @@
+"""Remains: the attributes to which a reader still gives a stored value after an erasure.
+
+This looks at the decoded object, so it holds however a key reaches its attribute. Nearly always the attribute has its
+default. Any other value is either a placeholder, which some code has filled in, or is stored. Probing tells them apart.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import MISSING, fields, is_dataclass
+from functools import lru_cache
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from rewind.app.codec.fields import CLASSES_MAX, stored_fields
+from rewind.app.codec.probing import (
+    REMOVED,
+    Member,
+    Parts,
+    Probe,
+    near_values,
+    other_value,
+    parse,
+    parts_of,
+    plain_members,
+)
+
+MEMBERS_MAX = 1024  # Each is probed with a few reads of the whole event. With more, the value counts as stored.
+TEXT_MIN = 3  # A shorter text is found within another one by chance.
+_NOTHING = (None, msgspec.UNSET)
+
+
+def values_at(value: Any, path: str) -> Iterator[object]:
+    """Yield the values at a path of attributes, except None and defaults. The path enters each item of a list."""
+    name, _, rest = path.partition(".")
+    if isinstance(value, Mapping):
+        found = value.get(name) if name in value else next((value[key] for key in value if _text(key) == name), None)
+    elif getattr(value, "__pydantic_root_model__", False):
+        yield from values_at(value.root, path.removeprefix("root."))
+        return
+    elif isinstance(value, list | tuple | deque | set | frozenset) and name not in getattr(value, "_fields", ()):
+        for item in value:
+            yield from values_at(item, path)
+        return
+    elif stored_fields(type(value)) is None and not isinstance(value, tuple):  # A text has a method `title`.
+        found = getattr(value, "__dict__", {}).get(name)
+    elif (found := getattr(value, name, None)) is None or callable(found) or is_default(type(value), name, found):
+        return
+    if not any(found is each for each in _NOTHING):
+        yield from values_at(found, rest) if rest else [found]
+
+
+def _text(key: object) -> str:
+    return str(getattr(key, "value", key))
+
+
+def is_default(cls: type, name: str, value: object) -> bool:
+    """Return whether a value is the constant default of a field."""
+    default = defaults_of(cls).get(name, MISSING)
+    return type(value) is type(default) and value == default
+
+
+@lru_cache(CLASSES_MAX)
+def defaults_of(cls: Any) -> dict[str, object]:
+    """Return the defaults of a record's fields. Those of factories are left out, except empty collections."""
+    found: dict[str, object] = {}
+    if infos := getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None):
+        found = {name: info.default for name, info in infos.items()}
+    elif is_dataclass(cls):
+        found = {each.name: each.default for each in fields(cls)}
+    elif issubclass(cls, msgspec.Struct):
+        found = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
+    return found | {each.name: each.factory() for each in stored_fields(cls) or () if each.factory in (list, dict, set)}
+
+
+def is_stored(read: Callable[[bytes], Any], data: bytes, path: str, owner: str = "") -> bool:
+    """Return whether the values at a path come from an event's data. Those that come from its `owner` do not count."""
+
+    def observe(changed: bytes) -> Parts:
+        value = read(changed)
+        return dict(parts_of({"values": list(values_at(value, path)), "owner": getattr(value, owner, None)}))
+
+    parsed = parse(data)
+    probe, members = Probe(observe, parsed), list(islice(plain_members(parsed), MEMBERS_MAX + 1))
+    if not isinstance(parsed, dict) or not probe.parts or len(members) > MEMBERS_MAX:
+        return True
+    return any(_is_source(probe, member) for member in members)
+
+
+def _is_source(probe: Probe, member: Member) -> bool:
+    stored = member[0][member[1]]
+    thorough = [probe.changes(member, each) for each in (REMOVED, other_value(stored))]
+    is_required = thorough == [None, None]
+    changes = [probe.changes(member, each) for each in near_values(stored)] if is_required else thorough
+    changed = {place[0] for each in changes for place in each or () if place}
+    if changed or not is_required:
+        return changed == {"values"}
+    # No other value is accepted, as by an enum. So all that is left is to look for the value itself.
+    texts = [text.casefold() for place, text in probe.parts.items() if place[:1] == ("values",)]
+    own = [text.casefold() for _, text in parts_of(stored) if not text.startswith("<")]
+    return any(text == each or (len(text) >= TEXT_MIN and text in each) for text in texts for each in own)

@@ -1,0 +1,124 @@
+"""`forget` and `check` on generated classes of all three libraries, with aliases, nesting and old types."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import field, make_dataclass
+from itertools import count
+from types import new_class
+from typing import Annotated, Generic, NewType, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from long_runs import scaled
+from pydantic.alias_generators import to_camel, to_pascal
+from typing_extensions import TypeAliasType, TypedDict
+
+from rewind import NewEvent
+from rewind.app import Codec, Commands, UndecodableEvent
+
+T = TypeVar("T")
+NUMBERS = count()
+WRAPPERS = {  # the annotation around a record, the value around its object, and the further step of the path
+    "plain": (lambda cls: cls, lambda value: value, ""),
+    "list": (lambda cls: list[cls], lambda value: [value, value], ""),
+    "sequence": (lambda cls: Sequence[cls], lambda value: [value], ""),
+    "tuple": (lambda cls: tuple[cls, ...], lambda value: (value,), ""),
+    "dictionary": (lambda cls: dict[str, cls], lambda value: {"home": value}, "home."),
+    "new type": (lambda cls: NewType("Named", cls), lambda value: value, ""),
+    "annotated": (lambda cls: Annotated[cls, "note"], lambda value: value, ""),
+    "alias": (lambda cls: TypeAliasType(f"Alias{next(NUMBERS)}", cls), lambda value: value, ""),
+}
+KINDS = {  # The first three of each can be an event.
+    "msgspec": ("struct", "dataclass", "pydantic dataclass", "typed dict", "generic struct"),
+    "pydantic": ("model", "aliased model", "model", "dataclass", "pydantic dataclass", "typed dict", "generic model"),
+}
+
+
+def record(kind, rename, name, annotation, plain):
+    """Return a class with one optional field, and with some `plain` ones."""
+    title = f"Record{next(NUMBERS)}"
+    config = pydantic.ConfigDict(alias_generator=rename, populate_by_name=True)
+    optional = (T if "generic" in kind else annotation) | None
+    if kind == "typed dict":
+        return TypedDict(title, {**plain, name: optional}, total=False)
+    if "struct" in kind:
+        content = {"__annotations__": {**plain, name: optional}, name: None, "__module__": __name__}
+        bases = (msgspec.Struct, *[Generic[T]] * ("generic" in kind))
+        cls = new_class(title, bases, {"rename": rename}, lambda space: space.update(content))
+    elif "dataclass" in kind:
+        cls = make_dataclass(title, [*plain.items(), (name, optional, field(default=None))])
+        cls = pydantic.dataclasses.dataclass(cls, config=config) if "pydantic" in kind else cls
+    else:
+        alias = {"serialization_alias": "x-1", "validation_alias": pydantic.AliasChoices("x-1", "former")}
+        default = pydantic.Field(None, **alias) if "aliased" in kind else None
+        content = {"__annotations__": {**plain, name: optional}, name: default, "model_config": config}
+        bases = (pydantic.BaseModel, *[Generic[T]] * ("generic" in kind))
+        cls = new_class(title, bases, exec_body=lambda space: space.update(content, __module__=__name__))
+    return cls[annotation] if "generic" in kind else cls
+
+
+@st.composite
+def events(draw):
+    """Return an event's class, a function that makes its object, and the path of its personal field."""
+    library = draw(st.sampled_from(sorted(KINDS)))
+    wrappers = [each for each in WRAPPERS if each != "alias" or library == "pydantic"]
+    kind, secret = draw(st.sampled_from([(str, "PRIVATE"), (int, 4711), (list[str], ["PRIVATE"])]))
+    annotation, value, path, name = kind, secret, "", "last_name"
+    depth = draw(st.integers(0, 3))
+    for level in range(depth, -1, -1):
+        rename = draw(st.sampled_from([None, to_camel, to_pascal]))
+        plain = {"kept_note": str} | ({} if level else {"customer_id": int})
+        kinds = KINDS[library][: None if level else 3]
+        if library == "msgspec" and level < depth:  # pydantic cannot hold a struct.
+            kinds = [each for each in kinds if "pydantic" not in each]
+        cls = record(draw(st.sampled_from(kinds)), rename, name, annotation, plain)
+        arguments, path = {name: value, "kept_note": "KEPT"}, f"{name}.{path}"
+        if level:
+            annotate, wrap, step = WRAPPERS[draw(st.sampled_from(wrappers))]
+            annotation, value, path, name = annotate(cls), wrap(cls(**arguments)), step + path, "inner_part"
+    return cls, lambda customer: cls(customer_id=customer, **arguments), path.rstrip(".")
+
+
+@pytest.mark.slow
+@settings(max_examples=scaled(120), deadline=None, suppress_health_check=list(HealthCheck), report_multiple_bugs=False)
+@given(events(), st.sampled_from(["current", "renamed", "converted", "unlisted"]))
+def test_a_declared_value_is_erased_or_refused_and_all_else_stays(store, event, age):
+    (cls, make, path), prefix = event, f"{{{next(NUMBERS)}}}"
+    plain = Codec(cls)
+    personal, old = {cls: {path: "customer_id"}}, {"Old": cls}
+    if age in ("converted", "unlisted"):  # An old event has the new one's JSON, and the value under a key of its own.
+        template = plain.encode(make(7)).data.decode()
+        secret = "4711" if "4711" in template else '"PRIVATE"'
+
+        def convert(data):
+            new = plain.encode(make(data["id"]))
+            text = new.data.decode().replace(secret, json.dumps(data["who"])) if "who" in data else erased[0]
+            return plain.decode(stored._replace(type=new.type, data=text.encode()))
+
+        old, personal["Old"] = {"Old": convert}, {"who": "customer_id"} if age == "converted" else {}
+    codec = Codec(cls, tags={"customer_id": "customer"}, old=old, personal=personal)
+    commands = Commands(store, codec, tuple, lambda state, value: (*state, value))
+    for customer in (7, 8):
+        new = codec.encode(make(customer))
+        store.append(f"{prefix}{customer}", NewEvent("Old", new.data) if age == "renamed" else new)
+    before = [event.data for event in store.read(f"{prefix}8")]
+
+    assert codec.check(store.read_all(prefix=prefix))
+    commands.forget("customer:7", prefix=prefix)
+
+    stored, tombstone = store.read(f"{prefix}7")
+    erased = [stored.data.decode()]
+    assert ("PRIVATE" in erased[0], "4711" in erased[0]) == (False, False)
+    assert erased[0].count("KEPT") == before[0].count(b"KEPT")
+    assert [event.data for event in store.read(f"{prefix}8")] == before
+    assert [codec.decode(tombstone).covers(1, path), plain.decode(tombstone).covers(1, "kept_note")] == [True, False]
+    if age in ("converted", "unlisted"):
+        store.append(f"{prefix}old", NewEvent("Old", b'{"id":7,"who":%b}' % secret.encode()))
+        if age == "unlisted":
+            with pytest.raises(UndecodableEvent, match="stored value"):
+                commands.forget("customer:7", prefix=prefix)
+        else:
+            assert commands.forget("customer:7", prefix=prefix)[f"{prefix}old"].matched == {"who": 1}

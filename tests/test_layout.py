@@ -15,7 +15,8 @@ LAYERS = {
     "rewind_node": (
         "__main__",
         "cli kubernetes",
-        "server testing tools",
+        "server tools",
+        "testing",
         "loop",
         "core admin",
         "health",
@@ -64,7 +65,7 @@ LAYERS = {
 # The same within the largest folders.
 INNER_LAYERS = {
     "rewind_node.storage": ("data_directory", "engine index log", "base __init__"),
-    "rewind.app": ("__init__", "reactors timers", "commands projections", "codec", "base"),
+    "rewind.app": ("__init__", "settling", "reactors timers", "commands projections", "codec", "base"),
     "rewind_node.partition": (
         "control_partition data_partition",
         "data_leader read_replies",

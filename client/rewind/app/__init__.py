@@ -2,12 +2,14 @@
 
 `Codec` stores objects as events. `Commands` folds a stream into a state, decides, and appends. `Projection` keeps a
 read model in a database. `Timers` executes commands at a later time, and `Reactor` in response to events.
+In a test, `settle` runs them all.
 """
 
 import sys
 
 from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Codec, Erased, Tombstone, UndecodableEvent
+from rewind.app.codec.checking import CheckReport, Finding
 from rewind.app.commands import AsyncCommands, Commands
 from rewind.app.commands.folding import Outcome
 from rewind.app.projections import AsyncProjection, Projection
@@ -15,6 +17,7 @@ from rewind.app.projections.checkpoints.django_orm import django_atomic
 from rewind.app.projections.databases import Memory, sqlite
 from rewind.app.projections.runner import ProjectionFailed
 from rewind.app.reactors import AsyncReactor, Reactor
+from rewind.app.settling import settle, settle_async
 from rewind.app.timers import AsyncTimers, PendingTimer, Timers
 
 # Programs and pickles of 0.4.0 and 0.5.0 may name the modules that defined the public names then.
@@ -31,9 +34,11 @@ __all__ = [
     "AsyncProjection",
     "AsyncReactor",
     "AsyncTimers",
+    "CheckReport",
     "Codec",
     "Commands",
     "Erased",
+    "Finding",
     "Memory",
     "Outcome",
     "PendingTimer",
@@ -45,5 +50,7 @@ __all__ = [
     "Tombstone",
     "UndecodableEvent",
     "django_atomic",
+    "settle",
+    "settle_async",
     "sqlite",
 ]

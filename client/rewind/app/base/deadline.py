@@ -19,11 +19,11 @@ def retry_pause_s(failures: int) -> int:
 
 
 class Deadline:
-    """The time after which a command begins no further request. `cause` says what has taken the time."""
+    """The time after which a command begins no further request. `lost_races` counts its conflicts."""
 
     def __init__(self, timeout: float) -> None:
         check_timeout(timeout)
-        self.cause = "reading and deciding took that long"
+        self.lost_races = 0
         self._timeout_s = timeout
         self._end_s = now_s() + timeout
         self._backoff_s = 0.0
@@ -33,15 +33,20 @@ class Deadline:
         """Whether no time is left."""
         return now_s() >= self._end_s
 
-    def error(self, cause: str) -> Unavailable:
+    def error(self, cause: str = "") -> Unavailable:
         """Return the error of a command that has missed the deadline."""
-        text = f"the command did not finish in {self._timeout_s:g} s, because {cause}"
-        return Unavailable(f"{text}; this call wrote nothing: try again")
+        causes, advice = [cause] if cause else [], "try again"
+        if count := self.lost_races:
+            causes.append(f"other writers appended first, so that it lost {count} race{'s' * (count > 1)}")
+            advice += ", and let a writer that is always busy pause between its commands"
+        because = ", and ".join(causes) or "reading and deciding took that long"
+        text = f"the command did not finish in {self._timeout_s:g} s, because {because}"
+        return Unavailable(f"{text}; this call wrote nothing: {advice}")
 
     def left_s(self) -> float:
         """Return the time that is left, or raise `Unavailable`."""
         if (left_s := self._end_s - now_s()) <= 0:
-            raise self.error(self.cause)
+            raise self.error()
         return left_s
 
     def request_s(self) -> float:
@@ -55,7 +60,6 @@ class Deadline:
 
     def backoff_s(self) -> float:
         """Return the pause after a conflict: none after the first, then random ones that grow."""
-        self.cause = "other writers appended first"
         pause_s = SystemRandom().uniform(0, min(self._backoff_s, self.left_s()))
         self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_MIN_S), BACKOFF_MAX_S)
         return pause_s

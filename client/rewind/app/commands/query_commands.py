@@ -168,6 +168,7 @@ class QueryCommand(Generic[S, E]):
                 guard = None
             else:
                 return Outcome(tuple(values), state, result.version, result.token, result.version - len(events) + 1)
+        self._deadline.lost_races += 1
         return None
 
     async def _advance(self, condition: Condition) -> Condition | None:

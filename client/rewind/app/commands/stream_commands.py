@@ -303,6 +303,7 @@ class _Command(Generic[S, E]):
         try:
             results = await self._send(parts, timeout_s)
         except (WrongExpectedVersion, EventsDeleted):  # The latter is a conflict with an event that is deleted by now.
+            self._deadline.lost_races += 1
             await self._runtime.sleep(self._deadline.backoff_s())
             await self._read(self._keys)
             return None

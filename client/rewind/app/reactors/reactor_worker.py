@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from rewind.app.base.deadline import retry_pause_s
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s, resolve
+from rewind.app.base.spans import in_span
 from rewind.app.codec import Codec, Erased
 from rewind.app.commands.command_ids import key_of
 from rewind.app.commands.stream_commands import Executor, on_state
@@ -255,10 +256,11 @@ class ReactorWorker:
             self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
             return
         if value is not None:
-            await self._execute(self._react(value, event), event)
+            await in_span(self._runtime, event, self._execute(value, event))
         delivery.ack()
 
-    async def _execute(self, commands: object, cause: Event) -> None:
+    async def _execute(self, value: object, cause: Event) -> None:
+        commands = self._react(value, cause)
         if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
             raise InvalidArgument("react must return a mapping of streams to `decide` functions, or {} to do nothing")
         metadata = self._executor.model.propagated(cause.metadata) | {"causation_id": f"{cause.stream}:{cause.version}"}

@@ -1,7 +1,7 @@
 """`Timers` and `AsyncTimers`: signatures and reference. `rewind.app.timers.timer_worker` has the logic."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from os import PathLike
 from typing import TypeVar
@@ -21,12 +21,16 @@ E = TypeVar("E")
 
 @dataclass(frozen=True)
 class PendingTimer:
-    """A timer that has not fired, and how often this worker has failed to fire it."""
+    """A timer that has not fired, and how often this worker has failed to fire it.
+
+    `at` is in UTC. `error`: the exception of its last attempt in this process, unless 1,000 others have failed since.
+    """
 
     stream: str
     name: str
     at: datetime
     failures: int
+    error: Exception | None = field(default=None, repr=False, compare=False)
 
 
 class Timers(InThread):
@@ -34,7 +38,7 @@ class Timers(InThread):
 
     `handlers` maps a timer's name, up to its first `:`, to `fire(state, timer)`, which decides as in `execute`. A timer
     whose handler raises or is missing is logged and retried. `path`: an SQLite file for this worker's index, which is
-    rebuilt if it is lost. Any number of workers may run. `with` runs it in a thread.
+    rebuilt if it is lost, or None for a temporary one. Any number of workers may run. `with` runs it in a thread.
     """
 
     _runner: TimerWorker
@@ -43,7 +47,7 @@ class Timers(InThread):
         self,
         commands: Commands[S, E],
         handlers: Mapping[str, Callable[[S, Timer], Sequence[E | Timer]]],
-        path: str | PathLike[str],
+        path: str | PathLike[str] | None = None,
         *,
         prefix: str,
     ) -> None:
@@ -53,7 +57,7 @@ class Timers(InThread):
 
     def pending(self, stream: str | None = None, *, limit: int = 100) -> list[PendingTimer]:
         """Return the pending timers of a stream, or of all, in the order of their next attempts."""
-        return _listed(run_blocking(self._runner.pending(stream, limit)))
+        return _listed(self._runner, run_blocking(self._runner.pending(stream, limit)))
 
     def fire_due(self, now: datetime) -> int:
         """Fire the timers that are due by `now`, even in the future, and return how many fired. It is for tests."""
@@ -69,7 +73,7 @@ class AsyncTimers(InTask):
         self,
         commands: AsyncCommands[S, E],
         handlers: Mapping[str, Callable[[S, Timer], Sequence[E | Timer]]],
-        path: str | PathLike[str],
+        path: str | PathLike[str] | None = None,
         *,
         prefix: str,
     ) -> None:
@@ -79,12 +83,12 @@ class AsyncTimers(InTask):
 
     async def pending(self, stream: str | None = None, *, limit: int = 100) -> list[PendingTimer]:
         """Return the pending timers of a stream, or of all, in the order of their next attempts."""
-        return _listed(await in_own_task(self._runner.pending(stream, limit)))
+        return _listed(self._runner, await in_own_task(self._runner.pending(stream, limit)))
 
     async def fire_due(self, now: datetime) -> int:
         """Fire the timers that are due by `now`, even in the future, and return how many fired. It is for tests."""
         return await in_own_task(self._runner.fire_due(to_us(check_datetime("now", now))))
 
 
-def _listed(rows: list[Row]) -> list[PendingTimer]:
-    return [PendingTimer(row.stream, row.name, from_us(row.at_us), row.failures) for row in rows]
+def _listed(worker: TimerWorker, rows: list[Row]) -> list[PendingTimer]:
+    return [PendingTimer(row.stream, row.name, from_us(row.at_us), row.failures, worker.error_of(row)) for row in rows]

@@ -3,11 +3,16 @@
 It is a projection of `$timers` events. Times are microseconds since the epoch.
 """
 
+import os
+import shutil
+import weakref
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from operator import attrgetter
 from os import PathLike
+from pathlib import Path
 from sqlite3 import Connection
+from tempfile import mkdtemp
 from typing import NamedTuple
 
 from rewind.app.base.timer_events import timers_in
@@ -58,10 +63,18 @@ def from_us(time_us: int) -> datetime:
     return EPOCH + time_us * MICROSECOND
 
 
-class TimerIndex:
-    """The rows of one prefix. All methods block."""
+def _remove(folder: Path, pid: int) -> None:
+    if os.getpid() == pid:  # A forked child must not remove its parent's.
+        shutil.rmtree(folder, ignore_errors=True)
 
-    def __init__(self, path: str | PathLike[str], prefix: str) -> None:
+
+class TimerIndex:
+    """The rows of one prefix. Without a path, its file is temporary. All methods block."""
+
+    def __init__(self, path: str | PathLike[str] | None, prefix: str) -> None:
+        if path is None:
+            path = Path(mkdtemp(prefix="rewind-timers-"), "timers.db")
+            weakref.finalize(self, _remove, path.parent, os.getpid())
         self.file = SqliteFile(path, _SCHEMA)
         self._prefix = prefix
 
@@ -84,6 +97,10 @@ class TimerIndex:
     def due(self, now_us: int, limit: int) -> list[Row]:
         """Return the first rows whose next attempt is due."""
         return self._select("AND wake <= ? ORDER BY wake LIMIT ?", now_us, limit)
+
+    def set_for(self, now_us: int) -> list[Row]:
+        """Return all rows whose own time has come, the earliest first."""
+        return self._select("AND at <= ? ORDER BY at", now_us)
 
     def first(self, stream: str | None, limit: int) -> list[Row]:
         """Return the first rows of a stream, or of all."""

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from rewind.app.base.deadline import retry_pause_s
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s
+from rewind.app.base.spans import in_span, span_opener
 from rewind.app.base.timer_events import Fired, Timer, timers_to_write
 from rewind.app.commands.cache import Folded
 from rewind.app.commands.stream_commands import TIMEOUT_S, Executor, check_list
@@ -46,6 +47,8 @@ Handlers = Mapping[str, Callable[[Any, Timer], object]]
 
 BATCH_EVENTS = 10_000  # Rows are scattered over the index, so a larger transaction writes fewer pages for each.
 ROUND_TIMERS = 256  # They share one check of the cluster's time, and one transaction.
+ERRORS_MAX = 1000  # Only the latest errors are kept, because each holds its frames, and so a stream's state.
+TRACED_EVENTS_MAX = 100  # A timer's span is worth one short read.
 RUNAWAY_ROUNDS = 50  # Fewer could be a handler that sets its timer again a few times, and then stops.
 
 _PERMANENT = AccessDenied, Closed, ContextNotFound, ProtocolError
@@ -55,6 +58,7 @@ _TEMPORARY = DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavaila
 class _Attempt(NamedTuple):
     row: Row | None  # what remains in the index
     fired_at: datetime | None = None  # the time of the timer that has fired, which may be an earlier one than the row's
+    error: Exception | None = None
 
 
 class _Pending(NamedTuple):
@@ -95,11 +99,12 @@ class TimerWorker(Runner):
     _is_loss_safe = True
 
     def __init__(
-        self, executor: Executor[Any, Any], handlers: Handlers, path: str | PathLike[str], prefix: str
+        self, executor: Executor[Any, Any], handlers: Handlers, path: str | PathLike[str] | None, prefix: str
     ) -> None:
         _check_handlers(handlers)
         self._executor = executor
         self._handlers = handlers
+        self._errors: dict[tuple[str, str, int], Exception] = {}  # by stream, name and time, the oldest first
         self._losses = TimerLosses(executor.runtime)
         self._index = TimerIndex(path, check_prefix(prefix))
         selection = {"types": sorted([TIMERS_TYPE, *TOMBSTONE_TYPES]), "prefix": prefix, "skip_expired": True}
@@ -158,12 +163,28 @@ class TimerWorker(Runner):
                 await self.catch_up()
                 if not (rows := await self._runtime.offload(self._index.due, now_us, ROUND_TIMERS)):
                     return fired
-                firings = await self._attempt_all(rows, now_us)
+                attempts = await self._attempt_all(rows, now_us)
+                firings = [(row.stream, each.fired_at) for row, each in attempts if each.fired_at]
                 fired += len(firings)
                 for stream, at in dict(firings).items():
                     times[stream].append((at, now_s()))
                     if len(times[stream]) == RUNAWAY_ROUNDS:
                         _check_progress(stream, times.pop(stream))
+
+    async def due_by(self, now_us: int) -> list[Row]:
+        """Return the timers for a time up to this one, the earliest first, also those that wait for a retry."""
+        await self.catch_up()
+        return await self._runtime.offload(self._index.set_for, now_us)
+
+    async def fire(self, rows: Sequence[Row]) -> None:
+        """Fire some timers, whatever the clocks say, and raise the first error."""
+        for _, attempt in await self._attempt_all(rows, max(row.at_us for row in rows)):
+            if attempt.error:
+                raise attempt.error
+
+    def error_of(self, row: Row) -> Exception | None:
+        """Return the error of a timer's last attempt in this process."""
+        return self._errors.get((row.stream, row.name, row.at_us)) if row.failures else None
 
     async def pending(self, stream: str | None, limit: int) -> list[Row]:
         """Return the first rows, without the timers that were deleted or have expired."""
@@ -189,8 +210,8 @@ class TimerWorker(Runner):
 
     async def _attempt_all(
         self, rows: Sequence[Row], now_us: int, *, may_stop: bool = False
-    ) -> list[tuple[str, datetime]]:
-        """Attempt the rows, those of a stream in order, and return the stream and the time of each fired timer."""
+    ) -> list[tuple[Row, _Attempt]]:
+        """Attempt the rows, those of a stream in order, and return each with its result."""
         by_stream = defaultdict[str, list[Row]](list)
         for row in sorted(rows, key=attrgetter("at_us")):
             by_stream[row.stream].append(row)
@@ -205,8 +226,14 @@ class TimerWorker(Runner):
             ]
 
         attempts = list(chain.from_iterable(await self._runtime.map(attempt, list(by_stream.values()))))
+        for row, each in attempts:
+            self._errors.pop((row.stream, row.name, row.at_us), None)
+            if each.error:
+                self._errors[row.stream, row.name, row.at_us] = each.error
+        for key in list(self._errors)[:-ERRORS_MAX]:
+            self._errors.pop(key, None)
         await self._runtime.offload(self._index.replace, [(row, each.row) for row, each in attempts], takes_lock=True)
-        return [(row.stream, each.fired_at) for row, each in attempts if each.fired_at]
+        return attempts
 
     async def _attempt(self, turn: _Turn, row: Row) -> _Attempt:
         """Fire a row's timer, or the earliest one of its stream that comes before it and does not fail."""
@@ -214,12 +241,8 @@ class TimerWorker(Runner):
         while True:
             turn.chosen = own
             try:
-                await self._executor.execute([row.stream], partial(self._decide, turn, own), None, None, TIMEOUT_S)
-            except _NotFiredError as result:
-                if result.is_pending:
-                    return _Attempt(row._replace(wake_us=max(row.at_us, row.wake_us)))
-                await self._losses.warn_if_lost(row)
-                return _Attempt(None)
+                cause = await self._listing_of(row) if row.at_us <= turn.now_us else None
+                not_fired = await in_span(self._runtime, cause, self._execute(turn, row.stream, own))
             except Exception as error:
                 is_foreign = error is not turn.handler_error
                 if row.at_us > turn.now_us or (is_foreign and isinstance(error, _PERMANENT)):
@@ -227,9 +250,31 @@ class TimerWorker(Runner):
                 turn.has_outage = is_foreign and isinstance(error, _TEMPORARY)
                 turn.failed.add(turn.chosen)
                 if turn.has_outage or turn.chosen == own:  # An earlier timer's failure is reported at its own row.
-                    return _Attempt(_postponed(row, turn.now_us, error))
+                    error.add_note(f"timer {row.name!r} of stream {row.stream!r} failed")
+                    return _Attempt(_postponed(row, turn.now_us, error), error=error)
             else:
-                return _Attempt(None if turn.chosen == own else row, turn.chosen.at)
+                break
+        if not not_fired:
+            return _Attempt(None if turn.chosen == own else row, turn.chosen.at)
+        if not_fired.is_pending:
+            return _Attempt(row._replace(wake_us=max(row.at_us, row.wake_us)))
+        await self._losses.warn_if_lost(row)
+        return _Attempt(None)
+
+    async def _execute(self, turn: _Turn, stream: str, own: _Pending) -> _NotFiredError | None:
+        try:
+            await self._executor.execute([stream], partial(self._decide, turn, own), None, None, TIMEOUT_S)
+        except _NotFiredError as result:
+            return result
+        return None
+
+    async def _listing_of(self, row: Row) -> Event | None:
+        """Return the event that has listed a timer last, if the store has tracing and it is among the newest."""
+        if not span_opener(self._runtime):
+            return None
+        reader = self._runtime.store.read(row.stream, after=None, reverse=True, limit=TRACED_EVENTS_MAX)
+        events = await self._runtime.take(reader, TRACED_EVENTS_MAX)
+        return next((event for event in events if event.position == row.position), None)
 
     def _decide(self, turn: _Turn, own: _Pending, entries: list[Folded[Any]]) -> list[list[object]]:
         [entry] = entries

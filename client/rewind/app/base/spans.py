@@ -1,0 +1,33 @@
+"""Spans for the work of reactors and timers, whose commands run where the application cannot open one."""
+
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from rewind.app.base.runtimes import Runtime
+from rewind.events import Event
+
+T = TypeVar("T")
+
+
+class _StandInError(Exception):
+    """Tells a span of a failure, with its class's name and its traceback. Its message may quote personal data."""
+
+
+def span_opener(runtime: Runtime) -> Any:
+    """Return the method `processing` of the store's tracer, or None if there is none."""
+    return getattr(runtime.store._tracing, "processing", None)  # noqa: SLF001 - no public call returns the tracer
+
+
+async def in_span(runtime: Runtime, cause: Event | None, work: Awaitable[T]) -> T:
+    """Await work within a span that is linked to the append of its cause, if the store has tracing."""
+    if cause is None or (processing := span_opener(runtime)) is None:
+        return await work
+    with suppress(_StandInError), processing(cause):
+        try:
+            return await work
+        except Exception as error:  # noqa: BLE001 - raised below
+            failure = error
+        names = {"__module__": type(failure).__module__, "__qualname__": type(failure).__qualname__}
+        raise type(type(failure).__name__, (_StandInError,), names)().with_traceback(failure.__traceback__) from None
+    raise failure

@@ -36,7 +36,7 @@ def test_the_snapshot_recipe_survives_each_deletion_of_snapshots(store):
         names["load"]("cart")
 
     for delete, *arguments in ((store.truncate_stream, 2), (store.erase, rewind.ALL), (store.delete_stream,)):
-        delete("snapshot-cart", *arguments)
+        delete("snapshot-1-cart", *arguments)
         assert names["load"]("cart") == (200, 200)
     store.delete_stream("cart")
     with pytest.raises(rewind.EventsDeleted):

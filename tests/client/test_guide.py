@@ -78,7 +78,7 @@ def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -
         states.append(names["load"]("cart-1"))
 
     assert states == [(120, 120), (125, 125)]
-    assert names["store"].version("snapshot-cart-1") == 1
+    assert names["store"].version("snapshot-1-cart-1") == 1
 
 
 def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> None:

@@ -6,12 +6,14 @@ import re
 import runpy
 import subprocess
 import sys
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from zoneinfo import ZoneInfo
 
 import pytest
 
-from rewind import app
+from rewind import NewEvent, app
 
 ROOT = Path(__file__).parents[3]
 
@@ -28,7 +30,86 @@ def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 8
+        assert len(list(store.streams())) == 10
+
+
+def run_blocks(names, titles, folder, **given):
+    """Run some titled blocks of some pages as one program, and return its variables."""
+    text = "".join((ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in names.split())
+    blocks = dict(re.findall(r'```py(?:thon)? title="(.*?)"\n(.*?)```', text, re.DOTALL))
+    (folder / "page.py").write_text("".join(blocks[title] for title in titles.split()), "utf-8")
+    return runpy.run_path(str(folder / "page.py"), given)
+
+
+@pytest.fixture
+def folder(url, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("REWIND_SERVERS", url)
+    return tmp_path
+
+
+def test_a_held_stream_is_applied_once_when_it_is_released(folder):
+    page = run_blocks("commands projections", "order view hold", folder)
+    view = app.Projection(
+        page["store"], "rentals", page["codec"], page["rentals"], page["show_or_hold"], prefix="rental-"
+    )
+
+    with page["store"] as store, page["rentals"]() as tx:
+        with pytest.raises(OverflowError):
+            page["release"]("rental-1")
+        store.erase("rental-1", [2])
+        view.catch_up()
+        store.append("rental-1", page["codec"].encode(page["Paid"](100)))
+        page["release"]("rental-1")
+        view.catch_up()
+
+        assert tx.execute("SELECT cents FROM orders ORDER BY id").fetchall() == [(105,), (7,)]
+        assert tx.execute("SELECT * FROM held").fetchall() == []
+
+
+def test_the_daily_timer_keeps_its_local_hour(store, folder):
+    page, berlin = run_blocks("timers", "reservation daily", folder, store=store), ZoneInfo("Europe/Berlin")
+    first, timers = (
+        datetime(2040, 3, 23, 9, tzinfo=berlin),
+        app.Timers(page["rooms"], {"d": page["remind"]}, prefix="p"),
+    )
+    page["rooms"].execute("patient", lambda _: [app.Timer("d", first)])
+
+    app.settle(timers, now=first + timedelta(days=3))
+
+    assert timers.pending()[0].at == datetime(2040, 3, 27, 9, tzinfo=berlin)
+
+
+def test_a_corrected_fold_ignores_the_old_snapshots(store):
+    page = (ROOT / "docs/develop/long-streams.md").read_text("utf-8")
+    recipe = re.search(r"```python\n(REVISION.*?)```", page, re.DOTALL)[1]
+    corrected = recipe.replace("REVISION = 1", "REVISION = 2").replace('"ItemAdded"', '"ItemAdded" and not event.data')
+    store.append("cart", [NewEvent("ItemAdded", b"")] * 70 + [NewEvent("ItemAdded", b"gift")] * 30)
+
+    counts = []
+    for source in (recipe, corrected):
+        exec(source, names := {"store": store, "NewEvent": NewEvent})  # noqa: S102
+        counts.append(names["load"]("cart")[0])
+
+    assert counts == [100, 70]
+
+
+def test_the_check_before_a_deployment_fails_for_a_bad_event_and_for_none(store, folder, monkeypatch):
+    monkeypatch.setitem(sys.modules, "domain", SimpleNamespace(**run_blocks("deploying", "domain.py", folder)))
+    codes = []
+
+    for data in (None, b'{"cents":1}', b'{"cents":9.5}'):
+        if data:
+            store.append("order-1", NewEvent("Paid", data))
+        with pytest.raises(SystemExit) as ended:
+            run_blocks("deploying", "check.py", folder)
+        codes.append(ended.value.code)
+
+    assert codes == [1, 0, 1]
+
+
+def test_the_example_of_settle_passes(store, folder):
+    run_blocks("testing", "test_rooms.py", folder)["test_an_unpaid_room_expires"](store)
 
 
 def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
@@ -42,6 +123,7 @@ def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
     cart = SimpleNamespace(lines=[SimpleNamespace(item="pen", count=count) for count in (5, 1)])
     assert page["react_to_lines"](cart, None)["stock-pen"]() == {"count": 6}
     assert page["react_to_lines"](app.Tombstone("$erased", {1}), None) == {}
+    assert page["inform"](page["Charged"](), SimpleNamespace(stream="battery-1")) == {}
     assert page["finish"]("GaveUp") == [page["RefundRequested"]()]
 
 
